@@ -28,6 +28,7 @@ pub mod fixture;
 pub mod hooks;
 pub mod load;
 pub mod mutants;
+mod named_enum;
 pub mod network;
 pub mod process;
 pub mod random;

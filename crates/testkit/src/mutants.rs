@@ -57,314 +57,153 @@ const WRITE_DELAY: Duration = Duration::from_millis(300);
 /// Delay for reports or responses, chosen to be longer than the write delay of a [`LyingDisk`].
 const MESSAGE_DELAY: Duration = Duration::from_millis(600);
 
-/// A bug that can be injected into a simulated cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Mutant {
-    /// Stores acknowledge a push before it is on disk.
-    AckBeforeFsync,
-    /// Stores report records to voters before they are on disk.
-    ReportBeforeFsync,
-    /// Records are ordered when two stores of the same datacenter have them.
-    OrderAtOneDatacenter,
-    /// After a store restarts, reports about the logs of its earlier incarnations are ignored.
-    IgnoreEarlierIncarnations,
-    /// A store serves only its own logs to followers.
-    ReplicateOnlyFromOrigin,
-    /// Voters never forward reports on behalf of another voter.
-    OneFixedRouteForReports,
-    /// A new leader proposes old entries again, and records that are already ordered are not skipped.
-    EntryAppliedAsWritten,
-    /// Order events are dropped before two datacenters have stored them.
-    EventsDroppedTooEarly,
-    /// A new leader orders a closed log a second time.
-    ClosedLogOrderedAgain,
-    /// Voters treat an unreachable store as if it had stored everything.
-    UnreachableStoreCountsAsDurable,
-    /// After a takeover, messages that were only delivered count as acknowledged.
-    TakeoverAcksDelivered,
-    /// Acknowledging an ID also acknowledges all lower IDs.
-    PositionAsHighWaterMark,
-    /// A pop acknowledges the previous response, even if the client never received it.
-    PopAcksLastResponse,
-    /// Any sequence number up to the producer's highest counts as a duplicate.
-    DedupeByHighWaterMark,
-    /// Duplicates are detected only if they went through the same coordinator.
-    DedupeByCoordinator,
-    /// Deduplication state is dropped while a retry may still be unordered.
-    ProducerForgottenTooEarly,
-    /// A trim also drops the deduplication state of its topic.
-    TrimForgetsProducers,
-    /// A LOCAL push is acknowledged only after it has been ordered.
-    LocalWaitsForOrder,
-    /// A coordinator appends the records of a request in reverse order.
-    AppendsOutOfOrder,
-    /// Every failed push is reported as definitely not stored.
-    FailuresReportedAsNotStored,
-    /// Retention uses the leader's wall clock.
-    AgeByTheLeadersClock,
-    /// Records of a topic that their store does not know yet are treated as belonging to a deleted topic.
-    UnknownTopicTakenForDeleted,
-    /// Position commits are accepted regardless of their fencing token.
-    FencingTokenIgnored,
-    /// Ack tokens from before a seek are still accepted after it.
-    TokensWithoutGeneration,
-    /// A store with a full disk accepts a push and then reports it as definitely not stored.
-    DiskFullReportedAsNotStored,
-    /// Reports of a store whose disk was destroyed count for its replacement.
-    DestroyedDiskBelieved,
-    /// A store that is restored from a backup reuses an incarnation and appends to its old logs.
-    OldLogContinued,
-    /// A metadata change returns before the other servers have seen it.
-    ChangeVisibleAtOnce,
-    /// Voters do not exchange the progress that they recorded for each other, so a rollback goes unnoticed.
-    PeerProgressIgnored,
-    /// Unread stream responses do not count against the client's memory budget.
-    UnreadResponsesUncounted,
-    /// Retention uses the wall-clock time that the voters agree on.
-    AgeByTheAgreedClock,
-    /// Commit time stays ahead after a forward clock jump has been corrected.
-    CommitTimeNeverGoesBack,
-    /// Push and pop servers apply new grants, but keep those that were revoked.
-    RevocationsIgnored,
-    /// A stream is authorized only when it opens, so it outlives its permission.
-    StreamsAuthorizedOnce,
-    /// A position commit that has failed counts as successful, so it opens the commit window.
-    FailedCommitOpensWindow,
-    /// A new dispatcher knows only the position, and not the acknowledgements after it.
-    TakeoverKeepsOnlyPosition,
-    /// The position group does not store retry delays.
-    RetryDelayNotCommitted,
-    /// A new dispatcher starts every retry delay from the beginning.
-    RetryDelayRestarts,
-    /// A dispatcher ignores the subscription's limit on the processing time.
-    ProcessingTimeUnlimited,
-    /// A commit without changes does not count as a use of the subscription.
-    RenewalIgnored,
-    /// A redriven message has no recipient, so every subscription receives it.
-    RedriveReachesEveryone,
-    /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
-    RedriveSkippedByRecipient,
-    /// A dispatcher that takes over a subscription does not apply its filter.
-    FilterLostAtTakeover,
-    /// A voter reports its own wall clock as the commit time, by which TTLs are set and judged.
-    TtlByOneVotersClock,
-    /// The source of an index copy ignores the receiver's cursors, and sends all history.
-    IndexCopiedFromTheStart,
-    /// A scrubbing pass ends after its first page, so most data is never verified.
-    ScrubEndsEarly,
-    /// A restored message gets the topic's next ID, even if that is not its original ID.
-    RestoreIgnoresOriginalIds,
-    /// A restored message has the commit time of the restore.
-    RestoreLosesCommitTimes,
-    /// A restored topic has no deduplication state for the producers of its messages.
-    RestoreLosesProducers,
-    /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
-    ReleaseTimeUnchecked,
-    /// A round that was computed from an old state takes effect, so it releases messages again.
-    StaleRoundAccepted,
-    /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
-    WaitingMessagesTrimmed,
-    /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
-    NewVotersGetSomeGroups,
-    /// A store that gains a bucket of a group that it already follows receives no index for it.
-    GainedBucketHasNoIndex,
-    /// The origin logs of a leaver are never closed, because the store keeps running.
-    LeaverLogsStayOpen,
-    /// A leaver is fenced like a replaced store, which also ends its logs in the buckets that it keeps.
-    LeaverFencedAsReplaced,
-    /// A leaver serves no records from the switch on.
-    LeaverIsNoSource,
-    /// A leaver reports that it is drained although it has unordered records.
-    LeaverDrainedAtOnce,
-    /// A learner's copy counts toward a LOCAL acknowledgement.
-    LearnerCountsForLocal,
-    /// A push stream continues with the new coordinator after the switch.
-    StreamSurvivesSwitch,
-    /// A leaver accepts the pushes of a push server that has an old map.
-    LeaverAcceptsPushes,
-    /// A store does not delete the index rows of a bucket that it has dropped.
-    DroppedIndexKept,
-    /// A store deletes a dropped bucket, but leaves its space to the usual cleaning.
-    SpaceNotReclaimed,
-    /// Voters place buckets by rendezvous hashing, even if the map has a table.
-    BucketTableIgnored,
-    /// Voters remember a lost datacenter by its position, which another one takes after its removal.
-    LostDatacenterKnownByPosition,
-    /// After a cluster has shrunk to two datacenters, two stores of one suffice for an ID.
-    TwoDatacentersNeedOne,
-    /// Commit time and retention time stop when fewer than three datacenters remain.
-    TimeNeedsThreeDatacenters,
-    /// An EVERYWHERE push does not wait for a datacenter that was added.
-    EverywhereOmitsAddedDatacenter,
-    /// `Subscribe` succeeds although a subscription to another topic has the global name.
-    TakenNameAccepted,
-    /// A stream that breaks releases its deliveries, although its client has asked to keep them.
-    LeasesEndWithStream,
-    /// A stream is limited only by its credit, and not by the number of messages that it holds.
-    OutstandingLimitIgnored,
-    /// A dispatcher gives a client several messages of a key, although the subscription allows one at a time.
-    KeyDeliveryIgnored,
-}
-
-impl Mutant {
-    /// All mutants.
-    pub const ALL: [Self; 72] = [
-        Self::AckBeforeFsync,
-        Self::ReportBeforeFsync,
-        Self::OrderAtOneDatacenter,
-        Self::IgnoreEarlierIncarnations,
-        Self::ReplicateOnlyFromOrigin,
-        Self::OneFixedRouteForReports,
-        Self::EntryAppliedAsWritten,
-        Self::EventsDroppedTooEarly,
-        Self::ClosedLogOrderedAgain,
-        Self::UnreachableStoreCountsAsDurable,
-        Self::TakeoverAcksDelivered,
-        Self::PositionAsHighWaterMark,
-        Self::PopAcksLastResponse,
-        Self::DedupeByHighWaterMark,
-        Self::DedupeByCoordinator,
-        Self::ProducerForgottenTooEarly,
-        Self::TrimForgetsProducers,
-        Self::LocalWaitsForOrder,
-        Self::AppendsOutOfOrder,
-        Self::FailuresReportedAsNotStored,
-        Self::AgeByTheLeadersClock,
-        Self::UnknownTopicTakenForDeleted,
-        Self::FencingTokenIgnored,
-        Self::TokensWithoutGeneration,
-        Self::DiskFullReportedAsNotStored,
-        Self::DestroyedDiskBelieved,
-        Self::OldLogContinued,
-        Self::ChangeVisibleAtOnce,
-        Self::PeerProgressIgnored,
-        Self::UnreadResponsesUncounted,
-        Self::AgeByTheAgreedClock,
-        Self::CommitTimeNeverGoesBack,
-        Self::RevocationsIgnored,
-        Self::StreamsAuthorizedOnce,
-        Self::FailedCommitOpensWindow,
-        Self::TakeoverKeepsOnlyPosition,
-        Self::RetryDelayNotCommitted,
-        Self::RetryDelayRestarts,
-        Self::ProcessingTimeUnlimited,
-        Self::RenewalIgnored,
-        Self::RedriveReachesEveryone,
-        Self::RedriveSkippedByRecipient,
-        Self::FilterLostAtTakeover,
-        Self::TtlByOneVotersClock,
-        Self::IndexCopiedFromTheStart,
-        Self::ScrubEndsEarly,
-        Self::RestoreIgnoresOriginalIds,
-        Self::RestoreLosesCommitTimes,
-        Self::RestoreLosesProducers,
-        Self::ReleaseTimeUnchecked,
-        Self::StaleRoundAccepted,
-        Self::WaitingMessagesTrimmed,
-        Self::NewVotersGetSomeGroups,
-        Self::GainedBucketHasNoIndex,
-        Self::LeaverLogsStayOpen,
-        Self::LeaverFencedAsReplaced,
-        Self::LeaverIsNoSource,
-        Self::LeaverDrainedAtOnce,
-        Self::LearnerCountsForLocal,
-        Self::StreamSurvivesSwitch,
-        Self::LeaverAcceptsPushes,
-        Self::DroppedIndexKept,
-        Self::SpaceNotReclaimed,
-        Self::BucketTableIgnored,
-        Self::LostDatacenterKnownByPosition,
-        Self::TwoDatacentersNeedOne,
-        Self::TimeNeedsThreeDatacenters,
-        Self::EverywhereOmitsAddedDatacenter,
-        Self::TakenNameAccepted,
-        Self::LeasesEndWithStream,
-        Self::OutstandingLimitIgnored,
-        Self::KeyDeliveryIgnored,
-    ];
-
-    /// Returns the human-readable name that `docs/internals/mutants.md` uses.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::AckBeforeFsync => "ack before fsync",
-            Self::ReportBeforeFsync => "report before fsync",
-            Self::OrderAtOneDatacenter => "order with copies in only one datacenter",
-            Self::IgnoreEarlierIncarnations => "ignore logs from before a store's restart",
-            Self::ReplicateOnlyFromOrigin => "replicate only from a log's origin",
-            Self::OneFixedRouteForReports => "never forward reports through a third voter",
-            Self::EntryAppliedAsWritten => "apply a repeated entry after a leader change",
-            Self::EventsDroppedTooEarly => "drop order events before two datacenters have them",
-            Self::ClosedLogOrderedAgain => "order a closed log again after a leader change",
-            Self::UnreachableStoreCountsAsDurable => "count an unreachable store as a durable copy",
-            Self::TakeoverAcksDelivered => "count delivered messages as acknowledged at a takeover",
-            Self::PositionAsHighWaterMark => "acknowledge all lower IDs with an ID",
-            Self::PopAcksLastResponse => "acknowledge the previous pop response without its tokens",
-            Self::DedupeByHighWaterMark => "deduplicate by the highest sequence number",
-            Self::DedupeByCoordinator => "deduplicate only within one coordinator",
-            Self::ProducerForgottenTooEarly => "expire a producer too early",
-            Self::TrimForgetsProducers => "forget sequence numbers when their messages expire",
-            Self::LocalWaitsForOrder => "delay LOCAL acks until the message is ordered",
-            Self::AppendsOutOfOrder => "append a batch in reverse order",
-            Self::FailuresReportedAsNotStored => "report every failed push as not stored",
-            Self::AgeByTheLeadersClock => "expire messages by the leader's wall clock",
-            Self::UnknownTopicTakenForDeleted => "treat an unknown topic as deleted",
-            Self::FencingTokenIgnored => "ignore the fencing token of a commit",
-            Self::TokensWithoutGeneration => "accept ack tokens from before a seek",
-            Self::DiskFullReportedAsNotStored => "report a push to a full disk as not stored",
-            Self::DestroyedDiskBelieved => "count the reports of a destroyed disk",
-            Self::OldLogContinued => "append to an old log after a restore",
-            Self::ChangeVisibleAtOnce => "return a metadata change before other servers have it",
-            Self::PeerProgressIgnored => "ignore the voter progress that peers recorded",
-            Self::UnreadResponsesUncounted => "leave unread responses out of the memory budget",
-            Self::AgeByTheAgreedClock => "expire messages by the voters' agreed wall clock",
-            Self::CommitTimeNeverGoesBack => "keep commit time ahead after a clock is corrected",
-            Self::RevocationsIgnored => "keep grants after they are revoked",
-            Self::StreamsAuthorizedOnce => "authorize a stream only when it opens",
-            Self::FailedCommitOpensWindow => "keep delivering after a failed commit",
-            Self::TakeoverKeepsOnlyPosition => "job queue: keep only the position at a takeover",
-            Self::RetryDelayNotCommitted => "job queue: forget retry delays at a takeover",
-            Self::RetryDelayRestarts => "job queue: restart retry delays at a takeover",
-            Self::ProcessingTimeUnlimited => "job queue: extend ack deadlines without a limit",
-            Self::RenewalIgnored => "job queue: count only acknowledgements as use",
-            Self::RedriveReachesEveryone => "deliver a redriven message to every subscription",
-            Self::RedriveSkippedByRecipient => "skip a redriven message in its own subscription",
-            Self::FilterLostAtTakeover => "ignore the filter after a takeover",
-            Self::TtlByOneVotersClock => "judge TTLs by one voter's wall clock",
-            Self::IndexCopiedFromTheStart => "copy the whole index after an absence",
-            Self::ScrubEndsEarly => "end a scrubbing pass after its first page",
-            Self::RestoreIgnoresOriginalIds => "restore a message under any ID",
-            Self::RestoreLosesCommitTimes => "restore a message without its commit time",
-            Self::RestoreLosesProducers => "restore a topic without its producer state",
-            Self::ReleaseTimeUnchecked => "release delayed messages by a store's clock",
-            Self::StaleRoundAccepted => "release delayed messages in an outdated round",
-            Self::WaitingMessagesTrimmed => "trim delayed messages that are still waiting",
-            Self::NewVotersGetSomeGroups => "spread the groups over added voter nodes",
-            Self::GainedBucketHasNoIndex => "gain a bucket at the group's cursor, without its index",
-            Self::LeaverLogsStayOpen => "never close a leaver's logs",
-            Self::LeaverFencedAsReplaced => "fence a leaver like a replaced store",
-            Self::LeaverIsNoSource => "forget a leaver at the switch",
-            Self::LeaverDrainedAtOnce => "close a leaver's logs before its records are ordered",
-            Self::LearnerCountsForLocal => "count a learner's copy for LOCAL",
-            Self::StreamSurvivesSwitch => "continue a push stream across the switch",
-            Self::LeaverAcceptsPushes => "accept pushes on a leaver",
-            Self::DroppedIndexKept => "keep the rows of a dropped bucket",
-            Self::SpaceNotReclaimed => "delete a bucket without reclaiming its space",
-            Self::BucketTableIgnored => "ignore the bucket table",
-            Self::LostDatacenterKnownByPosition => "identify a lost datacenter by its position",
-            Self::TwoDatacentersNeedOne => "order in one datacenter after shrinking to two",
-            Self::TimeNeedsThreeDatacenters => "stop commit time with fewer than three clocks",
-            Self::EverywhereOmitsAddedDatacenter => "leave an added datacenter out of EVERYWHERE",
-            Self::TakenNameAccepted => "leases: accept a global name that another topic has",
-            Self::LeasesEndWithStream => "leases: release deliveries when their stream breaks",
-            Self::OutstandingLimitIgnored => "leases: ignore the limit of outstanding messages",
-            Self::KeyDeliveryIgnored => "leases: deliver several messages of a key at once",
-        }
-    }
-}
-
-impl fmt::Display for Mutant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+crate::named_enum! {
+    /// A bug that can be injected into a simulated cluster.
+    pub enum Mutant {
+        /// Stores acknowledge a push before it is on disk.
+        AckBeforeFsync = "ack before fsync",
+        /// Stores report records to voters before they are on disk.
+        ReportBeforeFsync = "report before fsync",
+        /// Records are ordered when two stores of the same datacenter have them.
+        OrderAtOneDatacenter = "order with copies in only one datacenter",
+        /// After a store restarts, reports about the logs of its earlier incarnations are ignored.
+        IgnoreEarlierIncarnations = "ignore logs from before a store's restart",
+        /// A store serves only its own logs to followers.
+        ReplicateOnlyFromOrigin = "replicate only from a log's origin",
+        /// Voters never forward reports on behalf of another voter.
+        OneFixedRouteForReports = "never forward reports through a third voter",
+        /// A new leader proposes old entries again, and records that are already ordered are not skipped.
+        EntryAppliedAsWritten = "apply a repeated entry after a leader change",
+        /// Order events are dropped before two datacenters have stored them.
+        EventsDroppedTooEarly = "drop order events before two datacenters have them",
+        /// A new leader orders a closed log a second time.
+        ClosedLogOrderedAgain = "order a closed log again after a leader change",
+        /// Voters treat an unreachable store as if it had stored everything.
+        UnreachableStoreCountsAsDurable = "count an unreachable store as a durable copy",
+        /// After a takeover, messages that were only delivered count as acknowledged.
+        TakeoverAcksDelivered = "count delivered messages as acknowledged at a takeover",
+        /// Acknowledging an ID also acknowledges all lower IDs.
+        PositionAsHighWaterMark = "acknowledge all lower IDs with an ID",
+        /// A pop acknowledges the previous response, even if the client never received it.
+        PopAcksLastResponse = "acknowledge the previous pop response without its tokens",
+        /// Any sequence number up to the producer's highest counts as a duplicate.
+        DedupeByHighWaterMark = "deduplicate by the highest sequence number",
+        /// Duplicates are detected only if they went through the same coordinator.
+        DedupeByCoordinator = "deduplicate only within one coordinator",
+        /// Deduplication state is dropped while a retry may still be unordered.
+        ProducerForgottenTooEarly = "expire a producer too early",
+        /// A trim also drops the deduplication state of its topic.
+        TrimForgetsProducers = "forget sequence numbers when their messages expire",
+        /// A LOCAL push is acknowledged only after it has been ordered.
+        LocalWaitsForOrder = "delay LOCAL acks until the message is ordered",
+        /// A coordinator appends the records of a request in reverse order.
+        AppendsOutOfOrder = "append a batch in reverse order",
+        /// Every failed push is reported as definitely not stored.
+        FailuresReportedAsNotStored = "report every failed push as not stored",
+        /// Retention uses the leader's wall clock.
+        AgeByTheLeadersClock = "expire messages by the leader's wall clock",
+        /// Records of a topic that their store does not know yet are treated as belonging to a deleted topic.
+        UnknownTopicTakenForDeleted = "treat an unknown topic as deleted",
+        /// Position commits are accepted regardless of their fencing token.
+        FencingTokenIgnored = "ignore the fencing token of a commit",
+        /// Ack tokens from before a seek are still accepted after it.
+        TokensWithoutGeneration = "accept ack tokens from before a seek",
+        /// A store with a full disk accepts a push and then reports it as definitely not stored.
+        DiskFullReportedAsNotStored = "report a push to a full disk as not stored",
+        /// Reports of a store whose disk was destroyed count for its replacement.
+        DestroyedDiskBelieved = "count the reports of a destroyed disk",
+        /// A store that is restored from a backup reuses an incarnation and appends to its old logs.
+        OldLogContinued = "append to an old log after a restore",
+        /// A metadata change returns before the other servers have seen it.
+        ChangeVisibleAtOnce = "return a metadata change before other servers have it",
+        /// Voters do not exchange the progress that they recorded for each other, so a rollback goes unnoticed.
+        PeerProgressIgnored = "ignore the voter progress that peers recorded",
+        /// Unread stream responses do not count against the client's memory budget.
+        UnreadResponsesUncounted = "leave unread responses out of the memory budget",
+        /// Retention uses the wall-clock time that the voters agree on.
+        AgeByTheAgreedClock = "expire messages by the voters' agreed wall clock",
+        /// Commit time stays ahead after a forward clock jump has been corrected.
+        CommitTimeNeverGoesBack = "keep commit time ahead after a clock is corrected",
+        /// Push and pop servers apply new grants, but keep those that were revoked.
+        RevocationsIgnored = "keep grants after they are revoked",
+        /// A stream is authorized only when it opens, so it outlives its permission.
+        StreamsAuthorizedOnce = "authorize a stream only when it opens",
+        /// A position commit that has failed counts as successful, so it opens the commit window.
+        FailedCommitOpensWindow = "keep delivering after a failed commit",
+        /// A new dispatcher knows only the position, and not the acknowledgements after it.
+        TakeoverKeepsOnlyPosition = "job queue: keep only the position at a takeover",
+        /// The position group does not store retry delays.
+        RetryDelayNotCommitted = "job queue: forget retry delays at a takeover",
+        /// A new dispatcher starts every retry delay from the beginning.
+        RetryDelayRestarts = "job queue: restart retry delays at a takeover",
+        /// A dispatcher ignores the subscription's limit on the processing time.
+        ProcessingTimeUnlimited = "job queue: extend ack deadlines without a limit",
+        /// A commit without changes does not count as a use of the subscription.
+        RenewalIgnored = "job queue: count only acknowledgements as use",
+        /// A redriven message has no recipient, so every subscription receives it.
+        RedriveReachesEveryone = "deliver a redriven message to every subscription",
+        /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
+        RedriveSkippedByRecipient = "skip a redriven message in its own subscription",
+        /// A dispatcher that takes over a subscription does not apply its filter.
+        FilterLostAtTakeover = "ignore the filter after a takeover",
+        /// A voter reports its own wall clock as the commit time, by which TTLs are set and judged.
+        TtlByOneVotersClock = "judge TTLs by one voter's wall clock",
+        /// The source of an index copy ignores the receiver's cursors, and sends all history.
+        IndexCopiedFromTheStart = "copy the whole index after an absence",
+        /// A scrubbing pass ends after its first page, so most data is never verified.
+        ScrubEndsEarly = "end a scrubbing pass after its first page",
+        /// A restored message gets the topic's next ID, even if that is not its original ID.
+        RestoreIgnoresOriginalIds = "restore a message under any ID",
+        /// A restored message has the commit time of the restore.
+        RestoreLosesCommitTimes = "restore a message without its commit time",
+        /// A restored topic has no deduplication state for the producers of its messages.
+        RestoreLosesProducers = "restore a topic without its producer state",
+        /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
+        ReleaseTimeUnchecked = "release delayed messages by a store's clock",
+        /// A round that was computed from an old state takes effect, so it releases messages again.
+        StaleRoundAccepted = "release delayed messages in an outdated round",
+        /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
+        WaitingMessagesTrimmed = "trim delayed messages that are still waiting",
+        /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
+        NewVotersGetSomeGroups = "spread the groups over added voter nodes",
+        /// A store that gains a bucket of a group that it already follows receives no index for it.
+        GainedBucketHasNoIndex = "gain a bucket at the group's cursor, without its index",
+        /// The origin logs of a leaver are never closed, because the store keeps running.
+        LeaverLogsStayOpen = "never close a leaver's logs",
+        /// A leaver is fenced like a replaced store, which also ends its logs in the buckets that it keeps.
+        LeaverFencedAsReplaced = "fence a leaver like a replaced store",
+        /// A leaver serves no records from the switch on.
+        LeaverIsNoSource = "forget a leaver at the switch",
+        /// A leaver reports that it is drained although it has unordered records.
+        LeaverDrainedAtOnce = "close a leaver's logs before its records are ordered",
+        /// A learner's copy counts toward a LOCAL acknowledgement.
+        LearnerCountsForLocal = "count a learner's copy for LOCAL",
+        /// A push stream continues with the new coordinator after the switch.
+        StreamSurvivesSwitch = "continue a push stream across the switch",
+        /// A leaver accepts the pushes of a push server that has an old map.
+        LeaverAcceptsPushes = "accept pushes on a leaver",
+        /// A store does not delete the index rows of a bucket that it has dropped.
+        DroppedIndexKept = "keep the rows of a dropped bucket",
+        /// A store deletes a dropped bucket, but leaves its space to the usual cleaning.
+        SpaceNotReclaimed = "delete a bucket without reclaiming its space",
+        /// Voters place buckets by rendezvous hashing, even if the map has a table.
+        BucketTableIgnored = "ignore the bucket table",
+        /// Voters remember a lost datacenter by its position, which another one takes after its removal.
+        LostDatacenterKnownByPosition = "identify a lost datacenter by its position",
+        /// After a cluster has shrunk to two datacenters, two stores of one suffice for an ID.
+        TwoDatacentersNeedOne = "order in one datacenter after shrinking to two",
+        /// Commit time and retention time stop when fewer than three datacenters remain.
+        TimeNeedsThreeDatacenters = "stop commit time with fewer than three clocks",
+        /// An EVERYWHERE push does not wait for a datacenter that was added.
+        EverywhereOmitsAddedDatacenter = "leave an added datacenter out of EVERYWHERE",
+        /// `Subscribe` succeeds although a subscription to another topic has the global name.
+        TakenNameAccepted = "leases: accept a global name that another topic has",
+        /// A stream that breaks releases its deliveries, although its client has asked to keep them.
+        LeasesEndWithStream = "leases: release deliveries when their stream breaks",
+        /// A stream is limited only by its credit, and not by the number of messages that it holds.
+        OutstandingLimitIgnored = "leases: ignore the limit of outstanding messages",
+        /// A dispatcher gives a client several messages of a key, although the subscription allows one at a time.
+        KeyDeliveryIgnored = "leases: deliver several messages of a key at once",
     }
 }
 

@@ -13,8 +13,9 @@ use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::Role;
 use trunkline_wire::v1::{AckLevel, Message, PushRequest, push_service};
 
-use crate::check::{CORRUPTION_IS_REPAIRED, Violation};
+use crate::check::CORRUPTION_IS_REPAIRED;
 use crate::cluster::Cluster;
+use crate::oracle::Violation;
 use crate::plan::index;
 use crate::services::{Options, PortHooks};
 use crate::simulation::World;

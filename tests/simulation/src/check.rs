@@ -22,26 +22,9 @@ mod i8_producer_order;
 mod i8b_real_time_order;
 mod i9_truthful_errors;
 
-use std::fmt;
-
 use trunkline_types::invariants::{self, Invariant};
 
-use crate::oracle::RunRecord;
-
-/// A violation of an invariant or guarantee.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violation {
-    /// The invariant that was violated.
-    pub invariant: Invariant,
-    /// A human-readable description of the evidence.
-    pub description: String,
-}
-
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.invariant, self.description)
-    }
-}
+use crate::oracle::{RunRecord, Violation};
 
 /// The result of a checker: one sentence per violation.
 type Findings = Vec<String>;
@@ -79,19 +62,19 @@ pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {
     name: "duplicates are bounded",
     description: "A dispatcher that is cut off delivers at most one commit window of further messages.",
 };
-/// Checked by [`crate::job_queue`], because it needs a large backlog.
+/// Checked by [`crate::features`].
 pub(crate) const SUBSCRIPTION_TIMERS_HOLD: Invariant = Invariant {
     id: "G12",
     name: "subscription timers hold",
     description: "A delayed message stops no other, and returns on time. Extensions end at their limit. Only an idle subscription is deleted.",
 };
-/// Checked by [`crate::leases`].
+/// Checked by [`crate::features`].
 pub(crate) const GLOBAL_NAMES_ARE_UNIQUE: Invariant = Invariant {
     id: "G13",
     name: "global names are unique",
     description: "At most one subscription has a global consumer name, and a lookup by that name finds it.",
 };
-/// Checked by [`crate::leases`].
+/// Checked by [`crate::features`].
 pub(crate) const LEASES_HOLD: Invariant = Invariant {
     id: "G14",
     name: "leases hold",
@@ -108,7 +91,7 @@ const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     name: "catch-up is incremental",
     description: "An index copy transfers the order only of records that the store has missed, also after a restart.",
 };
-/// Checked by [`crate::backup`], because it gives two topics the same messages.
+/// Checked by [`crate::features`].
 pub(crate) const RESTORE_MATCHES_BACKUP: Invariant = Invariant {
     id: "G9",
     name: "a restore matches its backup",
@@ -140,12 +123,12 @@ const CHECKS: [(Invariant, Check); 17] = [
     (CHANGES_COMPLETE, g10_changes_complete::check),
 ];
 
-/// Runs all checkers on `record` and returns the violations.
+/// Runs all checkers on `record`. Returns their violations, and those that the feature workloads have found.
 pub fn all(record: &RunRecord) -> Vec<Violation> {
     let found = CHECKS.iter().flat_map(|(invariant, check)| {
         check(record).into_iter().map(|description| Violation { invariant: *invariant, description })
     });
-    found.collect()
+    found.chain(record.violations.iter().cloned()).collect()
 }
 
 /// Returns whether `finding` is the text of a [`Violation`], and not a panic or a logged error.

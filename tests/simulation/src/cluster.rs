@@ -43,6 +43,8 @@ pub struct Cluster {
     running: BTreeMap<String, RunningNode>,
     /// The nodes whose machines were removed. Their names can be used again.
     removed: BTreeSet<String>,
+    /// The errors of the machines' wall clocks, in milliseconds.
+    clock_offsets_ms: BTreeMap<String, i64>,
     /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
 }
@@ -140,6 +142,7 @@ impl Cluster {
             nodes: nodes.into_iter().map(|node| (node.name.clone(), node)).collect(),
             running: BTreeMap::new(),
             removed: BTreeSet::new(),
+            clock_offsets_ms: BTreeMap::new(),
             clients: world.network.process("clients", &map.datacenters[0].name),
         }
     }
@@ -262,12 +265,13 @@ impl Cluster {
     /// Panics if the node is already running.
     pub fn start_node(&mut self, name: &str) {
         assert!(!self.running.contains_key(name), "{name} is already running");
-        let node = &self.nodes[name];
+        let (node, clock_offset_ms) = (&self.nodes[name], self.clock_offset_ms(name));
         let disk = self.disks.get_mut(name).expect("every node has a disk");
         disk.starts += 1;
         self.world.log(format_args!("{name} starts, {}", disk.starts));
         let storage = disk.storage.reopen();
         let started = SimulatedNode::start(&self.world.network, &disk.map.get(), node, disk.starts);
+        started.process.set_clock_offset_ms(clock_offset_ms);
         let address = node.address.clone();
         let learner = disk.map.updater(started.map_sender(), self.map.clone());
         storage.crash_with(&started.process, disk.random.clone());
@@ -375,6 +379,17 @@ impl Cluster {
     /// Returns the process of a running node, for example to pause it.
     pub fn process(&self, name: &str) -> Option<&SimulatedProcess> {
         self.running.get(name).map(|running| &running.node.process)
+    }
+
+    /// Sets the error of a machine's wall clock, which also applies after a restart.
+    pub fn set_clock_offset_ms(&mut self, name: &str, offset_ms: i64) {
+        self.clock_offsets_ms.insert(name.to_owned(), offset_ms);
+        self.process(name).inspect(|process| process.set_clock_offset_ms(offset_ms));
+    }
+
+    /// Returns the error that [`Cluster::set_clock_offset_ms`] has set, or 0.
+    pub fn clock_offset_ms(&self, name: &str) -> i64 {
+        self.clock_offsets_ms.get(name).copied().unwrap_or(0)
     }
 
     /// Asserts that no running node has exited on its own.

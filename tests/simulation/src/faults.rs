@@ -10,119 +10,70 @@ mod remote_replica_lost;
 mod stale_map;
 mod voter_restored;
 
-use std::fmt;
+use std::time::Duration;
 
 pub use inject::Injector;
 pub use operator::{Case, Operation, Operator};
 
 use crate::plan::Topology;
 
-/// A kind of fault. Every fault is undone after some time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum FaultKind {
-    /// A node crashes, loses a random suffix of its unsynced writes, and restarts.
-    Crash,
-    /// A node is suspended.
-    Pause,
-    /// The link between two nodes is cut.
-    CutNodes,
-    /// A datacenter is cut off from one other datacenter or from all others.
-    CutDatacenters,
-    /// Traffic from or to a node or datacenter is blocked in one direction.
-    OneWay,
-    /// A link has extra latency.
-    SlowLink,
-    /// A link loses messages.
-    MessageLoss,
-    /// Two datacenters are cut off from each other, but both can reach a third.
-    Bridge,
-    /// All nodes of a datacenter crash and restart.
-    Outage,
-    /// A datacenter has a second outage soon after the first.
-    OutageTwice,
-    /// A second outage hits the same or another datacenter while the first is catching up.
-    OutageInCatchUp,
-    /// A voter is down for so long that it needs a snapshot.
-    VoterAway,
-    /// A store is down until the voters have dropped the order events that it needs.
-    StoreAway,
-    /// The relay of some buckets crashes, pauses or is cut off while it replicates.
-    RelaySwitch,
-    /// The leader of an ordering group crashes, pauses or is cut off.
-    LeaderChange,
-    /// The wall clocks of one or more nodes jump.
-    ClockJump,
-    /// A store's disk is full.
-    DiskFull,
-    /// A node's disk is lost, and a new node replaces it.
-    DiskLost,
-    /// A store restarts from an older copy of its directory.
-    DirectoryRestored,
-    /// The only store that replicates another datacenter's messages loses its disk.
-    OnlyRemoteReplicaLost,
-    /// A voter starts on a copy of its directory, which is usually stale.
-    VoterRestored,
-    /// Some nodes receive the next versions of the cluster map late.
-    StaleMap,
-    /// All disks of a datacenter are destroyed. Only the operator injects this fault, because it must remove the
-    /// datacenter afterwards.
-    DatacenterLost,
+trunkline_testkit::named_enum! {
+    /// A kind of fault. Every fault is undone after some time.
+    pub enum FaultKind {
+        /// A node crashes, loses a random suffix of its unsynced writes, and restarts.
+        Crash = "crash",
+        /// A node is suspended.
+        Pause = "pause",
+        /// The link between two nodes is cut.
+        CutNodes = "cut between nodes",
+        /// A datacenter is cut off from one other datacenter or from all others.
+        CutDatacenters = "cut between datacenters",
+        /// Traffic from or to a node or datacenter is blocked in one direction.
+        OneWay = "one-way loss",
+        /// A link has extra latency.
+        SlowLink = "slow link",
+        /// A link loses messages.
+        MessageLoss = "lost messages",
+        /// Two datacenters are cut off from each other, but both can reach a third.
+        Bridge = "bridge",
+        /// All nodes of a datacenter crash and restart.
+        Outage = "datacenter outage",
+        /// A datacenter has a second outage soon after the first.
+        OutageTwice = "outage twice in a row",
+        /// A second outage hits the same or another datacenter while the first is catching up.
+        OutageInCatchUp = "outage during catch-up",
+        /// A voter is down for so long that it needs a snapshot.
+        VoterAway = "voter down",
+        /// A store is down until the voters have dropped the order events that it needs.
+        StoreAway = "store down",
+        /// The relay of some buckets crashes, pauses or is cut off while it replicates.
+        RelaySwitch = "relay switch",
+        /// The leader of an ordering group crashes, pauses or is cut off.
+        LeaderChange = "leader change",
+        /// The wall clocks of one or more nodes jump.
+        ClockJump = "clock jump",
+        /// A store's disk is full.
+        DiskFull = "disk full",
+        /// A node's disk is lost, and a new node replaces it.
+        DiskLost = "disk lost",
+        /// A store restarts from an older copy of its directory.
+        DirectoryRestored = "directory restored",
+        /// The only store that replicates another datacenter's messages loses its disk.
+        OnlyRemoteReplicaLost = "only remote replica lost",
+        /// A voter starts on a copy of its directory, which is usually stale.
+        VoterRestored = "voter restored",
+        /// Some nodes receive the next versions of the cluster map late.
+        StaleMap = "stale map",
+        /// All disks of a datacenter are destroyed. Only the operator injects this fault, because it must remove the
+        /// datacenter afterwards.
+        DatacenterLost = "datacenter lost",
+    }
 }
 
 impl FaultKind {
-    /// All kinds of faults that an injector selects.
-    pub const ALL: [Self; 22] = [
-        Self::Crash,
-        Self::Pause,
-        Self::CutNodes,
-        Self::CutDatacenters,
-        Self::OneWay,
-        Self::SlowLink,
-        Self::MessageLoss,
-        Self::Bridge,
-        Self::Outage,
-        Self::OutageTwice,
-        Self::OutageInCatchUp,
-        Self::VoterAway,
-        Self::StoreAway,
-        Self::RelaySwitch,
-        Self::LeaderChange,
-        Self::ClockJump,
-        Self::DiskFull,
-        Self::DiskLost,
-        Self::DirectoryRestored,
-        Self::OnlyRemoteReplicaLost,
-        Self::VoterRestored,
-        Self::StaleMap,
-    ];
-
-    /// Returns the human-readable name that reports use.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Crash => "crash",
-            Self::Pause => "pause",
-            Self::CutNodes => "cut between nodes",
-            Self::CutDatacenters => "cut between datacenters",
-            Self::OneWay => "one-way loss",
-            Self::SlowLink => "slow link",
-            Self::MessageLoss => "lost messages",
-            Self::Bridge => "bridge",
-            Self::Outage => "datacenter outage",
-            Self::OutageTwice => "outage twice in a row",
-            Self::OutageInCatchUp => "outage during catch-up",
-            Self::VoterAway => "voter down",
-            Self::StoreAway => "store down",
-            Self::RelaySwitch => "relay switch",
-            Self::LeaderChange => "leader change",
-            Self::ClockJump => "clock jump",
-            Self::DiskFull => "disk full",
-            Self::DiskLost => "disk lost",
-            Self::DirectoryRestored => "directory restored",
-            Self::OnlyRemoteReplicaLost => "only remote replica lost",
-            Self::VoterRestored => "voter restored",
-            Self::StaleMap => "stale map",
-            Self::DatacenterLost => "datacenter lost",
-        }
+    /// Returns the kinds of faults that an injector selects.
+    pub fn injected() -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(|kind| *kind != Self::DatacenterLost)
     }
 
     /// Returns whether this fault can destroy records that a store has fsynced.
@@ -131,6 +82,24 @@ impl FaultKind {
             self,
             Self::DiskLost | Self::DirectoryRestored | Self::OnlyRemoteReplicaLost | Self::DatacenterLost
         )
+    }
+
+    /// Returns how long this fault can hold up a message between running nodes, or `None` if it delays none.
+    pub fn message_delay_max(self) -> Option<Duration> {
+        match self {
+            Self::Pause | Self::LeaderChange | Self::RelaySwitch => {
+                Some(Duration::from_millis(nodes::PAUSE_MS_MAX))
+            }
+            // A link that stalls for longer is reset.
+            Self::CutNodes
+            | Self::CutDatacenters
+            | Self::OneWay
+            | Self::SlowLink
+            | Self::MessageLoss
+            | Self::Bridge
+            | Self::OnlyRemoteReplicaLost => Some(Duration::from_millis(links::SLOW_MS_MAX)),
+            _ => None,
+        }
     }
 
     /// Returns whether this fault can be injected into `topology`.
@@ -144,11 +113,5 @@ impl FaultKind {
             Self::VoterRestored => topology.can_lose_a_voter(),
             _ => true,
         }
-    }
-}
-
-impl fmt::Display for FaultKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
     }
 }

@@ -14,18 +14,16 @@
 //! - [`run`]: runs a phase with faults, a phase without new faults, a full recovery, and the checks.
 //! - [`plan`]: the topology, workload and faults that a seed selects.
 //! - [`faults`]: fault injection, and the operator that resizes the cluster.
-//! - [`load`]: the simulated clients.
+//! - [`load`]: the clients of the basic load.
+//! - [`features`]: the workloads of filters, TTLs, delays, redrives, job queues, leases and backups, with their checks.
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.
 //! - [`rare`]: counts how often hard-to-reach states occur.
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! [`slow_clients`] is a separate scenario, because it needs the real transport. So are [`replaced_dispatcher`] and
-//! [`job_queue`], because they need a large backlog, [`redrive`], because it gives one message several IDs, [`bit_rot`],
-//! because its messages must not be read, and [`backup`], because it gives two topics the same messages.
-//! [`skips`] is separate because its subscriptions do not receive every message, and [`delays`] because it does not
-//! keep the order of pushes. [`leases`] uses subscriptions as Google's client libraries do.
+//! Three scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! and the messages of [`bit_rot`] must not be read.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -34,15 +32,12 @@ compile_error!(
     "the simulator needs `--cfg tokio_unstable`: unset RUSTFLAGS, which overrides .cargo/config.toml, or add the flag to it"
 );
 
-pub mod backup;
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;
-pub mod delays;
 pub mod faults;
+pub mod features;
 pub mod history;
-pub mod job_queue;
-pub mod leases;
 pub mod load;
 pub mod log_capture;
 pub mod oracle;
@@ -50,14 +45,12 @@ pub mod pipes;
 pub mod plan;
 pub mod raft;
 pub mod rare;
-pub mod redrive;
 pub mod replaced_dispatcher;
 pub mod report;
 mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;
-pub mod skips;
 pub mod slow_clients;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.

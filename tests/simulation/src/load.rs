@@ -14,6 +14,7 @@ mod stream_publisher;
 mod subscriber;
 mod time_read;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -48,7 +49,7 @@ const RECEIPTS: usize = 30;
 pub struct Load {
     shared: Arc<LoadContext>,
     access: Arc<AccessLoad>,
-    _tasks: Vec<TaskGuard>,
+    tasks: Cell<Vec<TaskGuard>>,
 }
 
 impl fmt::Debug for Load {
@@ -162,13 +163,18 @@ impl Load {
             tasks.push(process.spawn("reader", task).abort_on_drop());
         }
         let access = AccessLoad::start(&shared, cluster, &mut tasks);
-        Self { shared, access, _tasks: tasks }
+        Self { shared, access, tasks: Cell::new(tasks) }
     }
 
     /// Grants and revokes permissions once more, and waits until every datacenter has applied both changes. All nodes
     /// must have recovered.
     pub async fn finish_access(&self) {
         self.access.finish().await;
+    }
+
+    /// Stops all clients.
+    pub fn stop(&self) {
+        self.tasks.take();
     }
 
     /// Stops new pushes. Pushes in flight run to completion.

@@ -10,6 +10,7 @@ mod disks;
 mod ephemeral;
 mod placements;
 mod record;
+mod results;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub use record::{
     PushOutcome, ReportedPosition, ResolvedReceipt, RestoreOutcome, RewoundSubscription, RunRecord, Sighting,
     Subscription, TimeRead, TopicMessageId, VoterRestore,
 };
+pub use results::{Feature, Violation};
 
 use crate::simulation::World;
 
@@ -91,8 +93,10 @@ impl Oracle {
     /// cancellation would delete.
     pub fn counted_copies(&self, record: &RunRecord, message: MessageNumber) -> Copies {
         let (mut copies, map) = (self.disks.copies(message), self.maps.borrow().clone());
-        if let Some(push) = record.push(message).filter(|_| map.change.is_some()) {
-            for (store, role) in holders(&map, self.bucket(push.topic)) {
+        let bucket = record.push(message).map(|push| self.bucket(push.topic));
+        let bucket = bucket.or_else(|| record.other_messages.get(&message).copied());
+        if let Some(bucket) = bucket.filter(|_| map.change.is_some()) {
+            for (store, role) in holders(&map, bucket) {
                 if role == BucketRole::Learner {
                     copies.0.retain(|copy| Some(*copy) != record.deployment.store_index(store));
                 }

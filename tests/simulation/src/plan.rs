@@ -56,6 +56,10 @@ pub struct Plan {
     pub small_limits: bool,
     /// The retention of the short-retention topic.
     pub short_retention: Duration,
+    /// Whether the [feature workloads](crate::features) run beside the basic load.
+    pub uses_features: bool,
+    /// Whether most wall clocks are wrong throughout the fault phase.
+    pub skewed_clocks: bool,
     /// How the operator changes the cluster, or `None` if it keeps its shape.
     pub resizing: Option<Resizing>,
 }
@@ -65,11 +69,11 @@ pub struct Plan {
 pub enum Profile {
     /// The seed decides whether the cluster is resized.
     Mixed,
-    /// The cluster keeps its shape.
-    Fixed,
+    /// The cluster keeps its shape, and has only the basic load.
+    Basic,
     /// The cluster is resized under random faults.
     Resize,
-    /// A script selects the changes and the faults.
+    /// A script selects the changes and the faults. The cluster has only the basic load.
     Case(Case),
 }
 
@@ -206,11 +210,11 @@ impl Plan {
     /// Generates a plan from `random`.
     pub fn new(random: &Random, profile: Profile) -> Self {
         let (topology, resize) = (Topology::new(&random.fork("topology")), random.fork("resize"));
-        match profile {
+        let plan = match profile {
             Profile::Mixed if resize.fork("share").one_in(RESIZE_ONE_IN) => {
                 Self::resizing(random, &resize, topology)
             }
-            Profile::Mixed | Profile::Fixed => Self::fixed(random, topology, 2),
+            Profile::Mixed | Profile::Basic => Self::fixed(random, topology, 2),
             Profile::Resize => Self::resizing(random, &resize, topology),
             Profile::Case(case) => {
                 let mut plan = Self::resizing(random, &resize, topology);
@@ -226,7 +230,9 @@ impl Plan {
                     ..plan
                 }
             }
-        }
+        };
+        let uses_features = matches!(profile, Profile::Mixed | Profile::Resize);
+        Self { uses_features, skewed_clocks: uses_features && random.fork("skew").one_in(2), ..plan }
     }
 
     /// Generates a plan whose clients and faults cover all datacenters, although the cluster may start with fewer.
@@ -267,8 +273,7 @@ impl Plan {
         let producers = producers(&random.fork("producers"), &topology, topics);
         let replayers = replayers(&random.fork("replayers"), &topology, topics);
         let random = random.fork("faults");
-        let candidates = FaultKind::ALL
-            .into_iter()
+        let candidates = FaultKind::injected()
             .filter(|kind| !DISK_LOSS_KINDS.contains(kind) && *kind != FaultKind::StaleMap);
         let mut kinds: Vec<FaultKind> = candidates.filter(|kind| kind.is_possible_in(&topology)).collect();
         let wanted = usize::try_from(KINDS_MIN + random.below(KINDS_MORE)).unwrap_or(3);
@@ -299,6 +304,8 @@ impl Plan {
             lasting_failure,
             small_limits,
             short_retention,
+            uses_features: false,
+            skewed_clocks: false,
             resizing: None,
         }
     }
@@ -495,7 +502,7 @@ impl fmt::Display for Plan {
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers; faults: {}; then {}",
+            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers; faults: {}{}; then {}",
             datacenters.join(" "),
             groups.0,
             groups.1,
@@ -505,6 +512,7 @@ impl fmt::Display for Plan {
             self.publishers.len(),
             self.producers.len(),
             kinds.join(", "),
+            if self.skewed_clocks { ", skewed clocks" } else { "" },
             match self.lasting_failure {
                 LastingFailure::Nothing => "all nodes recover",
                 LastingFailure::Store => "a store stays down",

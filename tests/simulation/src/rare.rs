@@ -2,7 +2,6 @@
 //! run reached them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,107 +11,50 @@ use crate::cluster::Cluster;
 use crate::log_capture::LogEvent;
 use crate::oracle::{MessageNumber, Mode, Oracle, PushAttempt, RunRecord, Subscription};
 
-/// A hard-to-reach state that a campaign must cover.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RareState {
-    /// A store switched a log's source from a local replica to one across the WAN.
-    RelaySwitched,
-    /// A store that was down copied the index from another store.
-    IndexCopied,
-    /// The log of a dead coordinator was replicated from its sibling.
-    DeadOriginFinished,
-    /// A message from a failed or isolated datacenter was ordered after messages that were pushed later
-    /// elsewhere.
-    StragglerOrdered,
-    /// A leader stepped down with proposals in flight.
-    LeaderChangedInFlight,
-    /// A subscription changed dispatchers with unacknowledged deliveries.
-    DispatcherMoved,
-    /// Reports reached the leader through a third datacenter.
-    ThirdDatacenter,
-    /// A voter installed a Raft snapshot.
-    SnapshotInstalled,
-    /// A reader received an expired range.
-    Expired,
-    /// A store skipped records that were trimmed while it was down.
-    TrimmedRecordsSkipped,
-    /// The recreated topic was deleted while it was in use.
-    TopicDeletedInUse,
-    /// A duplicate that was pushed through another datacenter got no ID.
-    DuplicateElsewhere,
-    /// A retry was reported as a duplicate after its original was purged.
-    DuplicateOfExpired,
-    /// A message was moved to the dead-letter topic.
-    DeadLetter,
-    /// A large payload was pushed and fetched in chunks.
-    LargeFetched,
-    /// A subscription was rewound while a client popped it.
-    SeekWhilePopping,
-    /// A key moved from one client to another.
-    KeyPassedOn,
-    /// A subscription in IMMEDIATE mode delivered messages.
-    AtMostOnce,
-    /// A voter with a lost disk was replaced.
-    VoterReplaced,
-    /// A store with a lost disk was replaced.
-    StoreReplaced,
-}
-
-impl RareState {
-    /// All rare states.
-    pub const ALL: [Self; 20] = [
-        Self::RelaySwitched,
-        Self::IndexCopied,
-        Self::DeadOriginFinished,
-        Self::StragglerOrdered,
-        Self::LeaderChangedInFlight,
-        Self::DispatcherMoved,
-        Self::ThirdDatacenter,
-        Self::SnapshotInstalled,
-        Self::Expired,
-        Self::TrimmedRecordsSkipped,
-        Self::TopicDeletedInUse,
-        Self::DuplicateElsewhere,
-        Self::DuplicateOfExpired,
-        Self::DeadLetter,
-        Self::LargeFetched,
-        Self::SeekWhilePopping,
-        Self::KeyPassedOn,
-        Self::AtMostOnce,
-        Self::VoterReplaced,
-        Self::StoreReplaced,
-    ];
-
-    /// Returns the human-readable name that reports use.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::RelaySwitched => "relay changed during replication",
-            Self::IndexCopied => "index copied after downtime",
-            Self::DeadOriginFinished => "failed origin's log copied from its sibling",
-            Self::StragglerOrdered => "backlog ordered after newer messages",
-            Self::LeaderChangedInFlight => "leader changed with proposals in flight",
-            Self::DispatcherMoved => "dispatcher moved with deliveries outstanding",
-            Self::ThirdDatacenter => "reports forwarded through a third datacenter",
-            Self::SnapshotInstalled => "snapshot installed",
-            Self::Expired => "reader received an expired range",
-            Self::TrimmedRecordsSkipped => "trimmed records skipped after downtime",
-            Self::TopicDeletedInUse => "topic deleted during pushes",
-            Self::DuplicateElsewhere => "duplicate detected across datacenters",
-            Self::DuplicateOfExpired => "retry of an expired message deduplicated",
-            Self::DeadLetter => "message dead-lettered",
-            Self::LargeFetched => "payload pushed and fetched in chunks",
-            Self::SeekWhilePopping => "seek during pops",
-            Self::KeyPassedOn => "key moved to another client",
-            Self::AtMostOnce => "delivery in immediate ack mode",
-            Self::VoterReplaced => "voter replaced",
-            Self::StoreReplaced => "store replaced",
-        }
-    }
-}
-
-impl fmt::Display for RareState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
+trunkline_testkit::named_enum! {
+    /// A hard-to-reach state that a campaign must cover.
+    pub enum RareState {
+        /// A store switched a log's source from a local replica to one across the WAN.
+        RelaySwitched = "relay changed during replication",
+        /// A store that was down copied the index from another store.
+        IndexCopied = "index copied after downtime",
+        /// The log of a dead coordinator was replicated from its sibling.
+        DeadOriginFinished = "failed origin's log copied from its sibling",
+        /// A message from a failed or isolated datacenter was ordered after messages that were pushed later
+        /// elsewhere.
+        StragglerOrdered = "backlog ordered after newer messages",
+        /// A leader stepped down with proposals in flight.
+        LeaderChangedInFlight = "leader changed with proposals in flight",
+        /// A subscription changed dispatchers with unacknowledged deliveries.
+        DispatcherMoved = "dispatcher moved with deliveries outstanding",
+        /// Reports reached the leader through a third datacenter.
+        ThirdDatacenter = "reports forwarded through a third datacenter",
+        /// A voter installed a Raft snapshot.
+        SnapshotInstalled = "snapshot installed",
+        /// A reader received an expired range.
+        Expired = "reader received an expired range",
+        /// A store skipped records that were trimmed while it was down.
+        TrimmedRecordsSkipped = "trimmed records skipped after downtime",
+        /// The recreated topic was deleted while it was in use.
+        TopicDeletedInUse = "topic deleted during pushes",
+        /// A duplicate that was pushed through another datacenter got no ID.
+        DuplicateElsewhere = "duplicate detected across datacenters",
+        /// A retry was reported as a duplicate after its original was purged.
+        DuplicateOfExpired = "retry of an expired message deduplicated",
+        /// A message was moved to the dead-letter topic.
+        DeadLetter = "message dead-lettered",
+        /// A large payload was pushed and fetched in chunks.
+        LargeFetched = "payload pushed and fetched in chunks",
+        /// A subscription was rewound while a client popped it.
+        SeekWhilePopping = "seek during pops",
+        /// A key moved from one client to another.
+        KeyPassedOn = "key moved to another client",
+        /// A subscription in IMMEDIATE mode delivered messages.
+        AtMostOnce = "delivery in immediate ack mode",
+        /// A voter with a lost disk was replaced.
+        VoterReplaced = "voter replaced",
+        /// A store with a lost disk was replaced.
+        StoreReplaced = "store replaced",
     }
 }
 

@@ -12,8 +12,9 @@ use tokio::time::{Instant, sleep};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service, push_service};
 
-use crate::check::{DUPLICATES_ARE_BOUNDED, Violation};
+use crate::check::DUPLICATES_ARE_BOUNDED;
 use crate::cluster::Cluster;
+use crate::oracle::Violation;
 use crate::plan::between;
 use crate::services::{Options, PortHooks};
 use crate::simulation::World;

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use crate::faults::{FaultKind, Operation};
+use crate::oracle::Feature;
 use crate::rare::RareState;
 use crate::run::{ACKED_MIN, RunResults};
 
@@ -26,6 +27,8 @@ pub struct Report {
     changes: BTreeMap<Operation, u64>,
     /// Number of seeds that reached each rare state.
     rare: BTreeMap<RareState, u64>,
+    /// Number of seeds that exercised each feature.
+    features: BTreeMap<Feature, u64>,
     settled_in: Duration,
     /// Seeds whose fault phase was too short or that acknowledged too few messages.
     undersized_seeds: Vec<u64>,
@@ -72,6 +75,9 @@ impl Report {
         for state in outcomes.rare.keys() {
             *self.rare.entry(*state).or_default() += 1;
         }
+        for feature in &outcomes.features {
+            *self.features.entry(*feature).or_default() += 1;
+        }
         if outcomes.acked < ACKED_MIN || outcomes.fault_duration < FAULT_DURATION_MIN {
             self.undersized_seeds.push(seed);
         }
@@ -102,21 +108,29 @@ impl Report {
         for state in RareState::ALL {
             let _ = writeln!(text, "  {:<46} {:>6} seeds", state.name(), times(&self.rare, state));
         }
+        for feature in Feature::ALL {
+            let _ = writeln!(text, "  {:<46} {:>6} seeds", feature.name(), times(&self.features, feature));
+        }
         text
     }
 
-    /// Returns the coverage problems: undersized runs and, given enough seeds, faults and rare states that
-    /// occurred too seldom.
+    /// Returns the coverage problems: undersized runs, features that fewer than half of the seeds exercised and, given
+    /// enough seeds, faults and rare states that occurred too seldom.
     pub fn coverage_gaps(&self) -> Vec<String> {
         let mut rare: Vec<String> = self
             .undersized_seeds
             .iter()
             .map(|seed| format!("seed {seed} was too short or acknowledged too little"))
             .collect();
+        for feature in
+            Feature::ALL.into_iter().filter(|feature| times(&self.features, *feature) < self.seeds as u64 / 2)
+        {
+            rare.push(format!("{feature}: only in {} seeds", times(&self.features, feature)));
+        }
         if self.seeds < SEEDS_MIN {
             return rare;
         }
-        for kind in FaultKind::ALL.into_iter().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
+        for kind in FaultKind::injected().filter(|kind| times(&self.faults, *kind) < FAULT_TIMES_MIN) {
             rare.push(format!("{kind}: only {} times", times(&self.faults, kind)));
         }
         for kind in Operation::ALL.into_iter().filter(|kind| times(&self.changes, *kind) == 0) {
@@ -137,10 +151,22 @@ fn times<K: Ord>(counted: &BTreeMap<K, u64>, key: K) -> u64 {
 mod tests {
     use super::*;
 
+    fn enough() -> RunResults {
+        let features = Feature::ALL.into();
+        RunResults { acked: ACKED_MIN, fault_duration: FAULT_DURATION_MIN, features, ..RunResults::default() }
+    }
+
+    #[test]
+    fn unused_feature_is_a_gap_in_a_short_campaign() {
+        let (mut results, mut report) = (enough(), Report::default());
+        results.features.remove(&Feature::Ttl);
+        (1..=10).for_each(|seed| report.add(seed, &results, 1));
+        assert_eq!(report.coverage_gaps(), ["TTL ended: only in 0 seeds"]);
+    }
+
     #[test]
     fn coverage_gaps_need_enough_seeds() {
-        let enough =
-            RunResults { acked: ACKED_MIN, fault_duration: FAULT_DURATION_MIN, ..RunResults::default() };
+        let enough = enough();
         let mut report = Report::default();
         (1..200).for_each(|seed| report.add(seed, &enough, 1));
         assert_eq!(report.coverage_gaps(), Vec::<String>::new());

@@ -8,22 +8,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use tokio::time::Instant;
 use tracing::Level;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Random, fixture};
 use trunkline_types::{ClusterMap, Node, Role, TopicName};
 
-use crate::check;
 use crate::cluster::Cluster;
 use crate::faults::{FaultKind, Injector, Operation, Operator};
 use crate::load::{FIRST_EPHEMERAL_MESSAGE, Load, initial_policy};
 use crate::log_capture::LogEvent;
-use crate::oracle::{Copies, Deployment, Fault, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord};
+use crate::oracle::{
+    Copies, Deployment, Fault, Feature, MessageNumber, Oracle, PushAttempt, PushOutcome, RunRecord,
+};
 use crate::plan::{LastingFailure, Plan, Profile, index};
 use crate::rare::{RareState, RareStates};
 use crate::services::{NoHooks, PortHooks};
 use crate::simulation::World;
+use crate::{check, features};
 
 /// Interval for polling log events and pushes in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -67,6 +70,8 @@ pub struct RunResults {
     pub changes: BTreeMap<Operation, u64>,
     /// How often each rare state was reached.
     pub rare: BTreeMap<RareState, u64>,
+    /// The features that the run has exercised.
+    pub features: BTreeSet<Feature>,
     /// The longest wait for all messages to be ordered and delivered.
     pub settled_in: Duration,
     /// The invariant violations and logged errors. Empty if the seed passed.
@@ -182,26 +187,42 @@ impl Run {
 
     /// Runs all phases, and returns the time at which the faults ended.
     async fn phases(&self) -> Duration {
+        let clients = features::Clients::new(&self.world, &self.cluster(), &self.oracle);
+        let options = self.plan.options();
+        let workloads =
+            OptionFuture::from(self.plan.uses_features.then(|| features::start(&clients, &options))).await;
+        let basic = async {
+            let faults_ended = self.until_recovery(|| clients.recover()).await;
+            self.settle("after recovery").await;
+            tokio::join!(biased; self.load.read_by_time(QUIESCE_TIME), self.load.finish_access());
+            self.load.read_everything(Duration::from_secs(60)).await;
+            self.inspect_final_placement().await;
+            let copies = self.wait_for_purge().await;
+            self.oracle.with(|record| record.final_copies = copies);
+            self.load.stop();
+            faults_ended
+        };
+        let (faults_ended, _) = tokio::join!(biased; basic, OptionFuture::from(workloads));
+        self.cluster().assert_alive();
+        faults_ended
+    }
+
+    /// Runs the phases with faults, and stops pushing. Calls `on_recovery` when the last failure is over. Returns the time
+    /// at which the random faults ended.
+    async fn until_recovery(&self, on_recovery: impl FnOnce()) -> Duration {
         self.faults().await;
         if self.plan.resizing.as_ref().is_none_or(|resizing| resizing.case.is_none()) {
             self.ensure_enough_acks().await;
         }
         let faults_ended = self.oracle.now();
-        let crashed = self.inject_lasting_failure().await;
-        self.stop_load().await;
-        if let Some(dead) = crashed {
+        if let Some(dead) = self.inject_lasting_failure().await {
+            self.stop_load().await;
             self.settle("during the lasting failure").await;
             self.revive(&dead);
             self.load.resume_pushing();
-            self.stop_load().await;
         }
-        self.settle("after recovery").await;
-        tokio::join!(biased; self.load.read_by_time(QUIESCE_TIME), self.load.finish_access());
-        self.load.read_everything(Duration::from_secs(60)).await;
-        self.inspect_final_placement().await;
-        let copies = self.wait_for_purge().await;
-        self.oracle.with(|record| record.final_copies = copies);
-        self.cluster().assert_alive();
+        on_recovery();
+        self.stop_load().await;
         faults_ended
     }
 
@@ -236,6 +257,9 @@ impl Run {
     async fn faults(&self) {
         let (first, other) = (&self.injector, self.injector.fork("second injector"));
         let until = Instant::now() + self.plan.fault_duration;
+        if self.plan.skewed_clocks {
+            self.injector.fork("skew").skew_clocks();
+        }
         // A node that is down delays a change, so two random injectors would leave time for few changes.
         let second = async {
             match self.plan.resizing {
@@ -254,6 +278,7 @@ impl Run {
             self.oracle.with(|record| record.changes.overdue.push(state));
         }
         self.world.network.heal_all();
+        self.injector.correct_clocks();
         self.world.log("no new faults");
     }
 
@@ -378,6 +403,7 @@ impl Run {
                 faults: faults(record),
                 changes: self.operator.completed(),
                 rare: self.rare.counts(),
+                features: record.features.clone(),
                 settled_in: record.settled.iter().map(|settled| settled.took).max().unwrap_or_default(),
                 failures,
             }
@@ -407,8 +433,7 @@ fn faults(record: &RunRecord) -> BTreeMap<FaultKind, u64> {
 fn observe(world: &World, plan: &Plan, cluster: &Cluster) -> Oracle {
     let map = cluster.map();
     let names = plan.datacenters().iter().map(|&name| name.to_owned()).collect();
-    let mut deployment = Deployment { names, periods: Vec::new() };
-    deployment.record_map(Duration::ZERO, &map);
+    let deployment = Deployment::new(names, &map);
     let bucket = |topic| TopicName::new(plan.topic(topic)).expect("a valid name").bucket(map.buckets);
     let oracle =
         Oracle::new(world, deployment.clone(), cluster.maps(), (0..plan.topics).map(bucket).collect());

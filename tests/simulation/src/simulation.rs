@@ -106,23 +106,28 @@ impl Simulation {
         (history, output)
     }
 
-    /// Runs `scenario` twice with each seed from 1 to `count` and compares the histories. `TRUNKLINE_SEED`
-    /// selects a single seed, and `TRUNKLINE_SEEDS` overrides `count`.
+    /// Runs `scenario` once, with seed 1. With `TRUNKLINE_ALL_SEEDS=1`, runs each seed from 1 to `count` twice, and
+    /// compares the histories. `TRUNKLINE_SEEDS` does the same for another number of seeds, and `TRUNKLINE_SEED` for one.
     ///
     /// # Panics
     /// Panics if a run panics or if two runs with the same seed differ.
     pub fn check<F: Future<Output = ()>>(count: u64, scenario: impl Fn(World) -> F + Sync) {
-        let seeds = seeds(count);
-        let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(seeds.len());
-        let scenario = &scenario;
-        std::thread::scope(|scope| {
-            for first in 0..threads {
-                let thread_seeds: Vec<u64> = seeds.iter().copied().skip(first).step_by(threads).collect();
-                scope.spawn(move || {
-                    thread_seeds.into_iter().for_each(|seed| assert_deterministic(seed, scenario))
-                });
-            }
-        });
+        match requested_seeds(count) {
+            Some(seeds) => assert_all_deterministic(&seeds, &scenario),
+            None => drop(Self::new(1).run(scenario)),
+        }
+    }
+
+    /// Like [`Self::check`], but runs the seeds from 1 to `first` by default, and seed 1 twice.
+    ///
+    /// # Panics
+    /// Panics if a run panics or if two runs with the same seed differ.
+    pub fn check_first<F: Future<Output = ()>>(first: u64, count: u64, scenario: impl Fn(World) -> F + Sync) {
+        if let Some(seeds) = requested_seeds(count) {
+            return assert_all_deterministic(&seeds, &scenario);
+        }
+        assert_deterministic(1, &scenario);
+        (2..=first).for_each(|seed| drop(Self::new(seed).run(&scenario)));
     }
 }
 
@@ -153,11 +158,24 @@ fn assert_deterministic<F: Future<Output = ()>>(seed: u64, scenario: impl Fn(Wor
     }
 }
 
-fn seeds(count: u64) -> Vec<u64> {
+/// Distributes `seeds` over all cores.
+fn assert_all_deterministic<F: Future<Output = ()>>(seeds: &[u64], scenario: &(impl Fn(World) -> F + Sync)) {
+    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get).min(seeds.len());
+    std::thread::scope(|scope| {
+        for first in 0..threads {
+            let own = seeds.iter().skip(first).step_by(threads);
+            scope.spawn(move || own.for_each(|seed| assert_deterministic(*seed, scenario)));
+        }
+    });
+}
+
+/// Returns the seeds that the environment selects for a test with `count` seeds, if it selects any.
+fn requested_seeds(count: u64) -> Option<Vec<u64>> {
     let number = |name: &str| env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
+    let all = number("TRUNKLINE_ALL_SEEDS").filter(|all| *all > 0).map(|_| count);
     match number("TRUNKLINE_SEED") {
-        Some(seed) => vec![seed],
-        None => (1..=number("TRUNKLINE_SEEDS").unwrap_or(count).max(1)).collect(),
+        Some(seed) => Some(vec![seed]),
+        None => Some((1..=number("TRUNKLINE_SEEDS").or(all)?.max(1)).collect()),
     }
 }
 

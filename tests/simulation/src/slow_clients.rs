@@ -20,8 +20,9 @@ use trunkline_types::Role;
 use trunkline_wire::v1::{AckLevel, ConsumeRequest, ConsumeStart, ReadRequest, pop_service};
 use trunkline_wire::{Message, Status};
 
-use crate::check::{SLOW_CLIENTS_ARE_BOUNDED, Violation};
+use crate::check::SLOW_CLIENTS_ARE_BOUNDED;
 use crate::cluster::Cluster;
+use crate::oracle::Violation;
 use crate::pipes::{LinkConfig, Pipes};
 use crate::plan::between;
 use crate::services::{Options, PortHooks};

@@ -10,6 +10,8 @@ use super::Damage;
 
 /// The number of payloads per call of `verify`. It is small, so that a pass takes several calls in a test.
 const PAGE_ROWS: usize = 64;
+/// A large disk has larger pages, because each call adds up the sizes of all remaining payloads.
+const PAGES_MAX: usize = 16;
 
 #[derive(Clone, Debug)]
 struct Payload {
@@ -64,7 +66,7 @@ impl Checksums {
     pub(super) fn verify(&self, cursor: Option<&[u8]>) -> Verified {
         let mut verified = Verified::default();
         let mut rest = self.0.range(cursor.unwrap_or_default().to_vec()..).peekable();
-        for (position, payload) in rest.by_ref().take(PAGE_ROWS) {
+        for (position, payload) in rest.by_ref().take(PAGE_ROWS.max(self.0.len() / PAGES_MAX)) {
             verified.bytes += payload.bytes;
             if payload.is_damaged {
                 let key = Bytes::copy_from_slice(&position[payload.family.name.len() + 1..]);

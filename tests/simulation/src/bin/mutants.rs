@@ -14,10 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{
-    Simulation, World, backup, bit_rot, check, delays, job_queue, leases, redrive, replaced_dispatcher, run,
-    skips, slow_clients,
-};
+use trunkline_simulation::{Simulation, World, bit_rot, check, replaced_dispatcher, run, slow_clients};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -53,13 +50,7 @@ enum Scenario {
     Faults(Profile),
     SlowClients,
     ReplacedDispatcher,
-    JobQueue,
-    Redrive,
-    Skips,
-    Leases,
     BitRot,
-    Backup,
-    Delays,
 }
 
 impl Scenario {
@@ -72,20 +63,22 @@ impl Scenario {
             | Mutant::RetryDelayNotCommitted
             | Mutant::RetryDelayRestarts
             | Mutant::ProcessingTimeUnlimited
-            | Mutant::RenewalIgnored => Self::JobQueue,
-            Mutant::RedriveReachesEveryone | Mutant::RedriveSkippedByRecipient => Self::Redrive,
-            Mutant::FilterLostAtTakeover | Mutant::TtlByOneVotersClock => Self::Skips,
-            Mutant::TakenNameAccepted
+            | Mutant::RenewalIgnored
+            | Mutant::RedriveReachesEveryone
+            | Mutant::RedriveSkippedByRecipient
+            | Mutant::FilterLostAtTakeover
+            | Mutant::TtlByOneVotersClock
+            | Mutant::TakenNameAccepted
             | Mutant::LeasesEndWithStream
             | Mutant::OutstandingLimitIgnored
-            | Mutant::KeyDeliveryIgnored => Self::Leases,
-            Mutant::ScrubEndsEarly => Self::BitRot,
-            Mutant::RestoreIgnoresOriginalIds
+            | Mutant::KeyDeliveryIgnored
+            | Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
-            | Mutant::RestoreLosesProducers => Self::Backup,
-            Mutant::ReleaseTimeUnchecked | Mutant::StaleRoundAccepted | Mutant::WaitingMessagesTrimmed => {
-                Self::Delays
-            }
+            | Mutant::RestoreLosesProducers
+            | Mutant::ReleaseTimeUnchecked
+            | Mutant::StaleRoundAccepted
+            | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
+            Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
@@ -102,7 +95,7 @@ impl Scenario {
             | Mutant::TwoDatacentersNeedOne
             | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
             Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
-            _ => Self::Faults(Profile::Fixed),
+            _ => Self::Faults(Profile::Basic),
         }
     }
 
@@ -111,13 +104,7 @@ impl Scenario {
             Self::Faults(profile) => Box::pin(run::explore_with(world, profile, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
-            Self::JobQueue => Box::pin(job_queue::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
-            Self::Backup => Box::pin(backup::explore_with(world, hooks)).await,
-            Self::Delays => Box::pin(delays::explore_with(world, hooks)).await,
-            Self::Redrive => Box::pin(redrive::explore_with(world, hooks)).await,
-            Self::Leases => Box::pin(leases::explore_with(world, hooks)).await,
-            Self::Skips => Box::pin(skips::explore_with(world, hooks)).await,
         }
     }
 
@@ -147,6 +134,15 @@ fn is_promising(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::OldLogContinued => has(FaultKind::DirectoryRestored),
         Mutant::IndexCopiedFromTheStart => plan.small_limits && has(FaultKind::Outage),
         Mutant::PeerProgressIgnored => has(FaultKind::VoterRestored),
+        Mutant::TtlByOneVotersClock => {
+            plan.skewed_clocks && plan.resizing.is_none() && !has(FaultKind::ClockJump)
+        }
+        Mutant::RetryDelayRestarts => {
+            let excuses =
+                [FaultKind::ClockJump, FaultKind::Outage, FaultKind::OutageTwice, FaultKind::OutageInCatchUp];
+            has(FaultKind::CutDatacenters) && !excuses.into_iter().any(has)
+        }
+        Mutant::RenewalIgnored => plan.kinds.iter().all(|kind| kind.message_delay_max().is_none()),
         _ => true,
     }
 }
@@ -235,7 +231,10 @@ impl Campaign {
         let recorded: Option<u64> = previous.and_then(|row| row.split('|').nth(3)?.trim().parse().ok());
         let (scenario, mut seeds) = (Scenario::of(mutant), Vec::from_iter(1..=self.seeds));
         seeds.sort_by_cached_key(|&seed| {
-            let plan = Plan::of_seed(seed, Profile::Fixed);
+            let plan = Plan::of_seed(
+                seed,
+                if let Scenario::Faults(profile) = scenario { profile } else { Profile::Basic },
+            );
             // More voters make a run several times slower.
             (Some(seed) != recorded, !is_promising(mutant, &plan), plan.topology.voters)
         });

@@ -14,7 +14,7 @@ use trunkline_simulation::run::{RunResults, explore_with};
 use trunkline_simulation::services::NoHooks;
 use trunkline_simulation::{History, Simulation};
 
-/// Every seed that is a multiple of this runs twice, to check that it is deterministic.
+/// One seed in this many, starting with seed 1, runs twice, to check that it is deterministic.
 const DETERMINISM_CHECK_INTERVAL: u64 = 20;
 
 const USAGE: &str = "sim [--resize | --case NAME] [--seeds N] [--first N] [--threads N] | sim [--resize | --case NAME] --seed N";
@@ -133,7 +133,7 @@ impl Campaign {
     }
 
     fn is_run_twice(&self, seed: u64) -> bool {
-        !self.replay && seed.is_multiple_of(DETERMINISM_CHECK_INTERVAL)
+        !self.replay && seed % DETERMINISM_CHECK_INTERVAL == 1
     }
 
     fn report_seed(&self, seed: u64, history: &History, outcomes: &RunResults) {

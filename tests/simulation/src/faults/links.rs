@@ -9,6 +9,8 @@ use super::inject::Injector;
 
 /// Longer than the time after which a coordinator assumes an outage.
 const LONG_MS: u64 = 14_000;
+/// The most extra latency of a slow link.
+pub(super) const SLOW_MS_MAX: u64 = 1_520;
 
 /// A link, with the nodes and datacenters to record as affected.
 struct Link {
@@ -100,7 +102,7 @@ impl Injector {
 
     pub(super) async fn slow(&self) {
         let network = &self.world.network;
-        let extra = Duration::from_millis(20 + self.random.below(1_500));
+        let extra = Duration::from_millis(20 + self.random.below(SLOW_MS_MAX - 20));
         let one_way = self.random.one_in(2);
         let link = self.any_link();
         self.disturb(FaultKind::SlowLink, link, 8_000, |a, b| {

@@ -9,6 +9,10 @@ use super::FaultKind;
 use super::inject::Injector;
 
 const DAY_MS: u64 = 86_400_000;
+/// The error of a clock that is wrong throughout the fault phase.
+const SKEW_MS: i64 = 3_600_000;
+/// The longest pause of a node.
+pub(super) const PAUSE_MS_MAX: u64 = 6_000;
 
 impl Injector {
     pub(super) async fn crash(&self) {
@@ -30,7 +34,7 @@ impl Injector {
 
     pub(super) async fn pause(&self) {
         if let Some(node) = self.any_node(|_| true) {
-            self.pause_for(FaultKind::Pause, &node, 50, 6_000).await;
+            self.pause_for(FaultKind::Pause, &node, 50, PAUSE_MS_MAX).await;
         }
     }
 
@@ -126,7 +130,11 @@ impl Injector {
             let cluster = self.cluster();
             for (node, offset_ms) in &offsets {
                 if let Some(process) = cluster.process(node) {
-                    process.set_clock_offset_ms(if are_wrong { *offset_ms } else { 0 });
+                    process.set_clock_offset_ms(if are_wrong {
+                        *offset_ms
+                    } else {
+                        cluster.clock_offset_ms(node)
+                    });
                 }
             }
         };
@@ -135,6 +143,32 @@ impl Injector {
         self.sleep_random(500, 8_000).await;
         set_clocks(false);
         self.record_end(fault);
+    }
+
+    /// Gives wrong wall clocks to all nodes that must not rely on theirs: every node except the message-id voters, and
+    /// one of those if the others keep a majority. This is not recorded as a fault, because it excuses nothing.
+    pub fn skew_clocks(&self) {
+        let (mut cluster, topology) = (self.cluster(), &self.plan.topology);
+        let (voters, mut names): (Vec<String>, Vec<String>) =
+            cluster.names().map(str::to_owned).partition(|name| cluster.node(name).role == Role::MessageId);
+        let has_majority = topology.can_lose_a_voter() && self.plan.resizing.is_none();
+        names.extend(self.random.pick(&voters).filter(|_| has_majority).cloned());
+        for name in names {
+            let offset_ms = if self.random.one_in(2) { SKEW_MS } else { -SKEW_MS };
+            self.world.log(format_args!("the clock of {name} is off by {offset_ms} ms"));
+            // A push server that restarts uses its own clock until it knows the commit time.
+            match cluster.process(&name).filter(|_| cluster.node(&name).role == Role::Push) {
+                Some(process) => process.set_clock_offset_ms(offset_ms),
+                None => cluster.set_clock_offset_ms(&name, offset_ms),
+            }
+        }
+    }
+
+    /// Undoes [`Self::skew_clocks`].
+    pub fn correct_clocks(&self) {
+        let mut cluster = self.cluster();
+        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+        names.iter().for_each(|name| cluster.set_clock_offset_ms(name, 0));
     }
 
     fn clock_offset_ms(&self) -> i64 {

@@ -247,7 +247,9 @@ impl Operator {
     fn record_lost_messages(&self, name: &str) {
         let oracle = &self.injector.oracle;
         oracle.with(|record| {
-            let messages = record.messages().map(|(message, _)| message).filter(|message| {
+            let messages =
+                record.messages().map(|(message, _)| message).chain(record.other_messages.keys().copied());
+            let messages = messages.filter(|message| {
                 let copies = oracle.counted_copies(record, *message).0;
                 !copies.is_empty() && copies.iter().all(|(at, _)| record.deployment.names[*at] == name)
             });

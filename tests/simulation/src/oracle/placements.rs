@@ -50,6 +50,13 @@ impl Redundancy {
 }
 
 impl Deployment {
+    /// Creates the deployment of a cluster that starts with `map`. `names` has all datacenters that it may use.
+    pub fn new(names: Vec<String>, map: &ClusterMap) -> Self {
+        let mut deployment = Self { names, periods: Vec::new() };
+        deployment.record_map(Duration::ZERO, map);
+        deployment
+    }
+
     /// Records that `map` is the newest map from `now` on.
     pub fn record_map(&mut self, now: Duration, map: &ClusterMap) {
         let replicas_in = |placement: PlacementRef<'_>, name: &DatacenterName| {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use trunkline_types::ProducerSeq;
+use trunkline_types::{Bucket, ProducerSeq, Role};
 use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 use super::access::AccessHistory;
@@ -13,6 +13,7 @@ use super::deletions::Deletions;
 use super::disks::{Copies, StoreIndex};
 use super::ephemeral::EphemeralTopics;
 use super::placements::{Changes, Deployment};
+use super::results::{Feature, Violation};
 use crate::faults::FaultKind;
 
 /// The oracle's number for a message, assigned in the order in which pushes start.
@@ -276,6 +277,11 @@ impl Fault {
         self.datacenters.contains(datacenter) || self.nodes.iter().any(|node| node.starts_with(datacenter))
     }
 
+    /// Returns whether the fault affected a node of `role`.
+    pub fn involves(&self, role: Role) -> bool {
+        self.nodes.iter().any(|node| node.contains(&format!("-{}-", role.as_str())))
+    }
+
     /// Returns whether the fault affected a datacenter's push server or one of its stores.
     pub fn is_on_push_path_of(&self, datacenter: &str) -> bool {
         let is_on_it = |node: &String| {
@@ -394,6 +400,12 @@ pub struct RunRecord {
     pub changes: Changes,
     /// The messages that only a lost datacenter had when it was destroyed.
     pub lost_with_datacenter: BTreeSet<MessageNumber>,
+    /// The buckets of the feature workloads' messages for which `lost_with_datacenter` is kept too.
+    pub other_messages: BTreeMap<MessageNumber, Bucket>,
+    /// The violations that the feature workloads have found.
+    pub violations: Vec<Violation>,
+    /// The features that the run has exercised.
+    pub features: BTreeSet<Feature>,
     /// The current time, if the run has not finished. Checks then report only what later events cannot explain.
     pub unfinished_at: Option<Duration>,
 }

@@ -1,11 +1,10 @@
 //! `BackupService` in a whole cluster.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::services::NoHooks;
-use trunkline_simulation::{Simulation, World, backup};
+use trunkline_simulation::features::{Backup, Clients};
+use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::status::{reason, reason_of};
@@ -16,10 +15,22 @@ const TOPIC: &str = "orders";
 const CONSUMER: &str = "billing";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The large payload of `make sim` fits in one chunk of a restore.
 #[test]
-fn restore_matches_backup_under_faults() {
-    Simulation::check(3, |world| async {
-        assert_eq!(Box::pin(backup::explore_with(world, Arc::new(NoHooks))).await, Vec::<String>::new());
+fn restore_with_a_payload_of_several_chunks_matches_backup() {
+    Simulation::check(3, |world| async move {
+        let (mut cluster, _) = start(&world).await;
+        let clients = Clients::standalone(&world, &cluster);
+        let backup = Backup::start(&clients, &trunkline_push::Options::default()).await;
+        let restarts = async {
+            let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+            for name in std::iter::repeat_with(|| world.random.pick(&names)).take(8).flatten() {
+                cluster.crash(name);
+                tokio::time::sleep(Duration::from_secs(4)).await;
+                cluster.start_node(name);
+            }
+        };
+        assert_eq!(clients.run_during(backup.run(), restarts).await, Vec::<String>::new());
     });
 }
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_simulation::cluster::{Cluster, desired_cluster};
-use trunkline_simulation::delays::{self, Load, TOPIC};
-use trunkline_simulation::services::NoHooks;
+use trunkline_simulation::features::{Clients, Delays};
+use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::Role;
@@ -19,6 +19,8 @@ use trunkline_wire::v1::{
     self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service,
 };
 
+const TOPIC: &str = Delays::TOPIC;
+const PUSH_INTERVAL: Duration = Duration::from_millis(200);
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -71,18 +73,12 @@ fn stores(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn delayed_messages_get_one_id_and_never_early() {
-    Simulation::check(3, |world| async {
-        assert_eq!(delays::explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
-    });
-}
-
-#[test]
 fn delayed_messages_are_at_most_a_second_late() {
     Simulation::check(1, |world| async move {
         let (cluster, _) = start(&world).await;
-        let load = Load::new(&world, &cluster).await;
-        assert_eq!(load.run_during(sleep(30 * SECOND)).await, Vec::<String>::new());
+        let clients = Clients::standalone(&world, &cluster);
+        let load = Delays::start(&clients, PUSH_INTERVAL).await;
+        assert_eq!(clients.run_during(load.run(), sleep(30 * SECOND)).await, Vec::<String>::new());
         let lateness = load.lateness();
         let [median, p99, worst] =
             [50, 99, 100].map(|percent| lateness[(lateness.len() - 1) * percent / 100]);
@@ -99,7 +95,8 @@ fn delayed_messages_are_at_most_a_second_late() {
 fn waiting_messages_move_to_new_stores() {
     Simulation::check(1, |world| async move {
         let (mut cluster, clients) = start(&world).await;
-        let (old, load) = (stores(&cluster), Load::new(&world, &cluster).await);
+        let (old, standalone) = (stores(&cluster), Clients::standalone(&world, &cluster));
+        let load = Delays::start(&standalone, PUSH_INTERVAL).await;
         clients[0].create_topic("slow").await.expect("there are no faults");
         push(&clients[0], "slow", AckLevel::Local, vec![message(1).delayed_by(2 * MINUTE)]).await;
         let resize = async {
@@ -111,7 +108,7 @@ fn waiting_messages_move_to_new_stores() {
             cluster.admin().complete(Operation::DrainStores(DrainStores { stores: old.clone() })).await;
             old.iter().for_each(|name| cluster.crash(name));
         };
-        assert_eq!(load.run_during(Box::pin(resize)).await, Vec::<String>::new());
+        assert_eq!(standalone.run_during(load.run(), resize).await, Vec::<String>::new());
         assert_eq!(read(&clients[1], "slow", 1).await, [1]);
     });
 }
@@ -145,6 +142,28 @@ fn first_delayed_push_works_in_a_partition_and_survives_restarts() {
         let results: Vec<_> = results.iter().map(|result| (result.duplicate, result.message_id)).collect();
         assert_eq!(results, [(true, 0), (true, 0), (true, 0), (true, 1), (false, 4)]);
         cluster.assert_alive();
+    });
+}
+
+#[test]
+fn store_remembers_a_producer_after_copying_the_index_of_its_delayed_messages() {
+    Simulation::check(1, |world| async move {
+        let map = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).groups(1, 1).build();
+        let mut options = Options::default();
+        options.message_id.event_history_max = Some(4);
+        let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
+        cluster.start_all().await;
+        let clients = cluster.clients_everywhere();
+        push(&clients[0], TOPIC, AckLevel::Everywhere, vec![message(1)]).await;
+        sleep(2 * SECOND).await;
+        cluster.crash("nyc-message-store-1");
+        for number in 2..40 {
+            push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(number).delayed_by(MINUTE)]).await;
+        }
+        cluster.start_node("nyc-message-store-1");
+        sleep(10 * SECOND).await;
+        assert!(world.log_events.take().iter().any(|event| event.message == "the index was copied"));
+        assert!(push(&clients[0], TOPIC, AckLevel::Local, vec![message(1)]).await[0].duplicate);
     });
 }
 

@@ -198,14 +198,18 @@ fn frames_per_message_are_bounded() {
     Simulation::check(1, count);
 }
 
-#[test]
-fn idle_groups_share_frames() {
-    for (groups, frames_max) in NINE_VOTERS_IDLE_FRAMES_MAX {
-        Simulation::check(1, move |world| count_idle_nine_voters(world, groups, frames_max));
-    }
-}
+mod slow {
+    use super::*;
 
-#[test]
-fn frames_per_pop_are_bounded() {
-    Simulation::check(1, count_polled);
+    #[test]
+    fn idle_groups_share_frames() {
+        for (groups, frames_max) in NINE_VOTERS_IDLE_FRAMES_MAX {
+            Simulation::check(1, move |world| count_idle_nine_voters(world, groups, frames_max));
+        }
+    }
+
+    #[test]
+    fn frames_per_pop_are_bounded() {
+        Simulation::check(1, count_polled);
+    }
 }

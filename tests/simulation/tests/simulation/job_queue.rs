@@ -1,13 +1,34 @@
-//! Runs the scenario for G12, the timers of subscriptions.
+//! Checks G12 with a backlog that would be too expensive in every seed of `make sim`.
 
-use std::sync::Arc;
+use std::time::Duration;
 
-use trunkline_simulation::services::NoHooks;
-use trunkline_simulation::{Simulation, job_queue};
+use tokio::time::sleep;
+use trunkline_simulation::Simulation;
+use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::features::{Clients, JobQueue};
+use trunkline_testkit::MapBuilder;
+
+/// More than the limit on unacknowledged messages, so that a limit on their span would stop delivery.
+const JOBS: u32 = 60_000;
 
 #[test]
-fn subscription_timers_hold_under_faults() {
-    Simulation::check(2, |world| async {
-        assert_eq!(job_queue::explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
+fn delayed_jobs_stop_no_others_and_return_after_a_takeover() {
+    Simulation::check(2, |world| async move {
+        let map = MapBuilder::three_datacenters().round_trips(70).groups(1, 1).build();
+        let mut cluster = Cluster::start(&world, &map).await;
+        let clients = Clients::standalone(&world, &cluster);
+        let queue = JobQueue::start(&clients, JOBS).await;
+        let restart_with_wrong_clocks = async {
+            for (name, offset_ms) in
+                [("nyc-pop-1", 3_600_000), ("mci-pop-1", -3_600_000), ("sea-pop-1", 3_600_000)]
+            {
+                sleep(Duration::from_secs(5)).await;
+                cluster.crash(name);
+                cluster.set_clock_offset_ms(name, offset_ms);
+                cluster.start_node(name);
+            }
+        };
+        assert_eq!(clients.run_during(queue.run(), restart_with_wrong_clocks).await, Vec::<String>::new());
+        cluster.assert_alive();
     });
 }

@@ -1,6 +1,5 @@
 //! Tests the real transport (tonic and HTTP/2) over simulated byte pipes: deadlines, keepalive, half-open
-//! connections and flow control. The scenarios use a few hundred seeds in total. Each seed runs twice and
-//! must deliver the same bytes.
+//! connections and flow control. Two runs of a seed must deliver the same bytes.
 
 mod calls;
 mod cancelled;

@@ -91,41 +91,45 @@ fn stores_leave_isolated_voter() {
     });
 }
 
-#[test]
-fn returning_store_delays_no_consumer() {
-    // If the voters keep few order events, the store has to copy its index.
-    for event_runs_kept in [None, Some(8)] {
+mod slow {
+    use super::*;
+
+    #[test]
+    fn returning_store_delays_no_consumer() {
+        // If the voters keep few order events, the store has to copy its index.
+        for event_runs_kept in [None, Some(8)] {
+            Simulation::check(1, |world| async move {
+                let mut options = Options::default();
+                options.message_id.event_history_max = event_runs_kept;
+                let (mut cluster, mut pair) = Pair::start(&world, options).await;
+                for store in ["sea-message-store-1", "sea-message-store-2"] {
+                    cluster.crash(store);
+                    pair.longest_delay(Duration::from_secs(125)).await;
+                    cluster.start_node(store);
+                    let delay = pair.longest_delay(Duration::from_secs(15)).await;
+                    assert!(delay < FRESH, "{store}: {delay:?}");
+                }
+                cluster.assert_alive();
+            });
+        }
+    }
+
+    #[test]
+    fn paused_node_costs_one_failure_timeout() {
         Simulation::check(1, |world| async move {
-            let mut options = Options::default();
-            options.message_id.event_history_max = event_runs_kept;
-            let (mut cluster, mut pair) = Pair::start(&world, options).await;
-            for store in ["sea-message-store-1", "sea-message-store-2"] {
-                cluster.crash(store);
-                pair.longest_delay(Duration::from_secs(125)).await;
-                cluster.start_node(store);
-                let delay = pair.longest_delay(Duration::from_secs(15)).await;
-                assert!(delay < FRESH, "{store}: {delay:?}");
+            let (cluster, mut pair) = Pair::start(&world, Options::default()).await;
+            let mut slow = Vec::new();
+            for name in cluster.names().filter(|name| cluster.node(name).role.is_stateful()) {
+                let process = cluster.process(name).unwrap();
+                process.pause();
+                let paused = pair.longest_delay(Duration::from_secs(8)).await;
+                process.resume();
+                let resumed = pair.longest_delay(Duration::from_secs(6)).await;
+                if paused.max(resumed) >= DEFAULT_FAILURE_TIMEOUT * 7 / 4 {
+                    slow.push((name, paused, resumed));
+                }
             }
-            cluster.assert_alive();
+            assert_eq!(slow, []);
         });
     }
-}
-
-#[test]
-fn paused_node_costs_one_failure_timeout() {
-    Simulation::check(1, |world| async move {
-        let (cluster, mut pair) = Pair::start(&world, Options::default()).await;
-        let mut slow = Vec::new();
-        for name in cluster.names().filter(|name| cluster.node(name).role.is_stateful()) {
-            let process = cluster.process(name).unwrap();
-            process.pause();
-            let paused = pair.longest_delay(Duration::from_secs(8)).await;
-            process.resume();
-            let resumed = pair.longest_delay(Duration::from_secs(6)).await;
-            if paused.max(resumed) >= DEFAULT_FAILURE_TIMEOUT * 7 / 4 {
-                slow.push((name, paused, resumed));
-            }
-        }
-        assert_eq!(slow, []);
-    });
 }

@@ -28,11 +28,6 @@ fn stores_regain_dropped_buckets() {
 }
 
 #[test]
-fn voters_grow_and_shrink() {
-    check(Case::VotersGrowAndShrink, 2);
-}
-
-#[test]
 fn vote_can_be_cancelled_without_the_new_datacenter() {
     check(Case::CancelInVote, 1);
 }
@@ -58,11 +53,20 @@ fn records_only_on_leavers_survive() {
 }
 
 #[test]
-fn push_server_with_an_old_map_finds_the_replicas() {
-    check(Case::PushServerMissesSwitch, 1);
-}
-
-#[test]
 fn learner_does_not_count_for_local() {
     check(Case::LearnerIsOnlyFollower, 1);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn voters_grow_and_shrink() {
+        check(Case::VotersGrowAndShrink, 2);
+    }
+
+    #[test]
+    fn push_server_with_an_old_map_finds_the_replicas() {
+        check(Case::PushServerMissesSwitch, 1);
+    }
 }

@@ -25,7 +25,7 @@ async fn dice(world: World) {
 
 #[test]
 fn seed_determines_history() {
-    Simulation::check(8, dice);
+    Simulation::check_first(8, 8, dice);
     let ((one, ()), (other, ())) = (Simulation::new(1).run(dice), Simulation::new(2).run(dice));
     assert_eq!(one.len(), 41);
     assert_ne!(one.hash(), other.hash());

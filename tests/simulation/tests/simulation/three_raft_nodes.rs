@@ -38,7 +38,7 @@ async fn partition_and_crash(world: World) {
 
 #[test]
 fn commits_survive_partition_and_crash() {
-    Simulation::check(6, partition_and_crash);
+    Simulation::check_first(5, 6, partition_and_crash);
 }
 
 /// Crashes all nodes at once. They must recover from their synced data.
@@ -59,5 +59,5 @@ async fn power_fails(world: World) {
 
 #[test]
 fn commits_survive_power_failure() {
-    Simulation::check(6, power_fails);
+    Simulation::check_first(5, 6, power_fails);
 }

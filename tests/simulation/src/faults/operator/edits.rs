@@ -13,64 +13,31 @@ use crate::plan::{between, index};
 
 const VOTER_ROLES: [Role; 2] = [Role::MessageId, Role::SubscriptionPosition];
 
-/// A kind of change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Operation {
-    /// `stores add`.
-    AddStores,
-    /// `stores drain`.
-    DrainStores,
-    /// One `cluster apply` that adds stores and drains others.
-    SwapStores,
-    /// `stores rebalance`.
-    Rebalance,
-    /// `cluster apply` with another number of replicas.
-    SetReplicas,
-    /// `cluster apply` with another number of voters.
-    SetVoters,
-    /// `nodes replace` of a voter that is running.
-    ReplaceVoter,
-    /// `cluster add`.
-    AddDatacenter,
-    /// `cluster remove` of a datacenter that is running.
-    RemoveDatacenter,
-    /// `cluster remove --accept-data-loss`, which may also interrupt a change.
-    RemoveLostDatacenter,
-    /// `cluster change cancel`, which interrupts a change.
-    Cancel,
-}
-
-impl Operation {
-    /// All kinds of changes.
-    pub const ALL: [Self; 11] = [
-        Self::AddStores,
-        Self::DrainStores,
-        Self::SwapStores,
-        Self::Rebalance,
-        Self::SetReplicas,
-        Self::SetVoters,
-        Self::ReplaceVoter,
-        Self::AddDatacenter,
-        Self::RemoveDatacenter,
-        Self::RemoveLostDatacenter,
-        Self::Cancel,
-    ];
-
-    /// Returns the human-readable name that reports use.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::AddStores => "add stores",
-            Self::DrainStores => "drain stores",
-            Self::SwapStores => "swap stores",
-            Self::Rebalance => "rebalance",
-            Self::SetReplicas => "set the replicas",
-            Self::SetVoters => "set the voters",
-            Self::ReplaceVoter => "replace a running voter",
-            Self::AddDatacenter => "add a datacenter",
-            Self::RemoveDatacenter => "remove a datacenter",
-            Self::RemoveLostDatacenter => "remove a lost datacenter",
-            Self::Cancel => "cancel a change",
-        }
+trunkline_testkit::named_enum! {
+    /// A kind of change.
+    pub enum Operation {
+        /// `stores add`.
+        AddStores = "add stores",
+        /// `stores drain`.
+        DrainStores = "drain stores",
+        /// One `cluster apply` that adds stores and drains others.
+        SwapStores = "swap stores",
+        /// `stores rebalance`.
+        Rebalance = "rebalance",
+        /// `cluster apply` with another number of replicas.
+        SetReplicas = "set the replicas",
+        /// `cluster apply` with another number of voters.
+        SetVoters = "set the voters",
+        /// `nodes replace` of a voter that is running.
+        ReplaceVoter = "replace a running voter",
+        /// `cluster add`.
+        AddDatacenter = "add a datacenter",
+        /// `cluster remove` of a datacenter that is running.
+        RemoveDatacenter = "remove a datacenter",
+        /// `cluster remove --accept-data-loss`, which may also interrupt a change.
+        RemoveLostDatacenter = "remove a lost datacenter",
+        /// `cluster change cancel`, which interrupts a change.
+        Cancel = "cancel a change",
     }
 }
 

@@ -12,8 +12,18 @@ use trunkline_wire::internal::Record;
 use super::{PAYLOADS, RECORDS, all_rows};
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [&str; 9] =
-    ["index", "sequences", "sequence-ids", "producers", "topics", "marks", "times", "trims", "sizes"];
+const BY_TOPIC: [&str; 10] = [
+    "index",
+    "sequences",
+    "sequence-ids",
+    "producers",
+    "topics",
+    "marks",
+    "times",
+    "trims",
+    "sizes",
+    "delays",
+];
 /// The column families whose keys start with a log number.
 const BY_LOG: [&str; 5] = [RECORDS, PAYLOADS, "runs", "orders", "voids"];
 const LOGS: &str = "logs";

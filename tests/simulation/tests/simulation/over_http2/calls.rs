@@ -210,5 +210,5 @@ async fn calls_under_faults(world: World) {
 
 #[test]
 fn calls_meet_deadlines_and_recover() {
-    Simulation::check(60, calls_under_faults);
+    Simulation::check_first(5, 60, calls_under_faults);
 }

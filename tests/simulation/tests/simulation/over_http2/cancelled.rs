@@ -91,5 +91,5 @@ async fn power_off_client(harness: &Harness) -> u128 {
 
 #[test]
 fn cancelled_call_ends_on_server() {
-    Simulation::check(30, cancel_calls);
+    Simulation::check_first(5, 30, cancel_calls);
 }

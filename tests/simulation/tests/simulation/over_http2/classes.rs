@@ -67,5 +67,5 @@ async fn flood_one_class(world: World) {
 
 #[test]
 fn busy_class_does_not_delay_others() {
-    Simulation::check(20, flood_one_class);
+    Simulation::check_first(5, 20, flood_one_class);
 }

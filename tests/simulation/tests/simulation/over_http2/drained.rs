@@ -96,5 +96,5 @@ async fn drains(world: World) {
 
 #[test]
 fn drain_leaves_no_unknown_outcomes() {
-    Simulation::check(40, drains);
+    Simulation::check_first(5, 40, drains);
 }

@@ -60,5 +60,5 @@ async fn callers_vanish(world: World) {
 
 #[test]
 fn listener_closes_half_open_connections() {
-    Simulation::check(40, callers_vanish);
+    Simulation::check_first(5, 40, callers_vanish);
 }

@@ -125,5 +125,5 @@ async fn services(world: World) {
 
 #[test]
 fn guarantees_hold_over_faulty_connections() {
-    Simulation::check(30, services);
+    Simulation::check_first(5, 30, services);
 }

@@ -7,7 +7,7 @@ use trunkline_simulation::{Simulation, slow_clients};
 
 #[test]
 fn slow_clients_cannot_starve_others() {
-    Simulation::check(8, |world| async {
+    Simulation::check_first(5, 8, |world| async {
         assert_eq!(slow_clients::explore_with(world, Arc::new(NoHooks)).await, Vec::<String>::new());
     });
 }

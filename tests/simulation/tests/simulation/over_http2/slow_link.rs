@@ -59,5 +59,5 @@ async fn saturate_link(world: World) {
 
 #[test]
 fn saturated_link_stays_connected() {
-    Simulation::check(24, saturate_link);
+    Simulation::check_first(5, 24, saturate_link);
 }

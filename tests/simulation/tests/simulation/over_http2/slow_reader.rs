@@ -123,5 +123,5 @@ async fn slow_reader(world: World) {
 
 #[test]
 fn slow_reader_applies_backpressure() {
-    Simulation::check(16, slow_reader);
+    Simulation::check_first(5, 16, slow_reader);
 }

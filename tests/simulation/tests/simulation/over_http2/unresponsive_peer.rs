@@ -130,5 +130,5 @@ async fn cut_streams(world: World) {
 
 #[test]
 fn cut_stream_ends_and_resumes() {
-    Simulation::check(40, cut_streams);
+    Simulation::check_first(5, 40, cut_streams);
 }

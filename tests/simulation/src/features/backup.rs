@@ -1,7 +1,7 @@
 //! Checks G9: a restored topic equals its backup.
 //!
 //! A topic is backed up while it is in use. Two clients then restore it under another name at the same time, in batches
-//! of random sizes. Meanwhile, nodes crash and datacenters are cut off. The checks are:
+//! of random sizes. The checks are:
 //!
 //! - Every datacenter returns the original messages under their original IDs, with their timestamps and large payloads.
 //! - The subscription has its saved position, which is not ahead of the acknowledgements.
@@ -10,63 +10,30 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::{Instant, sleep, timeout};
-use trunkline_testkit::{Client, MapBuilder, Random};
+use tokio::time::timeout;
+use trunkline_testkit::Client;
 use trunkline_types::checksum;
-use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_wire::method::Unary;
-use trunkline_wire::retry::{ErrorClass, classify};
-use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service};
-use trunkline_wire::{Code, Message, Status};
+use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
+use trunkline_wire::v1::{self, AckLevel, backup_service};
+use trunkline_wire::{Code, Status};
 
-use crate::check::{RESTORE_MATCHES_BACKUP, Violation};
-use crate::cluster::Cluster;
+use super::clients::{CALL_TIMEOUT, Clients, describe, non_empty, not_readable_yet, push};
+use super::subscription::{Subscription, id_of, tokens};
+use crate::check::RESTORE_MATCHES_BACKUP;
+use crate::oracle::Feature;
 use crate::plan::index;
-use crate::redrive::inject_faults;
-use crate::services::{Options, PortHooks};
-use crate::simulation::World;
 
 const SOURCE: &str = "orders";
 const COPY: &str = "orders-restored";
 const CONSUMER: &str = "billing";
 const PRODUCER: [u8; 16] = [7; 16];
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(500);
-/// How long the topic is in use under faults before its backup starts.
-const BACKUP_AFTER: Duration = Duration::from_secs(8);
-/// How long a call is retried. This is longer than all faults together.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Runs the scenario and returns its violations.
-///
-/// # Panics
-/// Panics if the cluster fails before the first fault.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
-    let map = MapBuilder::three_datacenters().round_trips(70).groups(2, 2).build();
-    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
-    cluster.start_all().await;
-    let load = Load {
-        clients: cluster.clients_everywhere(),
-        random: world.random.fork("backup"),
-        sequence: Cell::new(0),
-        acknowledged: RefCell::default(),
-        findings: RefCell::default(),
-    };
-    load.prepare().await.expect("there are no faults");
-    let ((), restored) =
-        tokio::join!(biased; inject_faults(&mut cluster, &load.random), Box::pin(load.back_up_and_restore()));
-    let checked = async { Box::pin(load.check(&restored?)).await }.await;
-    cluster.assert_alive();
-    let mut findings = load.findings.take();
-    findings
-        .extend(checked.err().map(|error| format!("a call failed: {:?}: {}", error.code(), error.message())));
-    let violation = |description| Violation { invariant: RESTORE_MATCHES_BACKUP, description }.to_string();
-    findings.into_iter().map(violation).collect()
-}
+/// The mean pause of each client. In a restore, it spreads the calls over several faults.
+const INTERVAL: Duration = Duration::from_millis(1_500);
+/// The mean time for which the topic is in use under faults before its backup starts.
+const BACKUP_AFTER: Duration = Duration::from_secs(16);
 
 /// The backup of one topic.
 struct Saved {
@@ -79,67 +46,73 @@ struct Saved {
     payloads: BTreeMap<u64, Bytes>,
 }
 
-/// The clients of the scenario.
-struct Load {
-    clients: Vec<Client>,
-    random: Random,
+/// The workload that backs up and restores a topic.
+#[derive(Debug)]
+pub struct Backup {
+    clients: Clients,
     /// The last sequence number that the producer has used.
     sequence: Cell<u64>,
     /// The IDs that the consumer has started to acknowledge.
     acknowledged: RefCell<BTreeSet<u64>>,
-    findings: RefCell<Vec<String>>,
 }
 
-impl Load {
-    fn any_client(&self) -> &Client {
-        &self.clients[index(&self.random, self.clients.len())]
+impl Backup {
+    /// Creates the topic with a subscription, a large message, and small ones before and after it. `push` has the push
+    /// servers' limits, which decide the size of a large message.
+    ///
+    /// # Panics
+    /// Panics if a call fails.
+    pub async fn start(clients: &Clients, push: &trunkline_push::Options) -> Self {
+        let backup = Self {
+            clients: clients.fork("backup"),
+            sequence: Cell::new(0),
+            acknowledged: RefCell::default(),
+        };
+        backup.prepare(push).await.expect("there are no faults");
+        backup
+    }
+
+    /// Runs the clients and the checks.
+    pub async fn run(&self) {
+        let checked = async {
+            let saved = Box::pin(self.back_up_and_restore()).await?;
+            self.clients.recovery().await;
+            Box::pin(self.check(&saved)).await
+        };
+        match checked.await {
+            Ok(()) => self.clients.cover(Feature::Restore, true),
+            Err(error) => self.clients.report(RESTORE_MATCHES_BACKUP, describe(&error)),
+        }
     }
 
     fn expect(&self, holds: bool, finding: impl FnOnce() -> String) {
         if !holds {
-            self.findings.borrow_mut().push(finding());
+            self.clients.report(RESTORE_MATCHES_BACKUP, finding());
         }
     }
 
-    /// Repeats `attempt` in random datacenters until it succeeds or fails permanently.
-    async fn retry<T>(&self, attempt: impl AsyncFn(&Client) -> Result<T, Status>) -> Result<T, Status> {
-        let until = Instant::now() + RETRY_TIMEOUT;
-        loop {
-            match attempt(self.any_client()).await {
-                Err(error) if is_transient(&error) && Instant::now() < until => sleep(PAUSE).await,
-                result => return result,
-            }
-        }
-    }
-
-    async fn call<Q: Message, A: Message + Default>(
-        &self,
-        method: Unary<Q, A>,
-        request: &Q,
-    ) -> Result<A, Status> {
-        self.retry(async |client| client.call_with_timeout(CALL_TIMEOUT, method, request).await).await
-    }
-
-    /// Creates the topic with a subscription, a large message, and small ones before and after it.
-    async fn prepare(&self) -> Result<(), Status> {
-        let client = &self.clients[0];
+    async fn prepare(&self, limits: &trunkline_push::Options) -> Result<(), Status> {
+        let client = &self.clients.all()[0];
         client.create_topic(SOURCE).await?;
         client.subscribe(SOURCE, CONSUMER).await?;
-        self.push(client, SOURCE, self.new_messages(5), AckLevel::Ordered).await?;
-        let payload: Bytes = (0..=250_u8).cycle().take(PAYLOAD_INLINE_BYTES_MAX + 1).collect();
+        push(client, SOURCE, AckLevel::Ordered, self.new_messages(5)).await?;
+        let chunk_bytes = limits.chunk_bytes.as_u64();
+        let large_bytes =
+            usize::try_from(limits.inline_bytes_max.as_u64() + chunk_bytes).unwrap_or(usize::MAX);
+        let payload: Bytes = (0..=250_u8).cycle().take(large_bytes).collect();
         let message = Some(v1::Message { key: "large".to_owned(), ..v1::Message::default() });
         let large = Some(v1::LargeMessage { message, payload_bytes: payload.len() as u64 });
         let (topic, ack_level) = (SOURCE.to_owned(), AckLevel::Ordered.into());
         let (requests, mut responses) = client.push_stream().await?;
         // The response stream reports a failed send.
         let _ = requests.send(&v1::PushStreamRequest { topic, ack_level, large, ..Default::default() }).await;
-        for data in chunks(&payload) {
+        for data in chunks(&payload, chunk_bytes) {
             let chunk = Some(v1::PayloadChunk { data, ..Default::default() });
             let _ = requests.send(&v1::PushStreamRequest { chunk, ..Default::default() }).await;
         }
         drop(requests);
         while responses.next().await?.is_some() {}
-        self.push(client, SOURCE, self.new_messages(20), AckLevel::Ordered).await.map(drop)
+        push(client, SOURCE, AckLevel::Ordered, self.new_messages(20)).await.map(drop)
     }
 
     fn new_messages(&self, count: u64) -> Vec<v1::Message> {
@@ -155,39 +128,21 @@ impl Load {
         (last + 1..=last + count).map(message).collect()
     }
 
-    async fn push(
-        &self,
-        client: &Client,
-        topic: &str,
-        messages: Vec<v1::Message>,
-        level: AckLevel,
-    ) -> Result<Vec<v1::PushResult>, Status> {
-        let request = v1::PushRequest {
-            topic: topic.to_owned(),
-            messages,
-            ack_level: level.into(),
-            ..Default::default()
-        };
-        Ok(client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await?.results)
-    }
-
     /// Pushes to the source topic and consumes it, forever. A failed push is not repeated.
     async fn use_source(&self) {
         let publish = async {
             loop {
-                let _ = self.push(self.any_client(), SOURCE, self.new_messages(3), AckLevel::Local).await;
-                sleep(PAUSE).await;
+                let _ = push(self.clients.any(), SOURCE, AckLevel::Local, self.new_messages(4)).await;
+                self.clients.pause(INTERVAL).await;
             }
         };
         let consume = async {
-            let mut tokens = Vec::new();
+            let mut held = Vec::new();
             loop {
-                let popped = self.any_client().pop(SOURCE, CONSUMER, std::mem::take(&mut tokens)).await;
-                sleep(4 * PAUSE).await;
-                for delivery in popped.map_or_else(|_| Vec::new(), |popped| popped.deliveries) {
-                    self.acknowledged.borrow_mut().extend(delivery.message.map(|message| message.message_id));
-                    tokens.push(delivery.token);
-                }
+                self.acknowledged.borrow_mut().extend(held.iter().map(id_of));
+                let popped = self.clients.any().pop(SOURCE, CONSUMER, tokens(&held)).await;
+                held = popped.map(|popped| popped.deliveries).unwrap_or_default();
+                self.clients.pause(INTERVAL).await;
             }
         };
         tokio::select! { biased; () = publish => {}, () = consume => {} }
@@ -195,7 +150,7 @@ impl Load {
 
     async fn back_up_and_restore(&self) -> Result<Saved, Status> {
         let back_up = async {
-            sleep(BACKUP_AFTER).await;
+            self.clients.pause(BACKUP_AFTER).await;
             self.back_up(SOURCE).await
         };
         let saved = tokio::select! {
@@ -215,19 +170,20 @@ impl Load {
 
     /// Reads a topic in the same order as `trunkline backup create`.
     async fn back_up(&self, name: &str) -> Result<Saved, Status> {
-        let topic = self.range(name).await?.topic.map(|topic| reference(&topic));
+        let topic = self.clients.range(name).await?.topic.map(|topic| reference(&topic));
         let list = v1::ListSavedSubscriptionsRequest { topic: topic.clone(), page_token: String::new() };
-        let subscriptions = self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?.subscriptions;
+        let subscriptions =
+            self.clients.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?.subscriptions;
         let list = v1::ListSavedProducersRequest { topic: topic.clone(), page_token: String::new() };
-        let mut producers = self.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
-        let range = self.range(name).await?;
+        let mut producers = self.clients.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
+        let range = self.clients.range(name).await?;
         let (mut messages, mut payloads) = (Vec::new(), BTreeMap::new());
         while (messages.len() as u64) < range.last_id {
             let (from, last_id) = (messages.len() as u64 + 1, range.last_id);
             let read = v1::ReadSavedMessagesRequest { topic: topic.clone(), from, last_id, waiting: false };
-            let page = self.retry(async |client| {
+            let page = self.clients.retry(async |client| {
                 let page = client.call_with_timeout(CALL_TIMEOUT, backup_service::READ_SAVED_MESSAGES, &read);
-                Some(page.await?.messages).filter(|page| !page.is_empty()).ok_or_else(not_readable_yet)
+                non_empty(page.await?.messages)
             });
             messages.extend(page.await?);
         }
@@ -238,7 +194,7 @@ impl Load {
                     Err(error) if error.code() == Code::NotFound => Err(not_readable_yet()),
                     result => result,
                 };
-                payloads.insert(id, self.retry(fetch).await?.into());
+                payloads.insert(id, self.clients.retry(fetch).await?.into());
             }
             // These include the messages that were ordered after the producers were read.
             if let Some(message) = received.message.as_ref().filter(|message| message.producer_sequence > 0) {
@@ -248,11 +204,6 @@ impl Load {
             }
         }
         Ok(Saved { subscriptions, producers, range, messages, payloads })
-    }
-
-    async fn range(&self, name: &str) -> Result<v1::GetTopicRangeResponse, Status> {
-        let topic = Some(v1::TopicReference { name: name.to_owned(), topic_id: 0 });
-        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic }).await
     }
 
     async fn begin(&self, saved: &Saved) -> Result<v1::BeginRestoreResponse, Status> {
@@ -266,7 +217,7 @@ impl Load {
             complete: false,
         });
         let request = v1::BeginRestoreRequest { topic: COPY.to_owned(), options: source.options, restore };
-        self.call(backup_service::BEGIN_RESTORE, &request).await
+        self.clients.call(backup_service::BEGIN_RESTORE, &request).await
     }
 
     async fn restore(&self, saved: &Saved) -> Result<(), Status> {
@@ -277,7 +228,7 @@ impl Load {
             Err(error) if error.code() == Code::FailedPrecondition => {}
             result => result?,
         }
-        self.call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic }).await.map(drop)
+        self.clients.call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic }).await.map(drop)
     }
 
     /// Restores the subscriptions, the producer state, and the messages from `next_id` on.
@@ -289,29 +240,31 @@ impl Load {
     ) -> Result<(), Status> {
         for subscription in saved.subscriptions.iter().cloned().map(Some) {
             let request = v1::RestoreSubscriptionRequest { topic: topic.cloned(), subscription };
-            self.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
+            self.clients.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
         }
         let request =
             v1::RestoreProducersRequest { topic: topic.cloned(), producers: saved.producers.clone() };
-        self.call(backup_service::RESTORE_PRODUCERS, &request).await?;
+        self.clients.call(backup_service::RESTORE_PRODUCERS, &request).await?;
         while next_id <= saved.range.last_id {
             let rest = &saved.messages[usize::try_from(next_id - 1).unwrap_or(usize::MAX)..];
             next_id = if let Some(payload) = saved.payloads.get(&next_id) {
                 let first = v1::RestoreLargeMessageRequest {
                     topic: topic.cloned(),
                     message: Some(rest[0].clone()),
-                    chunk_checksums: chunks(payload).map(|chunk| checksum(&chunk)).collect(),
+                    chunk_checksums: chunks(payload, PAYLOAD_CHUNK_BYTES.into())
+                        .map(|chunk| checksum(&chunk))
+                        .collect(),
                     chunk: Bytes::new(),
                 };
-                self.retry(async |client| restore_large(client, &first, payload).await).await?
+                self.clients.retry(async |client| restore_large(client, &first, payload).await).await?
             } else {
                 let small = (next_id..).zip(rest).take_while(|(id, _)| !saved.payloads.contains_key(id));
-                let messages = small.take(1 + index(&self.random, 8)).map(|(_, one)| one.clone()).collect();
+                let messages =
+                    small.take(1 + index(&self.clients.random, 8)).map(|(_, one)| one.clone()).collect();
                 let request = v1::RestoreMessagesRequest { topic: topic.cloned(), messages };
-                self.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id
+                self.clients.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id
             };
-            // The pause spreads the restore over several faults.
-            sleep(Duration::from_millis(self.random.below(1_500))).await;
+            self.clients.pause(INTERVAL).await;
         }
         Ok(())
     }
@@ -319,41 +272,21 @@ impl Load {
     /// Keeps trying to read the copy, and reports a success before the restore is complete.
     async fn read_early(&self) {
         loop {
-            if self.any_client().read(COPY, 1).await.is_ok()
-                && let Ok(range) = self.range(COPY).await
+            if self.clients.any().read(COPY, 1).await.is_ok()
+                && let Ok(range) = self.clients.range(COPY).await
             {
                 let is_restoring = range.topic.is_some_and(|topic| topic.is_restoring());
                 self.expect(!is_restoring, || "a read succeeded before the restore was complete".to_owned());
             }
-            sleep(PAUSE).await;
+            self.clients.pause(INTERVAL).await;
         }
-    }
-
-    /// Returns the first `count` messages of a topic, as the readers of one datacenter receive them.
-    async fn read(
-        &self,
-        client: &Client,
-        topic: &str,
-        count: usize,
-    ) -> Result<Vec<v1::ReceivedMessage>, Status> {
-        let mut messages = Vec::new();
-        while messages.len() < count {
-            let from = messages.len() as u64 + 1;
-            let page = self.retry(async |_| {
-                let page = client.read(topic, from).await?.messages;
-                Some(page).filter(|page| !page.is_empty()).ok_or_else(not_readable_yet)
-            });
-            messages.extend(page.await?);
-        }
-        messages.truncate(count);
-        Ok(messages)
     }
 
     async fn check(&self, saved: &Saved) -> Result<(), Status> {
-        let (count, last_id) = (saved.messages.len(), saved.range.last_id);
-        let original = self.read(&self.clients[0], SOURCE, count).await?;
-        for client in &self.clients {
-            let restored = self.read(client, COPY, count).await?;
+        let last_id = saved.range.last_id;
+        let original = self.clients.read_all(self.clients.any(), SOURCE).await?;
+        for client in self.clients.current() {
+            let restored = self.clients.read_all(client, COPY).await?;
             let differing = original.iter().zip(&restored).find(|(original, restored)| original != restored);
             self.expect(differing.is_none(), || format!("{} read {differing:?}", client.name()));
         }
@@ -367,16 +300,13 @@ impl Load {
         let is_same = !saved.payloads.is_empty() && second.payloads == saved.payloads;
         self.expect(is_same, || "the large payload is missing or differs".to_owned());
 
-        let get = v1::GetSubscriptionRequest {
-            topic: COPY.to_owned(),
-            consumer: CONSUMER.to_owned(),
-            ..Default::default()
-        };
-        let position =
-            self.call(pop_service::GET_SUBSCRIPTION, &get).await?.subscription.map(|one| one.position);
+        let restored = Subscription { topic: COPY, consumer: CONSUMER };
+        let position = self.clients.retry(async |client| restored.get(client).await).await?.position;
         let expected = saved.subscriptions.first().map(|one| one.position);
-        self.expect(position == expected, || format!("the position is {position:?} instead of {expected:?}"));
-        let skipped = (1..=position.unwrap_or(0)).find(|id| !self.acknowledged.borrow().contains(id));
+        self.expect(Some(position) == expected, || {
+            format!("the position is {position} instead of {expected:?}")
+        });
+        let skipped = (1..=position).find(|id| !self.acknowledged.borrow().contains(id));
         self.expect(skipped.is_none(), || format!("the position skips the unacknowledged ID {skipped:?}"));
 
         // The retries come first, so the new message gets the next ID only if none of them gets an ID.
@@ -385,7 +315,7 @@ impl Load {
         self.push_ordered(retries).await?;
         let id = self.push_ordered(self.new_messages(1)).await?;
         // The ID is 0 if the push was repeated, and the store does not know the ID of its first attempt.
-        let last = self.range(COPY).await?.last_id;
+        let last = self.clients.range(COPY).await?.last_id;
         self.expect(last == last_id + 1 && [0, last].contains(&id), || {
             format!("after retries of all {last_id} messages, a new one got the ID {id} of {last}")
         });
@@ -395,32 +325,22 @@ impl Load {
     /// Pushes to the copy until every message is ordered or is a duplicate. Returns the ID of the last one.
     async fn push_ordered(&self, messages: Vec<v1::Message>) -> Result<u64, Status> {
         let attempt = async |client: &Client| {
-            let results = self.push(client, COPY, messages.clone(), AckLevel::Ordered).await?;
+            let results = push(client, COPY, AckLevel::Ordered, messages.clone()).await?;
             match results.iter().find_map(|result| result.error.as_ref()) {
                 Some(error) => Err(trunkline_wire::status::from_message(error)),
                 None => Ok(results.last().map_or(0, |result| result.message_id)),
             }
         };
-        self.retry(attempt).await
+        self.clients.retry(attempt).await
     }
-}
-
-fn is_transient(error: &Status) -> bool {
-    // The test client reports a stream that ends early as UNKNOWN.
-    error.code() == Code::Unknown
-        || !matches!(classify(error), ErrorClass::Permanent | ErrorClass::Unsupported)
-}
-
-fn not_readable_yet() -> Status {
-    Status::unavailable("the message has not reached this datacenter")
 }
 
 fn reference(topic: &v1::Topic) -> v1::TopicReference {
     v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id }
 }
 
-fn chunks(payload: &Bytes) -> impl Iterator<Item = Bytes> {
-    payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(|chunk| payload.slice_ref(chunk))
+fn chunks(payload: &Bytes, chunk_bytes: u64) -> impl Iterator<Item = Bytes> {
+    payload.chunks(usize::try_from(chunk_bytes).unwrap_or(usize::MAX)).map(|chunk| payload.slice_ref(chunk))
 }
 
 /// Makes one attempt to restore a large message, and returns the topic's next ID.
@@ -433,7 +353,7 @@ async fn restore_large(
         let (requests, mut responses) = client.open(backup_service::RESTORE_LARGE_MESSAGE).await?;
         // The response stream reports a failed send.
         let _ = requests.send(first).await;
-        for chunk in chunks(payload) {
+        for chunk in chunks(payload, PAYLOAD_CHUNK_BYTES.into()) {
             let _ = requests.send(&v1::RestoreLargeMessageRequest { chunk, ..Default::default() }).await;
         }
         let response = responses.next().await?;

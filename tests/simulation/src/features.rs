@@ -1,0 +1,53 @@
+//! The workloads of the optional features. Each has its own topics and checks, because it breaks an assumption of the
+//! [basic load](crate::load): that a message has one ID, keeps its order and reaches every subscription.
+//!
+//! A workload has two steps. `start` prepares its topics before the first fault. `run` uses the feature until the
+//! cluster has recovered, and returns after its last check. Both use the cluster only through [`Clients`].
+
+mod backup;
+mod clients;
+mod delays;
+mod job_queue;
+mod leases;
+mod redrive;
+mod skips;
+mod subscription;
+
+use std::time::Duration;
+
+use futures::future::{FutureExt as _, LocalBoxFuture};
+use futures::stream::{FuturesUnordered, StreamExt as _};
+
+pub use self::backup::Backup;
+pub use self::clients::Clients;
+pub use self::delays::Delays;
+pub use self::job_queue::JobQueue;
+use self::leases::Leases;
+use self::redrive::Redrives;
+use self::skips::Skips;
+use crate::services::Options;
+
+const DELAYED_PUSH_INTERVAL: Duration = Duration::from_millis(1_500);
+const JOBS: u32 = 300;
+
+/// Starts all workloads, and returns the future that runs them.
+pub(crate) async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
+    let (backup, delays, jobs, leases, redrives, skips) = tokio::join!(
+        biased;
+        Backup::start(clients, &options.push),
+        Delays::start(clients, DELAYED_PUSH_INTERVAL),
+        JobQueue::start(clients, JOBS),
+        Leases::start(clients),
+        Redrives::start(clients),
+        Skips::start(clients),
+    );
+    let workloads = FuturesUnordered::from_iter([
+        async move { backup.run().await }.boxed_local(),
+        async move { delays.run().await }.boxed_local(),
+        async move { jobs.run().await }.boxed_local(),
+        async move { leases.run().await }.boxed_local(),
+        async move { redrives.run().await }.boxed_local(),
+        async move { skips.run().await }.boxed_local(),
+    ]);
+    workloads.collect().boxed_local()
+}

@@ -1,0 +1,46 @@
+//! The results that checks and workloads report.
+
+use std::fmt;
+
+use trunkline_types::invariants::Invariant;
+
+/// A violation of an invariant or guarantee.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// The invariant that was violated.
+    pub invariant: Invariant,
+    /// A human-readable description of the evidence.
+    pub description: String,
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.invariant, self.description)
+    }
+}
+
+trunkline_testkit::named_enum! {
+    /// An effect of an optional feature, which almost every run must show.
+    pub enum Feature {
+        /// A filter skipped a message.
+        Filter = "message filtered",
+        /// A message was dead-lettered at the end of its TTL.
+        Ttl = "TTL ended",
+        /// A delayed message was released.
+        Delay = "delayed message released",
+        /// A dead letter was redriven.
+        Redrive = "dead letter redriven",
+        /// Nacked messages returned after their delays.
+        RetryDelay = "retry delay ended",
+        /// An extension of an ack deadline failed at `processing_time_max`.
+        ProcessingTimeLimit = "processing time exceeded",
+        /// An idle subscription was deleted.
+        IdleDeletion = "idle subscription deleted",
+        /// A delivery outlived its stream, and was repeated.
+        Lease = "lease expired",
+        /// A global consumer name was taken already.
+        GlobalName = "global name contested",
+        /// A topic was backed up and restored.
+        Restore = "topic restored",
+    }
+}
