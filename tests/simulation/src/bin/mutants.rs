@@ -140,9 +140,15 @@ fn is_promising(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::RetryDelayRestarts => {
             let excuses =
                 [FaultKind::ClockJump, FaultKind::Outage, FaultKind::OutageTwice, FaultKind::OutageInCatchUp];
-            has(FaultKind::CutDatacenters) && !excuses.into_iter().any(has)
+            plan.resizing.is_none() && !excuses.into_iter().any(has)
         }
-        Mutant::RenewalIgnored => plan.kinds.iter().all(|kind| kind.message_delay_max().is_none()),
+        Mutant::RenewalIgnored => {
+            let spares_subscriptions = |kind: &FaultKind| {
+                use FaultKind::{ClockJump, DiskFull, RelaySwitch, StoreAway, VoterAway};
+                [ClockJump, DiskFull, RelaySwitch, StoreAway, VoterAway].contains(kind)
+            };
+            plan.kinds.iter().all(spares_subscriptions)
+        }
         _ => true,
     }
 }

@@ -31,6 +31,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const USUAL_LAG: Duration = Duration::from_millis(500);
 /// The time in which a server that has started gets its first estimate of the commit time.
 const FIRST_ESTIMATE: Duration = Duration::from_secs(3);
+/// More than the eight pops after which a dispatcher moves to the datacenter of its client.
+const ROAM_STEPS: usize = 12;
 
 /// The workloads' access to a cluster. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -178,6 +180,17 @@ impl Clients {
             while step(client).await.is_ok() {}
             sleep(PAUSE).await;
         }
+    }
+
+    /// Like [`Self::repeat`], but also moves on after [`ROAM_STEPS`], so that the dispatcher follows.
+    pub(super) async fn roam(&self, step: impl AsyncFn(&Client) -> Result<(), Status>) {
+        self.repeat(async |client| {
+            for _ in 0..ROAM_STEPS {
+                step(client).await?;
+            }
+            Err(Status::cancelled("the client moves on"))
+        })
+        .await;
     }
 
     /// Repeats `attempt` in random datacenters until it succeeds, fails permanently, or fails long after the faults.

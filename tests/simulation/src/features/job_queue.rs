@@ -157,7 +157,7 @@ impl JobQueue {
         tokio::select! {
             biased;
             () = overdue => {}
-            () = self.clients.repeat(async |client| self.receive_retries(client).await) => {}
+            () = self.clients.roam(async |client| self.receive_retries(client).await) => {}
         }
     }
 

@@ -142,7 +142,7 @@ impl Consumer {
 
     /// Consumes forever.
     pub(super) async fn run(&self, clients: &Clients) {
-        clients.repeat(async |client| self.step(clients, client).await).await;
+        clients.roam(async |client| self.step(clients, client).await).await;
     }
 
     /// Pops once, records the position, and acks or nacks the deliveries.
