@@ -1,4 +1,4 @@
-# Rules for proto/, checked by `make lint`.
+# Rules for proto/, checked by tests/lint/check.
 version: v2
 modules:
   - path: proto

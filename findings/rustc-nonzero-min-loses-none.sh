@@ -1,18 +1,19 @@
 #!/usr/bin/env bash
-# rustc compiles safe code incorrectly at opt-level 1 and "s": mapping `None` with `NonZero::min` yields `Some(0)`.
+# rustc compiles safe code incorrectly at every level of optimization: mapping `None` with `NonZero::min` yields `Some(0)`.
 #
 # Versions: rustc 1.95.0 (LLVM 22.1.2) from conda-forge, on x86-64 Linux.
 #
-# `NonZeroU32::new(0).map(|value| value.min(max))` must be `None`. In the generated code, the minimum is computed before
-# the test for `None`, but its arguments are still marked as non-zero, and the test is then removed. We met this in a
-# loop that splits an amount into parts for governor's `check_n`, which takes a `NonZeroU32`.
+# LLVM's SimplifyCFG pass moves the minimum before the test for `None`, and replaces the branch by a `select`. InstCombine
+# then removes the `select`, but leaves the arguments of the minimum marked as non-zero, so a later test for `None` is
+# removed too. The fault needs LLVM to inline the calls. If rustc inlines them first, as it does for a plain closure at
+# level 2 and above, the result is correct. The function pointers below prevent that, as does incremental compilation.
+# Two options of SimplifyCFG keep the branch, and so avoid the fault.
 #
 # Output seen:
-#   opt-level 0: none
-#   opt-level 1: some 0
-#   opt-level 2: none
-#   opt-level 3: none
-#   opt-level s: some 0
+#   opt-level 0: none, and with the options: none
+#   opt-level 1: some 0, and with the options: none
+#   opt-level 2: some 0, and with the options: none
+#   opt-level 3: some 0, and with the options: none
 #
 # Needs micromamba. Exits with 1 if the behavior has changed.
 set -euo pipefail
@@ -25,28 +26,34 @@ cat >main.rs <<'RUST'
 use std::hint::black_box;
 use std::num::NonZeroU32;
 
+static MIN: fn(NonZeroU32, NonZeroU32) -> NonZeroU32 = |a, b| a.min(b);
+static CAP: fn(Option<NonZeroU32>, NonZeroU32) -> Option<NonZeroU32> = |value, max| value.map(|value| MIN(value, max));
+
 #[inline(never)]
 fn show(value: NonZeroU32) {
     println!("some {value}");
 }
 
 #[inline(never)]
-fn capped(value: u32, max: &NonZeroU32) {
-    match NonZeroU32::new(value).map(|value| value.min(*max)) {
+fn show_capped(value: u32, max: NonZeroU32) {
+    match CAP(NonZeroU32::new(value), max) {
         Some(value) => show(value),
         None => println!("none"),
     }
 }
 
 fn main() {
-    capped(black_box(0), black_box(&NonZeroU32::new(10).unwrap()));
+    show_capped(black_box(0), black_box(NonZeroU32::new(10).unwrap()));
 }
 RUST
 
+run() { rust/bin/rustc --edition 2024 -C linker=cc "$@" main.rs && ./main; }
+
 results=()
-for level in 0 1 2 3 s; do
-    rust/bin/rustc --edition 2024 -C opt-level=$level -C linker=cc main.rs
-    results+=("$(./main)")
-    echo "opt-level $level: ${results[-1]}"
+for level in 0 1 2 3; do
+    plain=$(run -C opt-level=$level)
+    guarded=$(run -C opt-level=$level -Cllvm-args=-max-speculation-depth=0 -Cllvm-args=-phi-node-folding-threshold=0)
+    echo "opt-level $level: $plain, and with the options: $guarded"
+    results+=("$plain/$guarded")
 done
-[ "${results[*]}" = "none some 0 none none some 0" ]
+[ "${results[*]}" = "none/none some 0/none some 0/none some 0/none" ]

@@ -31,6 +31,11 @@ jobs:
       - name: Check that the tag matches the version in Cargo.toml
         run: test "v$(cargo pkgid -p trunkline-node | sed 's/.*[#@]//')" = "$GITHUB_REF_NAME"
       - run: make dist image
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - name: Test the binary that is released
+        run: make test-api PROFILE=dist
       - name: Export the images
         run: |
           cd dist

@@ -1,11 +1,16 @@
 //! Embeds the git commit for `trunkline --version` and benchmark reports. Set `TRUNKLINE_COMMIT` to build
 //! without a checkout.
+//!
+//! Also rejects a build whose `RUSTFLAGS` have replaced the workaround for a compiler fault in `.cargo/config.toml`.
 
 use std::process::Command;
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=TRUNKLINE_COMMIT");
+    if !std::env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("-max-speculation-depth=0")) {
+        println!("cargo::error=add the -Cllvm-args options of .cargo/config.toml to RUSTFLAGS");
+    }
     // Git appends to this log on every commit and checkout.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         println!("cargo::rerun-if-changed={log}");

@@ -1,4 +1,4 @@
-# Run by `make alerts`. In these tests, a probe makes 5 pops per minute in nyc, and 20 messages per minute go from nyc to sea.
+# Run by `make verify`. In these tests, a probe makes 5 pops per minute in nyc, and 20 messages per minute go from nyc to sea.
 
 rule_files: [trunkline.yml]
 evaluation_interval: 1m

@@ -1,5 +1,5 @@
 # Prometheus alerting rules. Prometheus must scrape /metrics on every node's admin address. The runbooks are in
-# docs/operations/alerts.md. `make alerts` tests the rules with the *.test.yml files.
+# docs/operations/alerts.md. `make verify` tests the rules with the *.test.yml files.
 #
 # The error budget is 1 % of the events in 28 days. An alert fires if the burn rate would spend 2 % of the budget in an
 # hour, 5 % in 6 hours or 10 % in 3 days. The rate must also hold over a window one twelfth as long, so that the alert

@@ -15,6 +15,7 @@ import urllib.request
 import uuid
 from pathlib import Path
 
+import pytest
 from client import TIMEOUT, Client, api_errors, outcome, wait_until
 from credentials import PLAINTEXT, Certs, Credential
 from cryptography import x509
@@ -38,6 +39,14 @@ def reserve_ports():
             cleanup.pop_all()
             return lock
     raise RuntimeError("no block of free ports between 20000 and 32000")
+
+
+def program(name):
+    """Installs a program with tests/program, and returns its path. Skips the test if that fails."""
+    done = subprocess.run([ROOT / "tests/program", name], capture_output=True, text=True)
+    if done.returncode:
+        pytest.skip(done.stderr)
+    return Path(done.stdout.strip(), name)
 
 
 def http_get(address, path, credential=PLAINTEXT, headers=None):

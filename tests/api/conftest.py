@@ -1,5 +1,6 @@
 """Fixtures. Tests share a cluster and use a topic of their own, unless they stop, cut or measure something."""
 
+import os
 import subprocess
 import uuid
 
@@ -8,6 +9,15 @@ import pytest
 pytest.register_assert_rewrite("client", "cluster")
 
 from cluster import Dev, Processes  # noqa: E402
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    """Turns a skipped test into a failed one in CI, which provides everything that the tests need."""
+    report = yield
+    if report.skipped and "TRUNKLINE_SKIP_NOTHING" in os.environ:
+        report.outcome, report.longrepr = "failed", f"TRUNKLINE_SKIP_NOTHING is set. {report.longrepr[2]}"
+    return report
 
 
 @pytest.fixture(scope="session")

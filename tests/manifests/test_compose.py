@@ -1,9 +1,7 @@
 """Checks the limits and keys of the containers in deploy/compose, and that the datacenters differ only in their names."""
 
 import copy
-import itertools
 import re
-import shutil
 import subprocess
 import tomllib
 import unittest
@@ -48,8 +46,11 @@ def complaints(name, service):
     return [f"{name}: {rule}" for rule, holds in rules.items() if not holds]
 
 
-def works(tool):
-    return shutil.which(tool[0]) and subprocess.run([*tool, "version"], capture_output=True).returncode == 0
+def validate(*arguments, override="{}"):
+    """Runs `docker-compose config`, which needs no engine. Returns its exit code and its errors."""
+    command = ["docker-compose", *arguments, "--file", "-", "config", "--quiet"]
+    done = subprocess.run(command, cwd=FOLDER, input=override, capture_output=True, text=True)
+    return done.returncode, done.stderr
 
 
 class Compose(unittest.TestCase):
@@ -98,9 +99,7 @@ class Compose(unittest.TestCase):
             self.assertEqual(service["extends"]["file"], "nodes.yml", name)
 
     def test_compose_accepts_the_files(self):
-        """Uses Compose v1 and v2, if they are installed."""
-        tools = [tool for tool in (["docker-compose"], ["docker", "compose"]) if works(tool)]
-        for tool, datacenter in itertools.product(tools, DATACENTERS):
-            command = [*tool, "--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml", "config", "--quiet"]
-            judged = subprocess.run(command, cwd=FOLDER, capture_output=True, text=True)
-            self.assertEqual((judged.returncode, judged.stderr), (0, ""), command)
+        for datacenter in DATACENTERS:
+            self.assertEqual(validate("--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml"), (0, ""), datacenter)
+        self.assertEqual(validate("--file", "wan.yml"), (0, ""))
+        self.assertIn("imag", validate("--file", "wan.yml", override="services: {wan: {imag: x}}")[1])

@@ -1,6 +1,5 @@
 """Checks the unit in deploy/systemd with systemd-analyze, without running it."""
 
-import shutil
 import subprocess
 import tempfile
 import unittest
@@ -11,7 +10,6 @@ UNIT = Path(__file__).resolve().parents[2] / "deploy/systemd/trunkline@.service"
 EXPOSURE_MAX = "20"
 
 
-@unittest.skipUnless(shutil.which("systemd-analyze"), "systemd-analyze is not installed")
 class Unit(unittest.TestCase):
     def judge(self, change, *command):
         """Runs systemd-analyze on the unit, with its executable replaced by one that every machine has."""

@@ -7,9 +7,6 @@ from client import TIMEOUT, stays, wait_until
 from google.api_core import exceptions
 from pubsub import PubSub, ack_ids
 
-# Longer than the time for which the client retries a call.
-PARTITION_SECONDS = 90
-
 
 class Recorder:
     """A callback that records and acknowledges messages."""
@@ -47,7 +44,9 @@ def test_subscriber_survives_a_rolling_restart(processes):
         wait_until(lambda: recorder.received == {content for content, _ in published}, 3 * TIMEOUT)
 
 
-def test_subscriber_survives_a_partition(dev):
+# The long partition outlasts the time for which the client retries a call.
+@pytest.mark.parametrize("partition_seconds", [3, pytest.param(90, marks=pytest.mark.slow)])
+def test_subscriber_survives_a_partition(dev, partition_seconds):
     nyc, sea = PubSub(dev.endpoints["nyc"]), PubSub(dev.endpoints["sea"])
     topic, local = sea.topic(), sea.topic(labels={"trunkline-ack-level": "local"})
     ordinary, exactly_once, pulled = (sea.subscription(topic, enable_exactly_once_delivery=flag) for flag in (False, True, True))
@@ -58,7 +57,9 @@ def test_subscriber_survives_a_partition(dev):
 
     def ended_streams():
         samples = dev.metrics(dev.admins["sea"]).items()
-        return sum(value for name, value in samples if name.startswith("trunkline_pubsub_calls") and "StreamingPull" in name)
+        counts = [value for name, value in samples if name.startswith("trunkline_pubsub_calls") and "StreamingPull" in name]
+        assert counts, "the metric is missing"
+        return sum(counts)
 
     with sea.subscribed(ordinary, after_the_cut(recorders[0])) as first, sea.subscribed(exactly_once, after_the_cut(recorders[1])) as second:
         nyc.publish(topic, b"before")
@@ -71,7 +72,7 @@ def test_subscriber_survives_a_partition(dev):
         with pytest.raises(exceptions.InternalServerError) as raised:
             sea.subscriber.acknowledge(subscription=pulled, ack_ids=ack_ids(held), timeout=3)
         assert dict(raised.value.metadata) == {held[0].ack_id: "TRANSIENT_FAILURE_OTHER"}
-        stays(lambda: not first.done() and not second.done(), PARTITION_SECONDS)
+        stays(lambda: not first.done() and not second.done(), partition_seconds)
         dev.cli("heal", "sea")
         nyc.publisher.publish(topic, b"after").result(3 * TIMEOUT)
         wait_until(lambda: all(recorder.received == {b"before", b"during", b"after"} for recorder in recorders), 3 * TIMEOUT)

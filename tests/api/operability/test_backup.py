@@ -1,4 +1,4 @@
-"""`trunkline backup`, `export` and `import`, with a directory as the location. on_s3.py repeats some of this with S3."""
+"""`trunkline backup`, `export` and `import`, with a directory as the location. test_on_s3.py repeats some of this with S3."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The web console, used over HTTP as a browser without scripts would. in_chromium.py has the tests that need a browser."""
+"""The web console, used over HTTP as a browser without scripts would. test_in_chromium.py has the tests that need a browser."""
 
 import dataclasses
 import html

@@ -1,34 +1,17 @@
 """Stock clients over TLS through the edge proxy. The tests in `contract/` also run through it, as the superuser."""
 
 import json
-import os
-import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 from client import TIMEOUT, api_errors, fails, ids, messages, outcome, payloads, tokens, wait_until
-from cluster import presented_certificate
+from cluster import presented_certificate, program
 from credentials import HOUR, PLAINTEXT, Credential
 
-GRPCURL_VERSION = "1.9.3"
 
+def test_grpcurl_works_through_the_edge(secured, tenant):
+    grpcurl_path = program("grpcurl")
 
-@pytest.fixture(scope="module")
-def grpcurl_path():
-    """With micromamba, grpcurl is installed from conda-forge on first use, outside of the checkout."""
-    if not shutil.which("micromamba"):
-        if not shutil.which("grpcurl") and "TRUNKLINE_SKIP_NOTHING" not in os.environ:
-            pytest.skip("needs grpcurl, or micromamba to install it")
-        return "grpcurl"
-    prefix = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / f"trunkline/grpcurl-{GRPCURL_VERSION}"
-    if not (prefix / "bin/grpcurl").exists():
-        flags = ["--quiet", "--yes", "--prefix", prefix, "--override-channels", "--channel", "conda-forge"]
-        subprocess.run(["micromamba", "create", *flags, f"grpcurl={GRPCURL_VERSION}"], check=True)
-    return prefix / "bin/grpcurl"
-
-
-def test_grpcurl_works_through_the_edge(secured, tenant, grpcurl_path):
     def grpcurl(*arguments, token=secured.certs.token(tenant.principal("push,consume,manage")), **request):
         flags = ["-cacert", secured.ca, *(["-H", f"authorization: Bearer {token}"] if token else [])]
         flags += ["-d", json.dumps(request)] if request else []

@@ -10,9 +10,9 @@ use super::*;
 
 const PAGE: &str = "../../docs/operations/slo.md";
 /// The markers that enclose the generated table.
-const MARKERS: [&str; 2] = ["<!-- `make faults` writes from here … -->\n", "<!-- … to here -->"];
-/// Set by `make faults`.
-const WRITE: &str = "TRUNKLINE_WRITE_FAULTS";
+const MARKERS: [&str; 2] = ["<!-- `make reference` writes from here … -->\n", "<!-- … to here -->"];
+/// Set by `make reference`.
+const WRITE: &str = "TRUNKLINE_WRITE_REFERENCE";
 
 /// The healthy period before a fault. Each fault is tried with every extra delay in `EXTRA_DELAYS_SECS`, and
 /// the slowest detection counts.
@@ -129,6 +129,6 @@ async fn each_fault_is_detected_precisely() {
         let page = [before, MARKERS[0], &table, MARKERS[1], after].concat();
         fs::write(PAGE, page).expect(PAGE);
     } else {
-        assert!(current == table, "{PAGE} is out of date; run `make faults` to update it:\n{table}");
+        assert!(current == table, "{PAGE} is out of date; run `make reference` to update it:\n{table}");
     }
 }

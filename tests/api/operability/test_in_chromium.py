@@ -1,6 +1,7 @@
-"""The web console in a real browser. `make test-slow` runs this file, and `make test-api` does not collect it.
+"""The web console in a real browser.
 
-With TRUNKLINE_PICTURES set to a directory, the tour saves a screenshot of each page there.
+With TRUNKLINE_PICTURES set to a directory, the tour saves a screenshot of each page there. The overview is
+docs/operations/console.png.
 """
 
 import base64
@@ -17,6 +18,8 @@ from pathlib import Path
 import pytest
 from client import TIMEOUT, ApiError, seconds, tokens, wait_until
 from cluster import Dev
+
+pytestmark = pytest.mark.slow
 
 
 class Browser:

@@ -1,4 +1,4 @@
-"""Backups on a real S3 server, SeaweedFS from conda-forge. `make test-slow` runs this file, and `make test-api` does not collect it."""
+"""Backups on a real S3 server, SeaweedFS from conda-forge."""
 
 import json
 import subprocess
@@ -6,8 +6,10 @@ import uuid
 
 import pytest
 from client import TIMEOUT, wait_until
-from cluster import BINARY, ROOT, Cluster
+from cluster import BINARY, Cluster, program
 from test_backup import check_restore_into_new_cluster, run
+
+pytestmark = pytest.mark.slow
 
 KEY, SECRET, REGION = "test-key", "test-secret", "us-east-1"
 
@@ -15,12 +17,11 @@ KEY, SECRET, REGION = "test-key", "test-secret", "us-east-1"
 @pytest.fixture(scope="module")
 def seaweed(tmp_path_factory):
     """Starts the server with a bucket named `backups`, and returns the environment variables of its clients."""
-    installed = subprocess.check_output([ROOT / "tests/conda-env", "s3", "seaweedfs=4.18"], text=True).strip()
     with Cluster(tmp_path_factory.mktemp("seaweed")) as server:
         ports = {f"{part}.port{kind}": next(server.ports) for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
         endpoint = f"http://127.0.0.1:{ports['s3.port']}"
         env = {"AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, "AWS_REGION": REGION}
-        command = [f"{installed}/bin/weed", "server", "-s3", f"-dir={server.directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
+        command = [program("weed"), "server", "-s3", f"-dir={server.directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1"]
         command += ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.volumeSizeLimitMB=256", "-volume.max=32", "-volume.minFreeSpace=0"]
         server.spawn("weed", command + [f"-{name}={port}" for name, port in ports.items()], env)
         curl = ["curl", "--silent", "--fail", "--noproxy", "*", "--aws-sigv4", f"aws:amz:{REGION}:s3", "--user", f"{KEY}:{SECRET}"]
