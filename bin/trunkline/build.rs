@@ -8,7 +8,8 @@ use std::process::Command;
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=TRUNKLINE_COMMIT");
-    if !std::env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("-max-speculation-depth=0")) {
+    if !std::env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("-max-speculation-depth=0"))
+    {
         println!("cargo::error=add the -Cllvm-args options of .cargo/config.toml to RUSTFLAGS");
     }
     // Git appends to this log on every commit and checkout.

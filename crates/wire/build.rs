@@ -34,7 +34,7 @@ fn service_traits(descriptors: &FileDescriptorSet) -> Result<String, fmt::Error>
 #[macro_export]
 macro_rules! define_service_traits { () => {\n",
     );
-    for (package, module) in [(PUBLIC, "$crate::v1"), (INTERNAL, "$crate::internal")] {
+    for (package, module) in [(PUBLIC, "::trunkline_api::v1"), (INTERNAL, "$crate::internal")] {
         for service in codegen::services(descriptors, package) {
             write_trait(&mut code, module, &service, package == PUBLIC)?;
         }
@@ -49,7 +49,7 @@ fn write_trait(code: &mut String, module: &str, service: &Service, is_public: bo
         code,
         "pub trait {}: Send + Sync + Sized + 'static {{
     /// The error of the handlers. The router converts it to the status of the call.
-    type Error: Into<$crate::Status>;\n",
+    type Error: Into<::trunkline_api::Status>;\n",
         service.name
     )?;
     // The role table denies a method between nodes that it does not list, so only such a method has a default.

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::Message;
+use trunkline_api::method::Unary;
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
-use trunkline_wire::Message;
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::internal::{CutRequest, HealRequest, StartNodeRequest, StopNodeRequest, admin_service};
-use trunkline_wire::method::Unary;
 
 use crate::args::AdminConnection;
 use crate::context::Context;

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use trunkline_channel::GrpcTransport;
 use trunkline_client::{Client, Options};
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 
 use crate::args::{Connection, CredentialArgs};
 use crate::failure::Failure;

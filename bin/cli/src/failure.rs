@@ -2,9 +2,9 @@
 
 use std::io;
 
+use trunkline_api::status::is_not_stored;
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status, UnknownDatacenter};
-use trunkline_wire::status::is_not_stored;
 
 const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
 

@@ -1,8 +1,8 @@
 //! `trunkline lag`: shows how far each subscription is behind, and why it is stalled.
 
+use trunkline_api::status::from_message;
 use trunkline_client::Client;
 use trunkline_client::api::{ListSubscriptionsRequest, StallReason, Subscription};
-use trunkline_wire::status::from_message;
 
 use crate::args::Connection;
 use crate::context::Context;

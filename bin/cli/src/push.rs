@@ -8,11 +8,11 @@ use std::time::{Duration, SystemTime};
 use clap::ArgGroup;
 use serde::Serialize;
 use tokio::sync::mpsc;
+use trunkline_api::status::is_not_stored;
 use trunkline_client::api::Message;
 use trunkline_client::{Client, PendingPush, PushOutcome, StreamOptions};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_wire::status::is_not_stored;
 
 use crate::args::{AckArgs, Connection, StartAt, api_duration, duration, pair, producer};
 use crate::context::Context;

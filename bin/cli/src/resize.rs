@@ -9,17 +9,17 @@ pub(crate) mod watch;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::Message;
+use trunkline_api::method::Unary;
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status};
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_types::NodeId;
-use trunkline_wire::Message;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
     ChangeClusterRequest, ChangeClusterResponse, ChangeOutcome, GetChangeRequest, GetChangeResponse,
     admin_service,
 };
-use trunkline_wire::method::Unary;
 
 use self::report::{Outcome, Report};
 use self::watch::{Goal, Timeout, watch};

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use trunkline_health::{is_damaged, scrub_state};
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_types::{ByteSize, Role};
 use trunkline_wire::internal::{
     NodeStatus, ScrubPass, ScrubRequest, ScrubStart, ScrubStatus, StatusRequest, admin_service,

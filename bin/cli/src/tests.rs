@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Parser;
-use trunkline_ports::Router;
-use trunkline_testkit::fakes::{FakeEndpoint, FakeSubscription};
-use trunkline_testkit::{Random, SimulatedNetwork};
-use trunkline_wire::internal::{AdminConfirmCommitTimeResponse, CutResponse, admin_service};
-use trunkline_wire::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
-use trunkline_wire::v1::{
+use trunkline_api::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
+use trunkline_api::v1::{
     AckLevel, GetSubscriptionResponse, GetTopicResponse, ListSubscriptionsResponse, ListTopicsResponse,
     PushResult, ReceivedMessage, Topic, TopicOptions, pop_service, topic_service,
 };
+use trunkline_rpc::Router;
+use trunkline_testkit::fakes::{FakeEndpoint, FakeSubscription};
+use trunkline_testkit::{Random, SimulatedNetwork};
+use trunkline_wire::internal::{AdminConfirmCommitTimeResponse, CutResponse, admin_service};
 
 use crate::context::testing::{Buffer, on, text};
 use crate::{Command, Context, Exit, run};

@@ -11,14 +11,15 @@ mod state;
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use trunkline_ports::declaration::all_fields;
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_ports::services::{AccessService, AdminService};
-use trunkline_ports::{Audit, CallContext, Declaration, Handler, Router};
+use trunkline_rpc::declaration::all_fields;
+use trunkline_rpc::{Audit, CallContext, Declaration, Handler, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_runtime::map_sync::MapPoller;
 use trunkline_transport::{Audience, BoundSocket, Listener, ListenerKind, Routes, Wan};
 use trunkline_types::{DatacenterName, Role};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CancelChangeRequest, CancelChangeResponse,
     ChangeClusterRequest, ChangeClusterResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
@@ -27,7 +28,6 @@ use trunkline_wire::internal::{
     StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse,
     access_service, admin_service,
 };
-use trunkline_wire::status::{self, reason};
 
 use self::state::{administrative, rejected};
 use crate::environment::Environment;

@@ -2,12 +2,13 @@
 //! first cluster map.
 
 use futures::future::try_join_all;
-use trunkline_ports::{CallContext, NodeContext, Peer, TrafficClass};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallContext, Peer, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterMap, Node, Role};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{BootstrapRequest, BootstrapResponse, GetMapRequest, node_service};
-use trunkline_wire::status::{self, reason};
 
 use crate::map_cache::MapCache;
 
@@ -86,10 +87,10 @@ mod tests {
     use std::time::Duration;
 
     use tokio::time::Instant;
-    use trunkline_ports::Caller;
+    use trunkline_api::Code;
+    use trunkline_rpc::Caller;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode, fixture};
     use trunkline_types::access::Permission;
-    use trunkline_wire::Code;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_ports::{Process, Router};
+use trunkline_rpc::{Process, Router};
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
     Audience, BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process,

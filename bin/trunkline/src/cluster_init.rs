@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
 use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
 use trunkline_wire::internal::{
     BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, node_service,
 };
-use trunkline_wire::{Code, Status};
 
 use crate::map_file::{MapFile, NodeEntry};
 use crate::startup_error::StartupError;

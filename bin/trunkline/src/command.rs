@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use tokio::time::Instant;
 use trunkline_cli::{Context, Failure};
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_tls::NodeRole;
 use trunkline_transport::GrpcTransport;

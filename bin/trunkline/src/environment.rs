@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_transport::{

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_ports::NodeContext;
-use trunkline_ports::process::align_timer;
+use trunkline_rpc::process::align_timer;
 use trunkline_storage::RocksStorage;
 use trunkline_types::DatacenterName;
 use trunkline_wire::internal::GetStatusResponse;

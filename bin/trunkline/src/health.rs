@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_api::method::Unary;
+use trunkline_rpc::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_transport::GrpcTransport;
-use trunkline_wire::method::Unary;
 
 use crate::node_credentials::NodeCredentials;
 

@@ -1,12 +1,12 @@
 //! Calls to the voters of group 0, which stores the cluster map.
 
+use trunkline_api::method::Unary;
+use trunkline_api::retry::is_unreachable;
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Message, Status};
 use trunkline_placement::all_voters;
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node};
-use trunkline_wire::method::Unary;
-use trunkline_wire::retry::is_unreachable;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Message, Status};
 
 /// Like [`call_first`], for the voters of both placements in the order of the map.
 pub(crate) async fn call_any<Q: Message, A: Message + Default>(

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::rustls::pki_types::pem::PemObject as _;
 use trunkline_tls::{Identity, NodeRole, PeerCertificate};

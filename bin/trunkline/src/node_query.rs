@@ -1,7 +1,7 @@
 //! Queries the status of one node.
 
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_types::{DatacenterName, NodeId, Role};
 use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse, NodeStatus, node_service};
 

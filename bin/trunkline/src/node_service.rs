@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use trunkline_api::Status;
 use trunkline_ports::services::NodeService;
-use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs, NodeContext, Router, Storage as _};
+use trunkline_ports::{NodeContext, Storage as _};
+use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Router};
 use trunkline_runtime::map_sync::serve_poll;
 use trunkline_storage::RocksStorage;
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AwaitPolicyRequest, AwaitPolicyResponse, BootstrapRequest, BootstrapResponse, GetMapRequest,
     GetMapResponse, GetStatusRequest, GetStatusResponse, IdentifyRequest, IdentifyResponse,

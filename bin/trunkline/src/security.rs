@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use trunkline_auth::TokenVerifier;
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 use trunkline_runtime::metrics::{computed_counter, computed_gauge};
 use trunkline_tls::{KeyPairFiles, NodeFiles, NodeRole, NodeTls};
 use trunkline_transport::{Audience, GrpcTransport, Security, roles};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 
 /// The conventional exit code of a process that SIGINT ended.
 const INTERRUPTED: i32 = 130;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_ports::{NodeContext, Router};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Router;
 use trunkline_transport::Wan;
 
 use crate::admin::{self, AdminState};

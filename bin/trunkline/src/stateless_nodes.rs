@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{Identity, Network};
+use trunkline_ports::Identity;
+use trunkline_rpc::Network;
 use trunkline_types::{NodeId, Role};
 use trunkline_wire::internal::{NodeStatus, StatelessNode};
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tracing::{Instrument as _, Span};
-use trunkline_ports::{CallContext, Handler, Router};
+use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_telemetry::{MissingParent, current_traceparent, server_span};
 
 /// Wraps every handler of `router` in a span. The handler receives that span's traceparent and propagates it

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use thiserror::Error;
 use tokio::sync::watch;
-use trunkline_ports::{Authentication, Caller};
+use trunkline_api::{Status, status};
+use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, TopicName};
-use trunkline_wire::{Status, status};
 
 pub use usage::{QuotaExceeded, QuotaTracker, StreamPermit};
 

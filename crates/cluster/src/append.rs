@@ -6,15 +6,16 @@
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Message as _, Status};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId, checksum};
 use trunkline_wire::convert::{chunked_payload, from_producer_seq};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{Record, RecordBody, UploadRequest, UploadResponse, store_service};
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Message as _, Status};
 
 /// Returns the record of a message for `topic`. `dedup_key` is the producer ID and sequence number, if it has them.
 pub fn encode_record(topic: TopicId, body: &RecordBody, dedup_key: Option<ProducerSeq>) -> Record {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Caller, Guard};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
+use trunkline_rpc::{Caller, Guard};
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, TopicName};
-use trunkline_wire::Status;
-use trunkline_wire::status::{self, reason};
 
 use crate::access::Authorizer;
 

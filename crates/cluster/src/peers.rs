@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::retry::{is_retryable_elsewhere, is_unreachable};
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Message, Status};
 use trunkline_placement::{BucketRole, holders, is_replica, role, voters_by_distance};
-use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Peer, TrafficClass, trace};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Role};
-use trunkline_wire::method::Unary;
-use trunkline_wire::retry::{is_retryable_elsewhere, is_unreachable};
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Message, Status};
 
 /// Time allowed for a voter's response in addition to the network round trips.
 const VOTER_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);

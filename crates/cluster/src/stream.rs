@@ -31,14 +31,15 @@ use futures::{Stream, StreamExt as _};
 use thiserror::Error;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
-use trunkline_ports::process::{align_timer, failure_timeout};
-use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, Sender, StreamClosed};
+use trunkline_api::method::Streaming;
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Message, Status};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::process::{align_timer, failure_timeout};
+use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, Sender, StreamClosed};
 use trunkline_types::limits::{CONNECT_TIMEOUT, HEARTBEAT_INTERVAL, STANDBY_INTERVAL, SUSPECT_AFTER};
 use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::internal::Envelope;
-use trunkline_wire::method::Streaming;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Message, Status};
 
 /// The reason why a stream has ended or could not be opened.
 #[derive(Clone, Debug, Error)]
@@ -360,7 +361,7 @@ impl<T: Message> Outbound<T> {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_ports::{Router, TrafficClass};
+    use trunkline_rpc::{Router, TrafficClass};
     use trunkline_testkit::fixture::node;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
     use trunkline_types::Role;

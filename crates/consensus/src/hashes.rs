@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::time::Instant;
-use trunkline_ports::process::failure_timeout;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_types::hash64;
 use trunkline_wire::internal::AppliedHash;
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{Backoff, CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::RaftGetMembershipRequest;
 use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;

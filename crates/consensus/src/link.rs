@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use trunkline_ports::NodeContext;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::SUSPECT_AFTER;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::RaftFrame;

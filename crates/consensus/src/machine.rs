@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::{Notify, watch};
-use trunkline_ports::{Process, StateMachine, StorageError};
+use trunkline_ports::{StateMachine, StorageError};
+use trunkline_rpc::Process;
 use trunkline_wire::internal::AppliedHash;
 
 use crate::entry;

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_placement::{required_voters, voters_by_distance};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, NodeId, Phase};
 use trunkline_wire::internal::ConfirmMapRequest;
 use trunkline_wire::internal::map_service::CONFIRM_MAP;

@@ -12,10 +12,11 @@ use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::process::next_multiple;
 use trunkline_ports::{
-    Batch, Consensus, ConsensusError, Group, NodeContext, Router, StateMachine, Storage, StorageError,
+    Batch, Consensus, ConsensusError, Group, NodeContext, StateMachine, Storage, StorageError,
 };
+use trunkline_rpc::Router;
+use trunkline_rpc::process::next_multiple;
 use trunkline_types::GroupId;
 
 use crate::balance::LeaderBalancer;

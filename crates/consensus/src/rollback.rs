@@ -22,9 +22,9 @@ use std::time::Duration;
 use prometheus_client::metrics::gauge::Gauge;
 use prost::Message as _;
 use tokio::sync::watch;
+use trunkline_api::Status;
 use trunkline_ports::{Batch, ConsensusError, NodeContext, ScanLimit, Storage, StorageError};
 use trunkline_types::{Incarnation, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, RaftProgress};
 
 use crate::keys;

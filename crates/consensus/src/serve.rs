@@ -7,11 +7,12 @@ mod request;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_ports::NodeContext;
 use trunkline_ports::services::RaftService;
-use trunkline_ports::{CallContext, NodeContext, Receiver, Responder, Router};
+use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_runtime::respond_by;
 use trunkline_types::{GroupId, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     Envelope, RaftFrames, RaftGetMembershipRequest, RaftGetMembershipResponse, RaftVoters, SnapshotChunk,
     SnapshotInstalled,

@@ -10,7 +10,8 @@ use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::TypeConfigExt as _;
 use tokio::sync::{Notify, watch};
-use trunkline_ports::{Process, StateMachine};
+use trunkline_ports::StateMachine;
+use trunkline_rpc::Process;
 use trunkline_testkit::{MemoryStorage, SimulatedProcess, Visibility};
 use trunkline_types::{GroupId, NodeId};
 

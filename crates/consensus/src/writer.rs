@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use trunkline_ports::storage::Change;
-use trunkline_ports::{Batch, Process, Storage, StorageError};
+use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_rpc::Process;
 use trunkline_types::Incarnation;
 
 use crate::keys;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Network, Process};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
-use trunkline_wire::Status;
 use trunkline_wire::internal::Envelope;
-use trunkline_wire::status::{self, reason};
 
 use crate::batching::Batching;
 use crate::traces::Traces;

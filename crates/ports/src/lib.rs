@@ -1,7 +1,7 @@
 //! The traits through which services reach the outside world. The simulator replaces their implementations.
 //!
-//! - [`process`], [`network`], [`router`], [`trace`], [`budget`]: tasks, time, randomness and calls. Clients
-//!   need these too, so they are defined in [`trunkline_rpc`] and re-exported here.
+//! Clients need tasks, time, randomness and calls too, so those are in [`trunkline_rpc`]. This crate adds:
+//!
 //! - [`services`]: a server trait for each gRPC service, generated from proto/.
 //! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
 //! - [`consensus`]: Raft groups.
@@ -24,9 +24,3 @@ pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, Pro
 pub use context::{Identity, NodeContext};
 pub use storage::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
 pub use traces::{Span, Traces};
-pub use trunkline_rpc::{
-    Audit, Authentication, Backoff, Backpressure, Budget, CallClass, CallContext, CallOptions, Caller,
-    Declaration, Guard, Handler, Limits, Needs, Network, Peer, Prepared, Process, ProcessPort, RawStream,
-    Receiver, Reservation, Responder, ResponseMeter, RestTarget, Router, Sender, StreamClosed, Task,
-    TrafficClass, Transcoder, Transport, budget, declaration, network, process, router, trace,
-};

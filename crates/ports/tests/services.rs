@@ -6,15 +6,15 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_api::v1::{self, push_service};
+use trunkline_api::{Code, Message as _, Status};
 use trunkline_ports::services::PushService;
-use trunkline_ports::{
+use trunkline_rpc::{
     Audit, CallContext, Caller, Declaration, Guard, Handler, Limits, Needs, Receiver, Responder, Router,
     trace,
 };
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
-use trunkline_wire::v1::{self, push_service};
-use trunkline_wire::{Code, Message as _, Status};
 
 struct Server;
 

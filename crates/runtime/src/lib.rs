@@ -5,7 +5,7 @@
 //! - [`deadline`]: the time by which a server must respond.
 //! - [`replaced`]: stops a node that has been replaced.
 //! - [`metrics`]: computed metrics, and the current values of a registry.
-//! - [`os_process`]: [`trunkline_ports::Process`] on top of Tokio and the operating system.
+//! - [`os_process`]: [`trunkline_rpc::Process`] on top of Tokio and the operating system.
 
 pub mod deadline;
 pub mod map_sync;

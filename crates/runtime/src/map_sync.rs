@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
 use trunkline_placement::voters_by_distance;
-use trunkline_ports::process::align_timer;
-use trunkline_ports::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_rpc::process::align_timer;
+use trunkline_rpc::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_types::{ClusterMap, DatacenterName, GroupId, Phase};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetMapResponse, StatelessNode, node_service};
 
 use crate::deadline::respond_by;

@@ -13,7 +13,7 @@ use rand::Rng as _;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trunkline_ports::{Process, ProcessPort};
+use trunkline_rpc::{Process, ProcessPort};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 /// The tasks of one node within an operating system process.

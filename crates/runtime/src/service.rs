@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use trunkline_ports::Router;
+use trunkline_rpc::Router;
 use trunkline_wire::internal::GetStatusResponse;
 
 /// A running service: its RPC handlers, and the hooks that the node uses for status, health checks and

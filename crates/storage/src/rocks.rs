@@ -27,9 +27,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use trunkline_ports::storage::{AccessPattern, Change, Row};
-use trunkline_ports::{
-    Batch, ColumnFamily, DiskFill, KeyRange, Process, ScanLimit, Storage, StorageError, Verified,
-};
+use trunkline_ports::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
+use trunkline_rpc::Process;
 
 pub use self::disk_space::{DiskStatus, SegmentUsage};
 use self::integrity::Integrity;

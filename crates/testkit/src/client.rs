@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use prost_types::Duration as WireDuration;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
-use trunkline_wire::method::{Streaming, Unary};
-use trunkline_wire::v1::{
+use trunkline_api::method::{Streaming, Unary};
+use trunkline_api::v1::{
     AckLevel, CreateTopicRequest, FetchRequest, GetReceiptRequest, GetReceiptResponse, ListTopicsRequest,
     Message, PopRequest, PopResponse, PushRequest, PushResult, PushStreamRequest, PushStreamResponse,
     ReadRequest, ReadResponse, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service,
     push_service, start_position, topic_service,
 };
-use trunkline_wire::{Message as Frame, Status, status};
+use trunkline_api::{Message as Frame, Status, status};
+use trunkline_rpc::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 
 /// The `grpc.health.v1` check. Its request is a string in field 1 and its response a number in field 1, so
 /// the protobuf wrapper types can encode both.
@@ -165,7 +165,7 @@ impl Client {
     /// Returns the server's or the transport's error.
     pub async fn subscribe(&self, topic: &str, consumer: &str) -> Result<(), Status> {
         let earliest =
-            StartPosition { at: Some(start_position::At::Earliest(trunkline_wire::v1::Earliest {})) };
+            StartPosition { at: Some(start_position::At::Earliest(trunkline_api::v1::Earliest {})) };
         let options = SubscriptionOptions { start: Some(earliest), ..SubscriptionOptions::default() };
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
         let request = SubscribeRequest { topic, consumer, options: Some(options), ..Default::default() };

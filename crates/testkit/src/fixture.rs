@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use trunkline_ports::{Authentication, Batching, Identity, NodeContext, Router, Traces};
+use trunkline_ports::{Batching, Identity, NodeContext, Traces};
+use trunkline_rpc::{Authentication, Router};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
     ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::{Consensus, Identity, NodeContext, Router, Storage};
+use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
+use trunkline_rpc::Router;
 
 /// Hooks that are called with the ports of each node when it starts.
 ///

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use trunkline_ports::Process;
-use trunkline_ports::process::TaskGuard;
+use trunkline_api::status::is_not_stored;
+use trunkline_api::v1::{AckLevel, ReceiptState};
+use trunkline_rpc::Process;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::invariants::{EVENTUAL_ORDERING, TOTAL_ORDER, TRUTHFUL_ERRORS};
-use trunkline_wire::status::is_not_stored;
-use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 use crate::client::Client;
 use crate::wait::eventually;

@@ -39,11 +39,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_ports::{CallContext, Consensus, Handler, Identity, NodeContext, Router, Storage};
+use trunkline_api::v1::Provenance;
+use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
+use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Role};
 use trunkline_wire::internal::AwaitVisibleResponse;
 use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
-use trunkline_wire::v1::Provenance;
 
 use crate::hooks::PortHooks;
 use destroyed_disks::BelievesDestroyedDisks;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{Authentication, Network, Router};
+use trunkline_rpc::{Authentication, Network, Router};
 use trunkline_types::{ClusterMap, DatacenterName};
 
 pub use cuts::Side;

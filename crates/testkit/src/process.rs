@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
-use trunkline_ports::{Process, ProcessPort};
+use trunkline_rpc::{Process, ProcessPort};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
 use crate::random::Random;

@@ -140,7 +140,8 @@ pub fn server_check(caller: Role) -> fn(path: &str, server: &[NodeRole]) -> bool
 #[cfg(test)]
 mod tests {
     use prost_types::FileDescriptorSet;
-    use trunkline_wire::{ALL_DESCRIPTORS, Message as _};
+    use trunkline_api::Message as _;
+    use trunkline_wire::ALL_DESCRIPTORS;
 
     use super::*;
 

@@ -1,5 +1,4 @@
-//! The protocol between nodes. This crate also re-exports the public API from [`trunkline_api`], so that a
-//! service finds all messages in one place.
+//! The protocol between nodes. The public API is in [`trunkline_api`].
 //!
 //! - [`internal`]: the messages and methods, generated from `proto/trunkline/internal/v1`.
 //! - [`convert`]: conversions between messages and the types of `trunkline_types`.
@@ -9,7 +8,8 @@ pub mod alias;
 pub mod convert;
 pub mod internal;
 
-pub use trunkline_api::{Code, DESCRIPTORS, Message, Status, check, entries, method, retry, status, v1};
+// The generated method constants refer to `crate::method`.
+use trunkline_api::method;
 
 /// The encoded `FileDescriptorSet` of every file in proto/trunkline/, for tests and tools.
 pub const ALL_DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/trunkline.internal.v1.bin"));

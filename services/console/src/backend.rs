@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use trunkline_ports::Network;
-use trunkline_wire::Status;
+use trunkline_api::Status;
+use trunkline_rpc::Network;
 
 /// The authentication and the APIs that are available to one browser connection.
 ///

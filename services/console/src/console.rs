@@ -16,9 +16,9 @@ use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tower::ServiceExt as _;
+use trunkline_api::Status;
 use trunkline_client::Endpoints;
-use trunkline_ports::Process;
-use trunkline_wire::Status;
+use trunkline_rpc::Process;
 
 use crate::backend::Backend;
 use crate::lag_history::LagHistory;

@@ -4,7 +4,7 @@ use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{DOCTYPE, Markup, Render, html};
-use trunkline_wire::{Code, Status};
+use trunkline_api::{Code, Status};
 
 use crate::format;
 

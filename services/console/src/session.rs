@@ -10,10 +10,10 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use axum::{Extension, Form};
 use maud::html;
 use serde::Deserialize;
+use trunkline_api::method::Unary;
+use trunkline_api::{Code, Message, Status};
 use trunkline_client::{Client, Endpoints};
-use trunkline_ports::Process;
-use trunkline_wire::method::Unary;
-use trunkline_wire::{Code, Message, Status};
+use trunkline_rpc::Process;
 
 use crate::backend::Backend;
 use crate::lag_history::LagHistory;

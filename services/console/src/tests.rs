@@ -7,13 +7,13 @@ use axum::http::request::Builder;
 use axum::http::{Request, Response};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use trunkline_ports::Network;
+use trunkline_api::{Message, Status};
+use trunkline_rpc::Network;
 use trunkline_testkit::SimulatedProcess;
 use trunkline_wire::internal::{
     ChangeWait, DiskStatus, GetChangeResponse, GetSlosResponse, GetStatusResponse, NodeState, NodeStatus,
     ProbeStatus, SloIndicator, SloReport, SloVerdict, StatusResponse,
 };
-use trunkline_wire::{Message, Status};
 
 use crate::console::REQUESTS_MAX;
 use crate::{Backend, Console, Options};

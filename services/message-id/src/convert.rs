@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use trunkline_api::v1;
 use trunkline_ordering::group::{
     EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run, StoreProgress,
     Topic, TopicProgress,
@@ -13,7 +14,6 @@ use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_types::{Bucket, LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
 use trunkline_wire::internal::{self, order_event};
-use trunkline_wire::v1;
 
 fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
     log.ok_or(Malformed("log"))?.try_into()

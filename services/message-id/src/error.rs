@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::limits::OVERLOAD_RETRY;
 use trunkline_types::{ChangeError, ClusterId, GroupId, MessageId, NodeId, Role};
-use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::status::{self, reason};
 
 /// The delay after which a client may retry a creation that exceeded the topic limit.
 const TOO_MANY_TOPICS_RETRY: Duration = Duration::from_secs(60);

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, watch};
 use trunkline_cluster::stream::{self, Inbound, Outbound, standby_timeout};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{NodeContext, Receiver, Responder};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
+use trunkline_api::Status;
 use trunkline_ordering::group::GroupState;
+use trunkline_ports::NodeContext;
 use trunkline_ports::services::{MapService, OrderService};
-use trunkline_ports::{CallContext, NodeContext, Receiver, Responder};
+use trunkline_rpc::{CallContext, Receiver, Responder};
 use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     CancelChangeResponse, ChangeClusterResponse, ChangePolicyRequest, ChangePolicyResponse,
     ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse,

@@ -6,13 +6,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::metadata::Feed;
 use trunkline_ordering::group::{ApplyResult, Entry, EntryTime, GroupLayout, GroupState};
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{NodeContext, StateMachine};
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
-use trunkline_wire::{Message as _, v1};
 
 use crate::metrics::Metrics;
 

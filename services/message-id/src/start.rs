@@ -8,7 +8,8 @@ use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
 use trunkline_placement::{all_voters, voters};
 use trunkline_ports::services::{MapService, OrderService};
-use trunkline_ports::{Consensus, Group, NodeContext, Router, StateMachine};
+use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown, replaced};
 use trunkline_types::{ClusterMap, GroupId};
 

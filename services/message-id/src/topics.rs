@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::{Message as _, v1};
 use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic};
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
@@ -16,7 +17,6 @@ use trunkline_wire::internal::{
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
     OrderUpdateTopicRequest, OrderUpdateTopicResponse, Range,
 };
-use trunkline_wire::{Message as _, v1};
 
 use crate::clocks::Clocks;
 use crate::convert::{options_bytes, retention, topic, topic_message};
@@ -317,7 +317,7 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
 
 /// Validates options again before they are committed, although the push server has already done so.
 fn check_options(options: &v1::TopicOptions) -> Result<(), TopicError> {
-    trunkline_wire::check::topic_options(options).map_err(TopicError::InvalidOptions)
+    trunkline_api::check::topic_options(options).map_err(TopicError::InvalidOptions)
 }
 
 /// Returns the sequence numbers of producer `id` that have a message ID in `topic`. Returns none if `id` is empty.

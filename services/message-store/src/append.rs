@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
+use trunkline_api::status;
+use trunkline_api::v1::AckLevel;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends, Run};
 use trunkline_ports::{NodeContext, Span};
@@ -20,8 +22,6 @@ use trunkline_wire::internal::{
     Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
     Stored, append_result,
 };
-use trunkline_wire::status;
-use trunkline_wire::v1::AckLevel;
 
 use self::input::AppendInput;
 use self::spans::PushSpans;

@@ -21,8 +21,9 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use trunkline_ordering::store::{LogNo, PendingPayloads, QuotaKey, Run};
-use trunkline_ports::process::Task;
-use trunkline_ports::{Batch, Budget, NodeContext, Reservation};
+use trunkline_ports::{Batch, NodeContext};
+use trunkline_rpc::process::Task;
+use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
 use trunkline_types::{BucketRole, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;

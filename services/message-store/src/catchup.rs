@@ -30,8 +30,8 @@ use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{
     AcceptResult, BucketState, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite, Run,
 };
-use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{NodeContext, Storage};
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
 use trunkline_types::{Bucket, Lane, NodeId, Sequence};
 

@@ -1,14 +1,14 @@
 //! Converts between protobuf messages and the catalog's types, and validates values received from peers.
 
+use trunkline_api::Message as _;
+use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
 use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
 use trunkline_types::{GroupId, IntervalSet, LogId, MessageId, NodeId, Sequence, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::convert::{
     Malformed, from_producer_seq, number, producer, producer_seq, producer_seq_run,
 };
 use trunkline_wire::internal::{self, order_event, session_request};
-use trunkline_wire::v1::TopicOptions;
 
 pub(crate) fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
     LogId::try_from(log.ok_or(Malformed("log"))?)

@@ -27,10 +27,10 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use trunkline_ports::process::TaskGuard;
+use trunkline_api::Message as _;
+use trunkline_api::v1::TopicOptions;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::Message as _;
-use trunkline_wire::v1::TopicOptions;
 
 use self::context::{DelayContext, DelayLog, Progress};
 use self::input::IndexWrite;

@@ -2,14 +2,15 @@
 
 use thiserror::Error;
 use tokio::time::error::Elapsed;
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Status};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::store::ProducerLimitError;
-use trunkline_ports::{StorageError, StreamClosed};
+use trunkline_ports::StorageError;
+use trunkline_rpc::StreamClosed;
 use trunkline_types::limits::OVERLOAD_RETRY;
 use trunkline_types::{GroupId, Incarnation, MessageId, NodeId};
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Code, Status};
 
 /// The reason why a message store failed to start.
 #[derive(Debug, Error)]

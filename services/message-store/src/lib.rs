@@ -75,7 +75,8 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use trunkline_ports::{NodeContext, Router, Storage};
+use trunkline_ports::{NodeContext, Storage};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown, replaced};
 use trunkline_wire::internal::GetStatusResponse;
 

@@ -13,13 +13,12 @@ use futures::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
+use trunkline_api::Code;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::{
-    Batch, CallOptions, ColumnFamily, NodeContext, Peer, ScanLimit, Storage, TrafficClass,
-};
+use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
 use trunkline_types::{LogId, MessageId, Sequence, TopicId, checksum};
-use trunkline_wire::Code;
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
 

@@ -17,11 +17,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit};
 use trunkline_ordering::group::Predecessor;
 use trunkline_ordering::store::{AcceptResult, LogNo, LogState, Run};
 use trunkline_ports::NodeContext;
-use trunkline_ports::process::TaskGuard;
 use trunkline_replication::{
     Follower, FollowerOutput, IncarnationTracker, LogOwner, RecordCache, Rollback, SkipClaim, Source,
     SourceChange, SourceOutput, Topology,
 };
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{

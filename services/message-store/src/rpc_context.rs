@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+use trunkline_api::Message;
 use trunkline_cluster::stream::StreamError;
-use trunkline_ports::{NodeContext, Receiver, Storage, StorageError};
+use trunkline_ports::{NodeContext, Storage, StorageError};
+use trunkline_rpc::Receiver;
 use trunkline_types::LogId;
 use trunkline_types::limits::CONNECT_TIMEOUT;
-use trunkline_wire::Message;
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 use crate::blobs::chunks::ChunkDisk;

@@ -16,7 +16,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{Batch, Process, Storage, StorageError};
+use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_rpc::Process;
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::ScrubStatus;
 

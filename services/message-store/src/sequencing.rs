@@ -9,14 +9,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use trunkline_api::Message as _;
 use trunkline_ordering::store::{
     Catalog, LogNo, Reporter, RowWrite, StagedChange, TopicProgressReporter, UnknownTopics,
 };
 use trunkline_ports::NodeContext;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::alias::AliasEncoder;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use trunkline_ports::services::{ReplicationService, StoreChangeService, StoreService};
-use trunkline_ports::{CallContext, Receiver, Responder, Router};
+use trunkline_rpc::{CallContext, Receiver, Responder, Router};
 use trunkline_types::{Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{

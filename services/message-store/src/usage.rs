@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_api::v1::TopicStats;
 use trunkline_runtime::metrics::{MetricWriter, collector};
 use trunkline_types::TopicId;
-use trunkline_wire::v1::TopicStats;
 
 /// The time over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(60);

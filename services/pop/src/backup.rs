@@ -14,12 +14,12 @@ mod topic;
 
 use std::sync::Arc;
 
+use trunkline_api::v1;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::declaration::{subscription_target, target};
 use trunkline_ports::services::BackupService;
-use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
-use trunkline_wire::v1;
+use trunkline_rpc::declaration::{subscription_target, target};
+use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 
 use self::restore::Restorer;
 use self::save::Saver;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_ports::{Caller, Process, ResponseMeter};
+use trunkline_rpc::{Caller, Process, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
-use trunkline_wire::v1;
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;

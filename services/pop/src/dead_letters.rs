@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};

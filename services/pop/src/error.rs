@@ -6,12 +6,12 @@ mod delivery;
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Status};
 use trunkline_delivery::dispatcher::{AckRejection, PopRejection};
 use trunkline_delivery::filter::FilterError;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Code, Status};
 
 pub(crate) use access::AccessError;
 pub(crate) use delivery::{DeliveryError, by_token};

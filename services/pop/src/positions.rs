@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::subscription_options::StoredOptions;
+use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
@@ -29,7 +30,6 @@ use trunkline_wire::internal::{
     FindSubscriptionRequest, PositionListRequest, SeekSubscriptionRequest, StoredSubscription,
     UpdateSubscriptionRequest,
 };
-use trunkline_wire::{Code, Status};
 
 use crate::error::PopError;
 

@@ -6,10 +6,10 @@ pub(crate) mod starts;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::v1;
 
 use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, ReadStart};

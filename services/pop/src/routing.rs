@@ -11,16 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::{Code, retry};
 use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
-use trunkline_ports::Backoff;
-use trunkline_ports::trace;
+use trunkline_rpc::{Backoff, trace};
 use trunkline_types::TopicName;
-use trunkline_wire::Code;
 use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;
 use trunkline_wire::internal::{
     DispatchTarget, Dispatcher, NotDispatcher, StoredSubscription, SubscriptionChangedRequest,
 };
-use trunkline_wire::retry;
 
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;

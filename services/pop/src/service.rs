@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_ports::declaration::subscription_target;
+use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService, PopService};
-use trunkline_ports::{
-    Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, NodeContext, Receiver, Responder,
+use trunkline_rpc::declaration::subscription_target;
+use trunkline_rpc::{
+    Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
 };
 use trunkline_types::access::Permission;
 use trunkline_types::limits::DEADLINE_MAX;
@@ -24,7 +26,6 @@ use trunkline_wire::internal::{
     ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse, SubscriptionChangedRequest,
     SubscriptionChangedResponse, describe_dispatch_response, forward_ack_response, forward_pop_response,
 };
-use trunkline_wire::v1;
 
 use crate::calls::access::AccessControl;
 use crate::calls::decoded::{AckCall, AckOp, PopCall};

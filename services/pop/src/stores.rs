@@ -18,9 +18,10 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
+use trunkline_api::{Code, Message, Status, retry, v1};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
 use trunkline_delivery::filter::Filter;
-use trunkline_ports::trace;
+use trunkline_rpc::trace;
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
@@ -30,8 +31,6 @@ use trunkline_wire::internal::{
     ChunkedPayload, CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, Record, RecordBody,
     StoreFindTimeRequest, StoreFindTimeResponse,
 };
-use trunkline_wire::retry;
-use trunkline_wire::{Code, Message, Status, v1};
 
 use crate::error::PopError;
 use crate::metrics::Metrics;

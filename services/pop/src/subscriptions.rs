@@ -14,13 +14,14 @@ use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
+use trunkline_api::{status, v1};
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
-use trunkline_ports::{Caller, NodeContext, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::{Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::{status, v1};
 
 use crate::calls::access::AccessControl;
 use crate::error::{AccessError, PopError};

@@ -34,12 +34,12 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use tokio::time::Instant;
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::pop_service;
+use trunkline_api::v1::start_position::At;
+use trunkline_api::{Code, Status, v1};
 use trunkline_testkit::network::Side;
 use trunkline_types::limits::{READ_THROUGH_AFTER, WAITING_POPS_MAX};
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::pop_service;
-use trunkline_wire::v1::start_position::At;
-use trunkline_wire::{Code, Status, v1};
 
 use cluster::TestCluster;
 

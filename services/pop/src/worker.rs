@@ -40,14 +40,14 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
     Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop,
 };
 use trunkline_delivery::token::ExpiredRangeToken;
-use trunkline_ports::trace;
+use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
-use trunkline_wire::v1;
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::error::PopError;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::status::failed_precondition;
 use trunkline_client::api::start_position::At;
 use trunkline_client::api::{ListTopicsRequest, PopResponse, StartPosition, SubscriptionOptions};
 use trunkline_client::{Client, Status};
 use trunkline_slo::{Event, Operation, PlannedCall, TopicEvent};
-use trunkline_wire::status::failed_precondition;
 
 use crate::context::ProbeContext;
 use crate::readers::{classify, ranges};

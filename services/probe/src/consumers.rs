@@ -7,10 +7,10 @@ use std::time::Duration;
 use futures::TryFutureExt as _;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use trunkline_api::status::{reason, reason_of};
 use trunkline_client::api::SubscriptionOptions;
 use trunkline_client::{Status, Subscriber};
 use trunkline_slo::{Event, Operation, TopicEvent};
-use trunkline_wire::status::{reason, reason_of};
 
 use crate::calls::{is_empty, require_non_empty};
 use crate::context::{ProbeContext, Subscription};

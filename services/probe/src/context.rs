@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use tokio::time::Instant;
+use trunkline_api::status::reason_of;
 use trunkline_client::api::{Topic, TopicOptions};
 use trunkline_client::{Client, Code, Endpoints, Options, Status};
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 use trunkline_slo::schedule::RETENTION;
 use trunkline_slo::{CallResult, Event, Operation, PayloadCodec, Schedule};
 use trunkline_types::{ClusterMap, TopicId};
-use trunkline_wire::status::reason_of;
 
 use crate::coverage::{self, Coverage};
 use crate::metrics::Metrics;

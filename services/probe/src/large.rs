@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_api::status::failed_precondition;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::{Client, PayloadSource, Status};
 use trunkline_slo::schedule::{LARGEST, LARGEST_EVERY};
 use trunkline_slo::{Event, LargeTransfer};
-use trunkline_wire::status::failed_precondition;
 
 use crate::context::{ProbeContext, create_topic, reason};
 use crate::readers;

@@ -7,8 +7,8 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
+use trunkline_api::status::reason;
 use trunkline_slo::{Indicator, LagTrend, Measurement, Outcome, PushStatus, Schedule, Violation};
-use trunkline_wire::status::reason;
 
 /// Histogram bounds in seconds. They include the targets: 0.5 for operations and 1 for freshness.
 const BUCKETS: [f64; 13] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.3, 0.5, 0.7, 1.0, 2.0, 5.0, 30.0];

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use trunkline_client::Status;
 use trunkline_client::api::ReceiptState;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_slo::{Event, HEARTBEAT_INTERVAL, ReceiptStatus, TopicEvent};
 
 use crate::context::{ProbeConfig, ProbeContext};

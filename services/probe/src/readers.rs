@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use trunkline_client::api::{ExpiredRange, ReceivedMessage};
-use trunkline_ports::Backoff;
+use trunkline_rpc::Backoff;
 use trunkline_slo::{Event, PayloadKind, TopicEvent};
 
 use crate::context::ProbeContext;

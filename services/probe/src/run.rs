@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use prometheus_client::registry::Registry;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use trunkline_client::{Endpoints, Status};
-use trunkline_ports::{CallOptions, Network, Peer, Process, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_slo::Verdict;
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{StatusRequest, admin_service};

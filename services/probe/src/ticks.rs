@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use tokio::time::sleep_until;
+use trunkline_api::status::is_not_stored;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::{PushError, PushOutcome};
 use trunkline_slo::schedule::LATE_MAX;
 use trunkline_slo::{Event, Operation, PlannedPush, PushStatus, TopicEvent};
-use trunkline_wire::status::is_not_stored;
 
 use crate::calls;
 use crate::context::ProbeContext;

@@ -22,7 +22,7 @@ use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, pop_service};
 use trunkline_api::{Code, Status, pubsub};
 use trunkline_delivery::token::{self, Token};
-use trunkline_ports::CallContext;
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{ACK_DEADLINE_MAX, DEADLINE_DEFAULT, STATUS_BYTES_MAX, TOKENS_MAX};
 
 use crate::native::{is_permanent, seconds, within};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use lru::LruCache;
 use tokio::time::{Instant, timeout};
 use trunkline_api::Status;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 
 use crate::native::is_permanent;
 
@@ -100,7 +100,7 @@ fn key(caller: &Caller, name: &str) -> (String, String) {
 mod tests {
     use std::future::{pending, ready};
 
-    use trunkline_ports::Authentication;
+    use trunkline_rpc::Authentication;
 
     use super::*;
 

@@ -26,8 +26,8 @@ use serde::{Deserialize, Serialize};
 use trunkline_api::entries::Schema;
 use trunkline_api::pubsub::{Empty, publisher, subscriber};
 use trunkline_api::status::{self, reason};
-use trunkline_ports::declaration::target;
-use trunkline_ports::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
+use trunkline_rpc::declaration::target;
+use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
 use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
 
 pub use rest::Rest;

@@ -7,7 +7,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use trunkline_api::{Code, Status};
-use trunkline_ports::{Handler, Router};
+use trunkline_rpc::{Handler, Router};
 
 use crate::rest::describe_code;
 

@@ -8,7 +8,7 @@ use trunkline_api::cause::Cause;
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message, Status};
-use trunkline_ports::{CallContext, Process, Receiver, Router};
+use trunkline_rpc::{CallContext, Process, Receiver, Router};
 use trunkline_types::limits::PAGE_SIZE_MAX;
 
 /// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.

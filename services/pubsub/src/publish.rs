@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{self, AckLevel, push_service};
 use trunkline_api::{Status, check, pubsub, status};
-use trunkline_ports::CallContext;
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
 };

@@ -17,7 +17,7 @@ use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{self, pop_service};
 use trunkline_api::{Code, Status, check, pubsub};
-use trunkline_ports::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
+use trunkline_rpc::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
 use trunkline_types::ConsumerName;
 use trunkline_types::limits::{
     CLIENT_ID_BYTES_MAX, CREDIT_BYTES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, POP_MESSAGES_MAX,

@@ -11,7 +11,7 @@ use tonic_types::StatusExt as _;
 use trunkline_api::pubsub::{self, publisher, subscriber};
 use trunkline_api::status::{self, invalid};
 use trunkline_api::{Code, Message as _, Status};
-use trunkline_ports::{RestTarget, Transcoder};
+use trunkline_rpc::{RestTarget, Transcoder};
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 /// The HTTP method, the URL after `/v1/projects/PROJECT/`, the gRPC method, and the request field that gets the resource

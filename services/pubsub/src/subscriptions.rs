@@ -12,7 +12,7 @@ use trunkline_api::pubsub::seek_request::Target;
 use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, KeyDelivery, pop_service};
 use trunkline_api::{Code, Status, pubsub};
-use trunkline_ports::CallContext;
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PEER_NUMBER_MAX};
 
 use crate::cache::Cache;

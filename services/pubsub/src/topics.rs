@@ -4,7 +4,7 @@ use trunkline_api::convert::duration::to_std;
 use trunkline_api::status::{self, invalid};
 use trunkline_api::v1::{self, AckLevel, topic_service};
 use trunkline_api::{Code, Status, pubsub};
-use trunkline_ports::CallContext;
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
     PUBSUB_DATA_BYTES_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT,
 };

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
-use trunkline_ports::{Budget, Reservation};
+use trunkline_api::v1::{AckLevel, Message};
+use trunkline_rpc::{Budget, Reservation};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
 use trunkline_types::{ByteSizeExt as _, TopicId};
-use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::error::PushError;
 use crate::options::Options;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_api::v1::{AckLevel, Message};
 use trunkline_cluster::append::encode_record;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Span;
 use trunkline_types::{Incarnation, NodeId, ProducerSeq, TopicId};
 use trunkline_wire::convert::producer_seq;
 use trunkline_wire::internal::{Barrier, ChunkedPayload, Record, RecordBody};
-use trunkline_wire::v1::{AckLevel, Message};
 
 use crate::admission::Permit;
 use crate::error::PushError;

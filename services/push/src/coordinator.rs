@@ -18,7 +18,8 @@ use futures::future::select_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_placement::{holders_in, is_replica, replicas_in};
-use trunkline_ports::{Backoff, NodeContext};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Backoff;
 use trunkline_types::{Bucket, ClusterMap, NodeId, Role};
 
 use crate::append::AppendStreamId;

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Code, Status};
 use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::Bucket;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Code, Status};
 
 /// Retry delay suggested to a client that admission control has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -211,7 +211,7 @@ fn describe_progress(reached: AckLevel) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::status::{
+    use trunkline_api::status::{
         disk_full, failed_precondition, invalid, not_found, overloaded, unavailable,
     };
 

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use lru::LruCache;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::v1::AckLevel;
 use trunkline_types::limits::LARGE_PRODUCERS_MAX;
 use trunkline_types::{Bucket, Lane, ProducerId, TopicId};
 use trunkline_wire::internal::Barrier;
-use trunkline_wire::v1::AckLevel;
 
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, BatchContent, EncodedRecord, OUTCOMES_MAX};

@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::v1::AckLevel;
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::process::next_multiple;
-use trunkline_ports::{Backoff, NodeContext, Peer, Span, TrafficClass, trace};
+use trunkline_ports::{NodeContext, Span};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::process::next_multiple;
+use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, store_service};
-use trunkline_wire::v1::AckLevel;
 
 use crate::append::{AppendBatch, AppendStreamId};
 use crate::error::level_name;
@@ -198,7 +199,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use trunkline_ports::Router;
+    use trunkline_rpc::Router;
     use trunkline_testkit::fixture::node;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
     use trunkline_types::Role;

@@ -7,9 +7,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_wire::Status;
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::AckLevel;
+use trunkline_api::Status;
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::AckLevel;
 
 use crate::error::level_name;
 use crate::progress::MessageResult;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::ProducerId;
 use trunkline_types::access::Principal;
 use trunkline_types::limits::BATCH_MESSAGES_MAX;

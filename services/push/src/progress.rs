@@ -1,8 +1,8 @@
 //! A pure state machine that turns the outcomes of one record into its result.
 
+use trunkline_api::status;
+use trunkline_api::v1::{AckLevel, PushResult};
 use trunkline_types::{ClusterId, MessageId, Receipt, TopicId};
-use trunkline_wire::status;
-use trunkline_wire::v1::{AckLevel, PushResult};
 
 use crate::append::AppendOutcome;
 use crate::error::PushError;
@@ -126,9 +126,9 @@ impl MessageProgress {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::status::{is_not_stored, reason, reason_of, unavailable};
+    use trunkline_api::{Code, Status};
     use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
-    use trunkline_wire::status::{is_not_stored, reason, reason_of, unavailable};
-    use trunkline_wire::{Code, Status};
 
     use super::*;
 

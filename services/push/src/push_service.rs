@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use trunkline_api::Status;
+use trunkline_api::v1::{
+    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
+};
 use trunkline_ports::services::PushService;
-use trunkline_ports::{
+use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
 };
 use trunkline_runtime::respond_by;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{
-    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
-};
 
 use crate::context::PushContext;
 use crate::error::PushError;

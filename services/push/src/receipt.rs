@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_api::status::{invalid, permission_denied, reason, unavailable};
+use trunkline_api::v1::{GetReceiptResponse, ReceiptState};
 use trunkline_cluster::topics::Reach;
-use trunkline_ports::{Authentication, Caller};
+use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
 use trunkline_types::{MessageId, Receipt, TopicId};
-use trunkline_wire::Status;
-use trunkline_wire::status::{invalid, permission_denied, reason, unavailable};
-use trunkline_wire::v1::{GetReceiptResponse, ReceiptState};
 
 use crate::context::PushContext;
 use crate::replicas::RecordStatus;
@@ -120,8 +120,8 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::Code;
     use trunkline_types::{ClusterId, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
-    use trunkline_wire::Code;
 
     use super::*;
 

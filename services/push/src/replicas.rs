@@ -7,12 +7,13 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
+use trunkline_api::v1::AckLevel;
 use trunkline_placement::{BucketRole, holders};
-use trunkline_ports::{Backoff, NodeContext, Peer, TrafficClass, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
 use trunkline_types::{DatacenterName, MessageId, Receipt};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
-use trunkline_wire::v1::AckLevel;
 
 use crate::append::AppendOutcome;
 

@@ -19,8 +19,8 @@ use std::pin::pin;
 
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{CallContext, Receiver, Responder};
-use trunkline_wire::v1::{PushStreamRequest, PushStreamResponse};
+use trunkline_api::v1::{PushStreamRequest, PushStreamResponse};
+use trunkline_rpc::{CallContext, Receiver, Responder};
 
 use crate::append::OUTCOMES_MAX;
 use crate::context::PushContext;

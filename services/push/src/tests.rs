@@ -17,16 +17,16 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResponse, push_service};
+use trunkline_api::{Code, Status};
 use trunkline_placement::{replicas, replicas_in};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Shutdown;
 use trunkline_testkit::fakes::{FakeStore, FakeTopics};
 use trunkline_testkit::fixture::{node, principal};
 use trunkline_testkit::{MapBuilder, Random, RecordedTraces, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{ClusterMap, Role, TopicName};
-use trunkline_wire::method::Unary;
-use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushResponse, push_service};
-use trunkline_wire::{Code, Status};
 
 use crate::{Options, start};
 
@@ -156,7 +156,7 @@ struct Session {
 }
 
 impl Session {
-    async fn call<Q: trunkline_wire::Message, A: trunkline_wire::Message + Default>(
+    async fn call<Q: trunkline_api::Message, A: trunkline_api::Message + Default>(
         &self,
         method: Unary<Q, A>,
         request: Q,
@@ -181,9 +181,9 @@ impl Session {
 }
 
 /// Returns the only result of a push, and its error.
-fn single_result(response: &PushResponse) -> (&trunkline_wire::v1::PushResult, Option<Status>) {
+fn single_result(response: &PushResponse) -> (&trunkline_api::v1::PushResult, Option<Status>) {
     let [result] = &response.results[..] else { panic!("one result") };
-    (result, result.error.as_ref().map(trunkline_wire::status::from_message))
+    (result, result.error.as_ref().map(trunkline_api::status::from_message))
 }
 
 fn code(response: &PushResponse) -> Option<Code> {

@@ -9,21 +9,21 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost_types::Timestamp;
 use tokio::time::Instant;
+use trunkline_api::status::{invalid, not_found, permission_denied};
+use trunkline_api::v1::{
+    CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
+    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
+};
+use trunkline_api::{Message as _, Status};
 use trunkline_cluster::topics::Reach;
-use trunkline_ports::declaration::target;
 use trunkline_ports::services::TopicService;
-use trunkline_ports::{Audit, CallContext, Declaration, Limits, Needs};
+use trunkline_rpc::declaration::target;
+use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderListTopicsResponse;
-use trunkline_wire::status::{invalid, not_found, permission_denied};
-use trunkline_wire::v1::{
-    CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
-    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
-};
-use trunkline_wire::{Message as _, Status};
 
 use crate::context::PushContext;
 use crate::validate;
@@ -272,7 +272,7 @@ fn parse_page_token(token: &str) -> Result<String, Status> {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_wire::v1::TopicOptions;
+    use trunkline_api::v1::TopicOptions;
 
     use super::*;
 

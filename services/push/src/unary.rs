@@ -6,10 +6,10 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_ports::Caller;
+use trunkline_api::v1::{AckLevel, Message, PushRequest};
+use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::{Lane, Receipt, TopicId, TopicName};
-use trunkline_wire::v1::{AckLevel, Message, PushRequest};
 
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord, OUTCOMES_MAX};

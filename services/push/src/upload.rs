@@ -2,13 +2,13 @@
 //!
 //! The message is not stored until its record is appended, so every error here is marked "not stored".
 
+use trunkline_api::status::invalid;
+use trunkline_api::v1::PayloadChunk;
 use trunkline_cluster::append::Upload;
 use trunkline_ports::NodeContext;
 use trunkline_types::{Checksum, TopicId, checksum};
 use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::ChunkedPayload;
-use trunkline_wire::status::invalid;
-use trunkline_wire::v1::PayloadChunk;
 
 use crate::error::PushError;
 

@@ -3,15 +3,14 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+pub(crate) use trunkline_api::check::{batch, large, message, messages, size, topic_options};
+use trunkline_api::status::invalid;
+use trunkline_api::v1::{AckLevel, Message};
+use trunkline_api::{Status, check};
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
-use trunkline_wire::Status;
-use trunkline_wire::check;
-pub(crate) use trunkline_wire::check::{batch, large, message, messages, size, topic_options};
 use trunkline_wire::convert::duration;
-use trunkline_wire::status::invalid;
-use trunkline_wire::v1::{AckLevel, Message};
 
 /// Parses the field `topic` as a topic name.
 pub(crate) fn topic(name: String) -> Result<TopicName, Status> {

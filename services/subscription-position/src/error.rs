@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::Status;
 use trunkline_api::convert::duration;
+use trunkline_api::status::{self, reason};
 use trunkline_api::v1::SubscriptionOptions;
 use trunkline_api::v1::start_position::At;
 use trunkline_delivery::position::{ApplyResult, DecodeError, Subscription};
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::{ConsumerName, GroupId};
-use trunkline_wire::Status;
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::status::{self, reason};
 
 /// An error that prevents the service from starting.
 #[derive(Debug, Error)]

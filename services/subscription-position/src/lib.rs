@@ -24,7 +24,8 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use trunkline_ports::services::PositionService as _;
-use trunkline_ports::{Consensus, NodeContext, Router};
+use trunkline_ports::{Consensus, NodeContext};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, replaced};
 
 pub use error::StartError;

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use prometheus_client::metrics::gauge::Gauge;
 use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{DeleteIdle, Entry, Positions};
+use trunkline_ports::StateMachine;
 use trunkline_ports::consensus::EntryValidator;
-use trunkline_ports::{Process, StateMachine};
+use trunkline_rpc::Process;
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::status;
 use trunkline_delivery::position::{Acquire, ApplyResult, Commit, Create, Delete, Entry, Seek, Update};
 use trunkline_delivery::token::TokenKey;
+use trunkline_ports::NodeContext;
 use trunkline_ports::services::PositionService;
-use trunkline_ports::{CallContext, NodeContext};
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
 use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, MessageId, TopicId};
 use trunkline_wire::convert::{Malformed, dead_letter_keys};
@@ -20,7 +22,6 @@ use trunkline_wire::internal::{
     LowestPositionsRequest, LowestPositionsResponse, PositionListRequest, PositionListResponse,
     SeekSubscriptionRequest, SeekSubscriptionResponse, UpdateSubscriptionRequest, UpdateSubscriptionResponse,
 };
-use trunkline_wire::status;
 
 use crate::convert;
 use crate::error::PositionError;

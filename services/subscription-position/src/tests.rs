@@ -2,9 +2,12 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::status::{self, reason};
 use trunkline_api::subscription_options::StoredOptions;
+use trunkline_api::{Code, Message, Status, v1};
 use trunkline_placement::voters;
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::Service;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
@@ -19,9 +22,6 @@ use trunkline_wire::internal::{
     DeleteSubscriptionRequest, DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest,
     PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
 };
-use trunkline_wire::method::Unary;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Code, Message, Status, v1};
 
 const TOPIC: u64 = 3 << 16;
 

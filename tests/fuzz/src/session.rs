@@ -9,15 +9,15 @@ use prost::encoding::{DecodeContext, WireType, skip_field};
 use prost::{DecodeError, Message as _};
 use tokio::runtime::{Builder, RngSeed, Runtime};
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_api::method::{Streaming, Unary};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::Options;
 use trunkline_simulation::{History, World};
 use trunkline_testkit::{MapBuilder, PortHooks as _, Random, SimulatedNetwork, SimulatedNode, fixture};
 use trunkline_types::{ClusterMap, GroupId, Role, checksum};
 use trunkline_wire::internal::{RaftFrames, UploadRequest, raft_frame, raft_service, store_service};
-use trunkline_wire::method::{Streaming, Unary};
-use trunkline_wire::{Code, Status};
 
 use crate::disk::Disk;
 use crate::input::Input;
@@ -271,7 +271,7 @@ pub(crate) async fn send(
         // In production, the listener makes this check.
         call.requests
             .iter()
-            .try_for_each(|request| trunkline_wire::entries::check(call.path, request).map(drop))?;
+            .try_for_each(|request| trunkline_api::entries::check(call.path, request).map(drop))?;
     }
     let (peer, options) =
         (Peer::new(call.address, TrafficClass::Calls), CallOptions::until(Instant::now() + DEADLINE));

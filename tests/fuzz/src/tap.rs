@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{mpsc, watch};
-use trunkline_ports::{CallContext, Caller, Handler, Identity, NodeContext, Router};
+use trunkline_ports::{Identity, NodeContext};
+use trunkline_rpc::{CallContext, Caller, Handler, Router};
 use trunkline_testkit::PortHooks;
 use trunkline_types::ClusterMap;
 

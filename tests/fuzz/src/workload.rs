@@ -5,16 +5,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
+use trunkline_api::Status;
+use trunkline_api::method::Unary;
+use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
 use trunkline_testkit::{Client, eventually, fixture};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{ClusterMap, Datacenter, GroupId, Node, Placement, Role, checksum};
-use trunkline_wire::Status;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
     self, access_service, admin_service, map_service, node_service, order_service, store_change_service,
 };
-use trunkline_wire::method::Unary;
-use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
 
 use crate::samples::Call;
 

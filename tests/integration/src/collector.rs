@@ -8,10 +8,10 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 };
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::Span as WireSpan;
-use trunkline_ports::Router;
+use trunkline_api::method::Unary;
+use trunkline_rpc::Router;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{BoundSocket, Listener, ListenerKind, Routes};
-use trunkline_wire::method::Unary;
 
 const EXPORT: Unary<ExportTraceServiceRequest, ExportTraceServiceResponse> =
     Unary::new("/opentelemetry.proto.collector.trace.v1.TraceService/Export");

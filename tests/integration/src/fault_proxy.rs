@@ -6,19 +6,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::router::CallContext;
-use trunkline_ports::{Network, Peer, Router, TrafficClass};
-use trunkline_runtime::OsProcess;
-use trunkline_testkit::Client;
-use trunkline_transport::{BoundSocket, GrpcTransport, Listener, ListenerKind, Routes};
-use trunkline_wire::method::Unary;
-use trunkline_wire::status::not_stored;
-use trunkline_wire::v1::{
+use trunkline_api::method::Unary;
+use trunkline_api::status::not_stored;
+use trunkline_api::v1::{
     AckLevel, GetReceiptRequest, GetReceiptResponse, PopRequest, PopResponse, PushRequest, PushResponse,
     PushResult, ReadRequest, ReadResponse, ReceiptState, ReceivedMessage, pop_service, push_service,
     topic_service,
 };
-use trunkline_wire::{Message, Status};
+use trunkline_api::{Message, Status};
+use trunkline_rpc::router::CallContext;
+use trunkline_rpc::{Network, Peer, Router, TrafficClass};
+use trunkline_runtime::OsProcess;
+use trunkline_testkit::Client;
+use trunkline_transport::{BoundSocket, GrpcTransport, Listener, ListenerKind, Routes};
 
 /// The receipt that the proxy returns for a dropped message.
 const LOST: &str = "lost";

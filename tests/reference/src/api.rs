@@ -111,7 +111,7 @@ fn write_method(
 
 #[test]
 fn page_is_current() {
-    let mut files = FileDescriptorSet::decode(trunkline_wire::DESCRIPTORS).expect("valid descriptors").file;
+    let mut files = FileDescriptorSet::decode(trunkline_api::DESCRIPTORS).expect("valid descriptors").file;
     files.retain(|file| file.package() == PACKAGE);
     let mut messages = Item::all(&files, MESSAGES, |file| &file.message_type);
     let mut services = Item::all(&files, FILE_SERVICES, |file| &file.service);

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::{AckLevel, Message, PushRequest, push_service};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::Role;
-use trunkline_wire::v1::{AckLevel, Message, PushRequest, push_service};
 
 use crate::check::CORRUPTION_IS_REPAIRED;
 use crate::cluster::Cluster;

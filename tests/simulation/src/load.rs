@@ -22,10 +22,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_ports::process::TaskGuard;
+use trunkline_api::v1::{ReadRequest, ReceiptState, pop_service};
+use trunkline_rpc::process::TaskGuard;
 use trunkline_testkit::{Client, Random, eventually};
 use trunkline_types::ClusterMap;
-use trunkline_wire::v1::{ReadRequest, ReceiptState, pop_service};
 
 use self::access::AccessLoad;
 use crate::cluster::Cluster;

@@ -16,11 +16,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use trunkline_api::Status;
+use trunkline_api::status::{is_not_stored, reason_of};
+use trunkline_api::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 use trunkline_placement::{BucketRole, holders};
 use trunkline_types::{Bucket, ClusterMap, ProducerSeq};
-use trunkline_wire::Status;
-use trunkline_wire::status::{is_not_stored, reason_of};
-use trunkline_wire::v1::{AckLevel, PushResult, ReceiptState, ReceivedMessage};
 
 pub use access::{AccessCall, AccessHistory, Decision, Tenant};
 pub use deletions::{Deletion, Deletions, TopicUse};
@@ -144,7 +144,7 @@ impl Oracle {
             if result.error.is_some() { result.reached() } else { AckLevel::None.max(result.reached()) };
         let id = (result.message_id != 0).then_some(result.message_id);
         let outcome = match &result.error {
-            Some(error) if reached < AckLevel::Local => failure(&trunkline_wire::status::from_message(error)),
+            Some(error) if reached < AckLevel::Local => failure(&trunkline_api::status::from_message(error)),
             _ => PushOutcome::Acked(Acked {
                 reached,
                 id,

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_testkit::{MapBuilder, Random};
 use trunkline_types::{ByteSize, ClusterMap, Role};
-use trunkline_wire::v1::AckLevel;
 
 use crate::faults::{Case, FaultKind, Operation};
 use crate::oracle::Mode;

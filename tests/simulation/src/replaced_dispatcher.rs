@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service, push_service};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_wire::v1::{AckLevel, Message, PopRequest, PushRequest, pop_service, push_service};
 
 use crate::check::DUPLICATES_ARE_BOUNDED;
 use crate::cluster::Cluster;

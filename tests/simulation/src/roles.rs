@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::{Authentication, CallContext, Handler, Router};
+use trunkline_rpc::{Authentication, CallContext, Handler, Router};
 use trunkline_transport::roles::{may_call, may_serve};
 use trunkline_types::Role;
 

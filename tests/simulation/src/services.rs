@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use trunkline_ports::{Consensus, NodeContext, Router, Storage};
+use trunkline_ports::{Consensus, NodeContext, Storage};
+use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_types::{ClusterMap, Role};
 

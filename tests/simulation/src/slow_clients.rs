@@ -11,14 +11,13 @@ use std::time::Duration;
 use bytes::{BufMut as _, Bytes};
 use h2::client::{ResponseFuture, SendRequest};
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{
-    CallContext, Handler, Identity, Network, NodeContext, Process, Reservation, ResponseMeter, Router,
-};
+use trunkline_api::v1::{AckLevel, ConsumeRequest, ConsumeStart, ReadRequest, pop_service};
+use trunkline_api::{Message, Status};
+use trunkline_ports::{Identity, NodeContext};
+use trunkline_rpc::{CallContext, Handler, Network, Process, Reservation, ResponseMeter, Router};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_transport::{ClientLimits, ClientOptions, GrpcTransport, Listener, ListenerKind, Routes};
 use trunkline_types::Role;
-use trunkline_wire::v1::{AckLevel, ConsumeRequest, ConsumeStart, ReadRequest, pop_service};
-use trunkline_wire::{Message, Status};
 
 use crate::check::SLOW_CLIENTS_ARE_BOUNDED;
 use crate::cluster::Cluster;

@@ -30,7 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use trunkline_cli::Context;
 use trunkline_cli::bench::cores;
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
 

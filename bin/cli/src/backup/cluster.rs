@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::sleep;
+use trunkline_api::Message;
+use trunkline_api::method::Unary;
 use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Code, Status, api};
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_types::ClusterMap;
 use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
-use trunkline_wire::Message;
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
     AccessGrant, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest,
     ListQuotasResponse, SetPrefixQuotaRequest, SetPrincipalQuotaRequest, StatusRequest, access_service,
     admin_service,
 };
-use trunkline_wire::method::Unary;
 
 use crate::admin;
 use crate::args::{Admin, Connection};

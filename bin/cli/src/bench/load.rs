@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 use trunkline_client::api::{AckLevel, SubscriptionOptions, TopicOptions};
 use trunkline_client::{Client, Code, Endpoints, Options};
-use trunkline_ports::Network;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::Network;
+use trunkline_rpc::process::TaskGuard;
 
 use super::cpu::CpuTicks;
 use super::disk::DiskProbe;

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 
 use super::usage::ClusterUsage;
 

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::time::{Duration, Instant};
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 use trunkline_types::checksum;
 
 /// Size of the header: run ID, origin, topic, sequence number and intended send time.

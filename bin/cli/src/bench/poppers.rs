@@ -7,7 +7,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use trunkline_client::api::PopResponse;
 use trunkline_client::{Status, Subscriber};
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 
 use super::metronome;
 use super::payload::PayloadHeader;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{self, StreamExt as _};
 use tokio::sync::watch;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
 use super::state::{Phase, RunState, STREAMED_TOPICS_MAX};

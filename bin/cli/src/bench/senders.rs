@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, timeout};
 use trunkline_client::api::Message;
 use trunkline_client::{Client, PushOutcome, PushStream, StreamOptions};
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::process::TaskGuard;
 
 use super::metronome;
 use super::payload::PayloadHeader;

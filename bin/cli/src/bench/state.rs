@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use trunkline_client::Client;
 use trunkline_client::api::AckLevel;
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 
 use super::payload::PayloadGenerator;
 use super::recorder::Recorder;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_types::Role;
 use trunkline_wire::internal::{StatusRequest, StatusResponse, admin_service};
 

@@ -1,11 +1,11 @@
 //! The commands `acl` and `quota`.
 
+use trunkline_api::method::Unary;
 use trunkline_wire::internal::{
     AccessChangeResponse, AccessGrant, GrantRequest, LimitUpdate, ListGrantsResponse, ListQuotasResponse,
     Permission, PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
     access_service,
 };
-use trunkline_wire::method::Unary;
 
 use super::*;
 
@@ -13,8 +13,8 @@ use super::*;
 /// the standard error.
 async fn exchange<Q, A>(args: &str, method: Unary<Q, A>, response: A) -> (Q, String, String)
 where
-    Q: trunkline_wire::Message + Default + 'static,
-    A: trunkline_wire::Message + Clone + 'static,
+    Q: trunkline_api::Message + Default + 'static,
+    A: trunkline_api::Message + Clone + 'static,
 {
     let (fixture, received) = (Fixture::new(), Arc::new(Mutex::new(None)));
     let sink = received.clone();

@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use trunkline_wire::internal::{
-    ChangeClusterResponse, ChangeOutcome, GetStatusResponse, NodeStatus, StatusResponse,
-};
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     DeadLetterPolicy, DeleteTopicResponse, ReadResponse, Subscription, SubscriptionOptions,
     SubscriptionStatus, TopicStats, UpdateTopicResponse,
+};
+use trunkline_wire::internal::{
+    ChangeClusterResponse, ChangeOutcome, GetStatusResponse, NodeStatus, StatusResponse,
 };
 
 use super::*;

@@ -1,13 +1,13 @@
 //! Commands that show or change a consumer's position.
 
 use prost_types::Duration as Seconds;
-use trunkline_testkit::fakes::delivery;
-use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::start_position::At;
-use trunkline_wire::v1::{
+use trunkline_api::v1::start_position::At;
+use trunkline_api::v1::{
     DeleteSubscriptionResponse, ReadResponse, SeekResponse, StartPosition, Subscription, SubscriptionOptions,
     SubscriptionStatus, UpdateSubscriptionResponse,
 };
+use trunkline_testkit::fakes::delivery;
+use trunkline_wire::convert::timestamp;
 
 use super::*;
 

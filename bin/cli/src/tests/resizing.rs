@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use serde_json::Value;
-use trunkline_wire::Status;
+use trunkline_api::Status;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
     ChangeClusterRequest, ChangeClusterResponse, ChangeOutcome, ChangePlan, ChangeWait, GetChangeResponse,

@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::declaration::{all_fields, target};
+use trunkline_api::retry::is_retryable_elsewhere;
+use trunkline_api::{Status, status};
 use trunkline_ports::services::AccessService;
-use trunkline_ports::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
+use trunkline_rpc::declaration::{all_fields, target};
+use trunkline_rpc::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::{
     self, AccessPolicy, Grant, LimitChange, PolicyChange, PrincipalName, TopicPrefix,
@@ -25,8 +27,6 @@ use trunkline_wire::internal::{
     GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
     PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
 };
-use trunkline_wire::retry::is_retryable_elsewhere;
-use trunkline_wire::{Status, status};
 
 use super::state::{AdminState, administrative};
 use crate::map_voters;

@@ -5,8 +5,12 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::{Instant, sleep};
+use trunkline_api::method::Unary;
+use trunkline_api::retry::is_retryable_elsewhere;
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Message, Status};
 use trunkline_placement::voters_by_distance;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::respond_by;
 use trunkline_types::{ClusterId, ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::internal::change_cluster_request::Operation;
@@ -16,10 +20,6 @@ use trunkline_wire::internal::{
     MapGetChangeRequest, MapSetChangeRateRequest, NodeReference, SetChangeRateRequest, SetChangeRateResponse,
     map_service, node_service,
 };
-use trunkline_wire::method::Unary;
-use trunkline_wire::retry::is_retryable_elsewhere;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Message, Status};
 
 use super::state::{AdminState, rejected};
 use crate::map_voters;

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use trunkline_api::{Status, status};
 use trunkline_console::{Backend, Console, Options};
-use trunkline_ports::{Network, Process};
+use trunkline_rpc::{Network, Process};
 use trunkline_transport::{Credentials, GrpcTransport, Pages, Visitor};
 use trunkline_types::DatacenterName;
-use trunkline_wire::{Status, status};
 
 use crate::environment::Environment;
 use crate::startup_error::StartupError;

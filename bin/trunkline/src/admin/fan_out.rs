@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::map_sync::encode;
 use trunkline_runtime::respond_by;
 use trunkline_transport::WanBytes;

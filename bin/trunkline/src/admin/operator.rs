@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{Incarnation, NodeId, Role};
 use trunkline_wire::internal::order_service::{CONFIRM_COMMIT_TIME, DECLARE_DATACENTER};
 use trunkline_wire::internal::store_service::START_SCRUB;
@@ -14,7 +15,6 @@ use trunkline_wire::internal::{
     DeclareDatacenterResponse, Envelope, OrderDeclareDatacenterRequest, ScrubRequest, ScrubResponse,
     ScrubStart, StartScrubRequest,
 };
-use trunkline_wire::{Code, Status};
 
 use super::state::{AdminState, rejected};
 use crate::map_voters;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::watch;
-use trunkline_ports::{Audit, Declaration, Limits, Needs, Network};
+use trunkline_api::Status;
+use trunkline_api::status::failed_precondition;
+use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network};
 use trunkline_transport::Wan;
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
-use trunkline_wire::Status;
-use trunkline_wire::status::failed_precondition;
 
 use crate::environment::NodeSpec;
 use crate::metrics::Metrics;

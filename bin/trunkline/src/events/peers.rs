@@ -15,10 +15,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallOptions, NodeContext, Peer, RawStream, TrafficClass, Transport};
+use trunkline_api::{Code, Status};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Peer, RawStream, TrafficClass, Transport};
 use trunkline_types::{ClusterMap, DatacenterName, Node};
 use trunkline_wire::internal::{GetStatusRequest, node_service};
-use trunkline_wire::{Code, Status};
 
 use super::outages::{Change, Check, Outages};
 use super::text::{list, seconds};

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use futures::future::join_all;
+use trunkline_api::Status;
 use trunkline_placement::{replicas_in, voters_of};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_runtime::map_sync::decode;
 use trunkline_types::{Bucket, ClusterMap, DatacenterName, GroupId, Node, NodeId, Phase, Role};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{GetMapRequest, GetStatusRequest, node_service};
 
 /// Checks the node whose internal listener is at `address`.

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::{ColumnFamily, Process};
+use trunkline_ports::ColumnFamily;
+use trunkline_rpc::Process;
 use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::Role;
 

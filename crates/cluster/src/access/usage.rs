@@ -7,10 +7,10 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ports::Caller;
+use trunkline_api::{Status, status};
+use trunkline_rpc::Caller;
 use trunkline_types::access::{PrincipalName, PrincipalQuota};
 use trunkline_types::{ClusterMap, RateLimiter};
-use trunkline_wire::{Status, status};
 
 /// The least that one message counts toward a byte rate, because an empty message also takes disk space and work.
 const MESSAGE_BYTES_MIN: u64 = 100;
@@ -218,7 +218,7 @@ mod tests {
     use std::num::NonZeroU64;
 
     use tokio::time::advance;
-    use trunkline_ports::Authentication;
+    use trunkline_rpc::Authentication;
     use trunkline_types::access::Principal;
 
     use super::*;

@@ -6,16 +6,17 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::process::next_multiple;
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_ports::services::MetadataService;
-use trunkline_ports::{CallContext, Group, NodeContext, Router};
+use trunkline_ports::{Group, NodeContext};
+use trunkline_rpc::process::next_multiple;
+use trunkline_rpc::{CallContext, Router};
 use trunkline_types::{GroupId, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     AwaitVisibleRequest, AwaitVisibleResponse, GroupChanges, MetadataChange, WatchChangesRequest,
     WatchChangesResponse, WatchCursor,
 };
-use trunkline_wire::status::{self, reason};
 
 use super::lease::{LEASE, POLL_WAIT};
 use super::log::{ChangeLog, VOTER_CHANGES_MAX};

@@ -7,15 +7,16 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_placement::voters_by_distance;
-use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
 use trunkline_wire::internal::{
     AwaitVisibleRequest, GroupChanges, MetadataChange, WatchChangesRequest, WatchCursor,
 };
-use trunkline_wire::status::{self, reason};
 
 use super::lease::{LEASE, POLL_WAIT};
 use super::log::{ChangeLog, WATCHER_CHANGES_MAX};

@@ -6,12 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::try_join_all;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::{NodeContext, trace};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::trace;
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
-use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{
     BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES, LIST_PRODUCERS,
     LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
@@ -23,8 +26,6 @@ use trunkline_wire::internal::{
     OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
     TopicDescription, TopicQuery,
 };
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
 
 use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};

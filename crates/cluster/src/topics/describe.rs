@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::{NodeContext, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::trace;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{NodeId, TopicId};
 use trunkline_wire::internal::store_service::DESCRIBE_TOPICS;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use trunkline_api::v1::TopicOptions;
+use trunkline_api::{Status, status};
 use trunkline_types::TopicName;
 use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
 use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX};
 use trunkline_wire::convert::duration::{self, to_std};
-use trunkline_wire::v1::TopicOptions;
-use trunkline_wire::{Status, status};
 
 /// The suggested retry delay. It is long, because only an administrator or a deletion can remove the cause.
 const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -14,7 +14,9 @@ use lru::LruCache;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::{Authentication, Caller, trace};
+use trunkline_api::v1::{AckLevel, Message, Topic, TopicOptions};
+use trunkline_api::{Message as _, Status, status};
+use trunkline_rpc::{Authentication, Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
@@ -24,8 +26,6 @@ use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{
     MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
 };
-use trunkline_wire::v1::{AckLevel, Message, Topic, TopicOptions};
-use trunkline_wire::{Message as _, Status, status};
 
 use super::client::{Reach, TopicClient};
 use crate::access::{Authorizer, topic_denial};

@@ -9,14 +9,15 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+use trunkline_api::Status;
 use trunkline_cluster::stream::{
     Dialer, Inbound, Outbound, StreamError, expect_node, reject_during, standby_timeout,
 };
-use trunkline_ports::process::{align_timer, failure_timeout};
-use trunkline_ports::{Backoff, Batching, NodeContext, Peer, TrafficClass};
+use trunkline_ports::{Batching, NodeContext};
+use trunkline_rpc::process::{align_timer, failure_timeout};
+use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
 use trunkline_types::{Incarnation, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::PendingRequests;

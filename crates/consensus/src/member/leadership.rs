@@ -7,8 +7,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Leadership, Process};
+use trunkline_ports::Leadership;
+use trunkline_rpc::Process;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_types::NodeId;
 
 use crate::machine::MachineAdapter;

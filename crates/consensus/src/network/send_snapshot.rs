@@ -1,10 +1,10 @@
 //! Streams a snapshot to a peer, keeping one chunk in memory at a time.
 
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::NodeId;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{self as wire, raft_service};
-use trunkline_wire::{Code, Status};
 
 use super::{NetworkFactory, unreachable};
 use crate::convert;

@@ -14,7 +14,7 @@ use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, Tokio
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::sync::oneshot;
-use trunkline_ports::Process;
+use trunkline_rpc::Process;
 
 /// openraft's Tokio runtime, except that tasks and randomness come from the current [`Process`].
 #[derive(Debug)]

@@ -7,9 +7,10 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::timeout;
+use trunkline_api::Status;
 use trunkline_cluster::stream::standby_timeout;
-use trunkline_ports::{NodeContext, Receiver, Responder};
-use trunkline_wire::Status;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_wire::internal::{RaftFrame, RaftFrames};
 
 use super::check_voter;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{NodeContext, Receiver, Responder, StorageError};
+use trunkline_api::Status;
+use trunkline_ports::{NodeContext, StorageError};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::GroupId;
-use trunkline_wire::Status;
 use trunkline_wire::internal::{SnapshotChunk, SnapshotHead, SnapshotInstalled};
 
 use super::check_voter;

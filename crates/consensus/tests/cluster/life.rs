@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Consensus as _, Peer, TrafficClass};
+use trunkline_api::{Code, Status};
+use trunkline_ports::Consensus as _;
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryStorage};
 use trunkline_types::GroupId;
 use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
 use trunkline_wire::internal::{Envelope, RaftGetMembershipRequest};
-use trunkline_wire::{Code, Status};
 
 use crate::nodes::{Cluster, GROUP, Voter, converge, leader, within};
 use crate::{no_balancing, propose, three_datacenters};

@@ -1,9 +1,10 @@
 //! Proposals that must not enter the log.
 
 use bytes::Bytes;
-use trunkline_ports::{CallOptions, Peer, ProposeError, TrafficClass};
+use trunkline_api::Code;
+use trunkline_ports::ProposeError;
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::Role;
-use trunkline_wire::Code;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::raft_proposed::Outcome;
 use trunkline_wire::internal::raft_service::EXCHANGE;

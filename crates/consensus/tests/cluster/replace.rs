@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_consensus::Options;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::{MapBuilder, MemoryStorage, eventually};
 use trunkline_types::{ClusterMap, Node, NodeId, Phase, Role};
 use trunkline_wire::internal::RaftGetMembershipRequest;

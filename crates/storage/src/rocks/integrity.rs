@@ -4,7 +4,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, Once, PoisonError};
 
-use trunkline_ports::{ColumnFamily, Process};
+use trunkline_ports::ColumnFamily;
+use trunkline_rpc::Process;
 
 use super::open::{self, Recovered};
 use crate::directory::{Directory, DirectoryError, SequenceFile, Synced, mark_corrupt};

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
-use trunkline_ports::{ColumnFamily, Process, StorageError};
+use trunkline_ports::{ColumnFamily, StorageError};
+use trunkline_rpc::Process;
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use super::disk_space::DiskSpace;

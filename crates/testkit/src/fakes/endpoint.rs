@@ -5,16 +5,16 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
-use trunkline_ports::{Receiver, Responder, Router};
-use trunkline_types::checksum;
-use trunkline_wire::Status;
-use trunkline_wire::status::{invalid, to_message};
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::status::{invalid, to_message};
+use trunkline_api::v1::{
     AckLevel, AckRequest, AckResponse, FetchRequest, FetchResponse, GetReceiptResponse, LargePayload,
     ListTopicsResponse, Message, PopRequest, PopResponse, PushResponse, PushResult, PushStreamRequest,
     PushStreamResponse, PushStreamResult, ReleaseResponse, SeekResponse, Subscription, pop_service,
     push_service, topic_service,
 };
+use trunkline_rpc::{Receiver, Responder, Router};
+use trunkline_types::checksum;
 
 use super::subscription::delivery;
 use crate::network::SimulatedNetwork;

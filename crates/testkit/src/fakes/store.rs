@@ -6,7 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{Receiver, Responder, Router};
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Status, status};
+use trunkline_rpc::{Receiver, Responder, Router};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, READ_THROUGH_AFTER};
 use trunkline_types::{Lane, LogId, Ordinal, TopicId, checksum};
 use trunkline_wire::internal::append_result::Kind;
@@ -16,8 +18,6 @@ use trunkline_wire::internal::{
     ReadsResponse, ResolveResponse, StoreFindTopicRequest, StoreFindTopicResponse, Stored, TaggedRead,
     UploadRequest, UploadResponse, read_payload_request, read_result, store_service,
 };
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Status, status};
 
 use super::topics::{CHUNK_BYTES, FakeTopics, chunked};
 use crate::fixture::SimulatedNode;

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use tokio::sync::watch;
-use trunkline_ports::{Receiver, Responder, Router};
-use trunkline_wire::Status;
-use trunkline_wire::status::{failed_precondition, reason, to_message, unavailable};
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::status::{failed_precondition, reason, to_message, unavailable};
+use trunkline_api::v1::{
     ConsumeError, ConsumeRequest, ConsumeResponse, Delivery, Message, ReceivedMessage, pop_service,
 };
+use trunkline_rpc::{Receiver, Responder, Router};
 
 /// The state of a [`FakeSubscription`], which tests inspect and change.
 #[derive(Debug, Default)]

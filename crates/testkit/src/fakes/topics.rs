@@ -7,8 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::{Topic, TopicOptions, TopicStats};
+use trunkline_api::{Message as _, Status};
 use trunkline_cluster::metadata::Feed;
-use trunkline_ports::{NodeContext, Router};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Router;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
@@ -18,9 +22,6 @@ use trunkline_wire::internal::{
     Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
     TopicDescription, TopicQuery, order_service,
 };
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::{Topic, TopicOptions, TopicStats};
-use trunkline_wire::{Message as _, Status};
 
 /// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
 pub const CHUNK_BYTES: usize = 10;

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trunkline_ports::{CallContext, Caller, Handler, NodeContext, Router};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallContext, Caller, Handler, Router};
 
 use super::with_edited_map;
 

@@ -1,8 +1,8 @@
 //! Bugs in releasing delayed messages.
 
 use bytes::Bytes;
+use trunkline_api::Status;
 use trunkline_ordering::group::{Entry, GroupState};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{GetReleasesResponse, ReleaseRequest, ReleaseResponse, order_service};
 
 use super::tamper::{Tamper, edit};

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use trunkline_api::v1::{AckRequest, PopRequest, PopResponse, Provenance, ProvenanceKind, pop_service};
+use trunkline_api::{Message, Status};
 use trunkline_delivery::token::{Token, TokenKey};
 use trunkline_types::{Generation, checksum};
 use trunkline_wire::internal::{
@@ -12,8 +14,6 @@ use trunkline_wire::internal::{
     StoredSubscription, commit_outcome, forward_pop_response, pop_peer_service, position_service,
     store_service,
 };
-use trunkline_wire::v1::{AckRequest, PopRequest, PopResponse, Provenance, ProvenanceKind, pop_service};
-use trunkline_wire::{Message, Status};
 
 use super::tamper::{Tamper, TamperStream, edit, lock};
 

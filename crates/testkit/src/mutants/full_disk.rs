@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use trunkline_api::status;
 use trunkline_ports::storage::{Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
 use trunkline_types::NodeId;
 use trunkline_wire::internal::{AppendResponse, append_result, store_service};
-use trunkline_wire::status;
 
 use super::tamper::{Tamper, TamperStream, edit, lock};
 

@@ -1,8 +1,8 @@
 //! Mutants in global consumer names and in the deliveries of streams.
 
 use bytes::Bytes;
-use trunkline_wire::v1::{ConsumeRequest, SubscribeResponse, pop_service};
-use trunkline_wire::{Code, Message as _, Status};
+use trunkline_api::v1::{ConsumeRequest, SubscribeResponse, pop_service};
+use trunkline_api::{Code, Message as _, Status};
 
 use super::tamper::{Tamper, TamperStream, edit};
 

@@ -7,12 +7,12 @@ use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
+use trunkline_api::v1::{PushStreamRequest, PushStreamResponse, push_service};
+use trunkline_api::{Message as _, Status};
 use trunkline_placement::{BucketRole, role};
 use trunkline_ports::storage::{Change as RowChange, Row, Verified};
-use trunkline_ports::{
-    Batch, CallContext, ColumnFamily, DiskFill, Handler, NodeContext, Router, ScanLimit, Storage,
-    StorageError,
-};
+use trunkline_ports::{Batch, ColumnFamily, DiskFill, NodeContext, ScanLimit, Storage, StorageError};
+use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::limits::CHANGE_RATE_LIMIT_DEFAULT;
 use trunkline_types::{Bucket, Change, ClusterMap, Node, NodeId, Phase, Placement, Role, TopicId};
 use trunkline_wire::alias::AliasDecoder;
@@ -20,8 +20,6 @@ use trunkline_wire::internal::{
     CopyIndexRequest, CopyIndexResponse, LogId, PollStoreResponse, ReplicateResponse, replication_service,
     store_change_service,
 };
-use trunkline_wire::v1::{PushStreamRequest, PushStreamResponse, push_service};
-use trunkline_wire::{Message as _, Status};
 
 use super::tamper::{Tamper, TamperStream, edit, received};
 use super::{Mutant, with_edited_map, with_stores_moved};

@@ -1,8 +1,8 @@
 //! Bugs in restoring a topic.
 
 use bytes::Bytes;
+use trunkline_api::Message as _;
 use trunkline_types::{ProducerId, checksum};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{
     AppendRequest, OrderRestoreProducersRequest, Record, RecordBody, order_service, store_service,
 };

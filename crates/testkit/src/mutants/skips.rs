@@ -1,8 +1,8 @@
 //! Bugs in filters and TTLs.
 
 use bytes::Bytes;
-use trunkline_ports::Process;
-use trunkline_wire::Status;
+use trunkline_api::Status;
+use trunkline_rpc::Process;
 use trunkline_wire::internal::{StoredSubscription, WatchChangesResponse, metadata_service};
 
 use super::tamper::{Tamper, edit, edit_options};

@@ -4,15 +4,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use trunkline_api::v1::{AckLevel, PushResponse, push_service};
+use trunkline_api::{Status, status};
 use trunkline_types::NodeId;
-use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, RaftFrames, ReplicateResponse, append_result,
     raft_service, replication_service, store_service,
 };
-use trunkline_wire::status;
-use trunkline_wire::v1::{AckLevel, PushResponse, push_service};
 
 use super::tamper::{Tamper, TamperStream, edit};
 

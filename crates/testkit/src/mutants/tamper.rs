@@ -11,10 +11,10 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use trunkline_ports::{Handler, Router};
+use trunkline_api::v1::SubscriptionOptions;
+use trunkline_api::{Message, Status};
+use trunkline_rpc::{Handler, Router};
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::v1::SubscriptionOptions;
-use trunkline_wire::{Message, Status};
 
 const QUEUE_MAX: usize = 64;
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{Authentication, TrafficClass};
+use trunkline_api::Status;
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{Authentication, TrafficClass};
 use trunkline_types::hash64;
-use trunkline_wire::Status;
 
 use super::cuts::Endpoint;
 

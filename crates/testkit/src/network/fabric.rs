@@ -9,10 +9,10 @@ use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use trunkline_ports::{Handler, Router, TrafficClass};
+use trunkline_api::Status;
+use trunkline_api::status::{reason, unavailable};
+use trunkline_rpc::{Handler, Router, TrafficClass};
 use trunkline_types::{DatacenterName, hash64};
-use trunkline_wire::Status;
-use trunkline_wire::status::{reason, unavailable};
 
 use super::cuts::{Cuts, Endpoint, Endpoints, Side};
 use super::degradation::Degradation;

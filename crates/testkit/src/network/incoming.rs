@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::{CallContext, Caller, Handler};
+use trunkline_api::Status;
+use trunkline_api::status::not_stored;
+use trunkline_rpc::{CallContext, Caller, Handler};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
-use trunkline_wire::Status;
-use trunkline_wire::status::not_stored;
 
 use super::STREAM_FRAMES_MAX;
 use super::exchange::{Message, Served};

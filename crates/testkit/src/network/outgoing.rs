@@ -10,9 +10,9 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
-use trunkline_ports::{Authentication, CallOptions, Peer, RawStream, Transport};
+use trunkline_api::Status;
+use trunkline_rpc::{Authentication, CallOptions, Peer, RawStream, Transport};
 use trunkline_types::limits::{DEADLINE_DEFAULT, STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};
-use trunkline_wire::Status;
 
 use super::STREAM_FRAMES_MAX;
 use super::exchange::{CallerChannels, Frame, Message};

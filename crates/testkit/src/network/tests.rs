@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, Responder, Router, Sender, TrafficClass};
+use trunkline_api::method::{Streaming, Unary};
+use trunkline_api::status::{is_not_stored, reason, reason_of};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Peer, Responder, Router, Sender, TrafficClass};
 use trunkline_types::Role;
-use trunkline_wire::method::{Streaming, Unary};
-use trunkline_wire::status::{is_not_stored, reason, reason_of};
-use trunkline_wire::{Code, Status};
 
 use super::{Side, SimulatedNetwork};
 use crate::fixture::{MapBuilder, SimulatedNode, node};
@@ -235,7 +235,7 @@ async fn long_cut_resets_calls_and_streams() {
     assert_eq!(fixture.echo(1_000).await.unwrap(), "hello!");
 }
 
-async fn open(fixture: &Fixture) -> (Sender<u64>, trunkline_ports::Receiver<u64>) {
+async fn open(fixture: &Fixture) -> (Sender<u64>, trunkline_rpc::Receiver<u64>) {
     fixture.nyc.ctx.network.open(&fixture.peer, DOUBLE, CallOptions::default()).await.unwrap()
 }
 

@@ -13,9 +13,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prometheus_client::registry::Registry;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::time::sleep;
+use trunkline_api::v1::{self, pop_service, push_service};
 use trunkline_rpc::{Backpressure, CallClass, Task};
 use trunkline_transport::{Accept, Socket};
-use trunkline_wire::v1::{self, pop_service, push_service};
 
 use super::*;
 

@@ -13,6 +13,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
+use trunkline_api::method::{Streaming, Unary};
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Message as _, Status};
 use trunkline_rpc::{
     Audit, CallContext, CallOptions, Declaration, Limits, Needs, Network, Peer, Process, Receiver, Responder,
     Router, Sender, TrafficClass,
@@ -23,9 +26,6 @@ use trunkline_transport::{
     Listener, ListenerKind, Page, Pages, Routes, Wan, WanDialer,
 };
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
-use trunkline_wire::method::{Streaming, Unary};
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::{Code, Message as _, Status};
 
 const ECHO: Unary<Frame, Answer> = Unary::new("/test.Service/Echo");
 const FAIL: Unary<Frame, Answer> = Unary::new("/test.Service/Fail");

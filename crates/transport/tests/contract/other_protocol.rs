@@ -12,6 +12,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::sync::watch;
 use tracing::field::Field;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+use trunkline_api::v1::topic_service::DELETE_TOPIC;
+use trunkline_api::v1::{DeleteTopicRequest, DeleteTopicResponse};
 use trunkline_auth::issue::{LEAF_TTL, Validity};
 use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::guard::ClientGuard;
@@ -20,8 +22,6 @@ use trunkline_transport::admission::{CallHead, Connection, Credential, InFlight,
 use trunkline_transport::{Audience, Socket};
 use trunkline_types::access::{Grant, Permission};
 use trunkline_types::{ClusterMap, Datacenter, TopicName};
-use trunkline_wire::v1::topic_service::DELETE_TOPIC;
-use trunkline_wire::v1::{DeleteTopicRequest, DeleteTopicResponse};
 
 use super::protection::Authority;
 use super::*;

@@ -7,6 +7,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::watch;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use trunkline_api::v1::{pop_service, topic_service};
 use trunkline_auth::TokenVerifier;
 use trunkline_auth::issue::{Directory, LEAF_TTL, Step, Validity};
 use trunkline_channel::{Credentials, connect_tcp};
@@ -14,7 +15,6 @@ use trunkline_tls::{ClientTls, KeyPairFiles, NodeFiles, NodeTls};
 use trunkline_transport::{Audience, AuditLog, Protection, Security};
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{map_service, store_service};
-use trunkline_wire::v1::{pop_service, topic_service};
 
 use super::*;
 

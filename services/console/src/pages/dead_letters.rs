@@ -11,11 +11,11 @@ use axum::{Extension, Form};
 use futures::StreamExt as _;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_api::Status;
 use trunkline_client::Client;
 use trunkline_client::api::{
     DeadLetter, ListDeadLettersRequest, ListSubscriptionsRequest, RedriveDeadLettersRequest,
 };
-use trunkline_wire::Status;
 
 use super::topics;
 use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, paged, table};

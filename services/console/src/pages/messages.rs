@@ -6,9 +6,9 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_api::Status;
 use trunkline_client::api::{ProvenanceKind, ReceivedMessage};
 use trunkline_client::{Client, StartAt};
-use trunkline_wire::Status;
 
 use super::topics;
 use crate::layout::{Page, Section, Tone, empty, failure, figure, heading, is_denied, notice, table};

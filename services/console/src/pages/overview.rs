@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use axum::Extension;
 use maud::{Markup, html};
+use trunkline_api::Status;
 use trunkline_health::{
     LAG_MS, LastBackup, copied_percent, disk_left, disk_severity, is_damaged, scrub_state, segment_space,
     used_percent,
 };
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     DiskStatus, GetChangeResponse, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary,
     StatusRequest, StatusResponse, admin_service,

@@ -5,11 +5,11 @@ use axum::response::Redirect;
 use axum::{Extension, Form};
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_api::Status;
+use trunkline_api::status::not_stored;
 use trunkline_client::PushError;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::status::is_not_stored;
-use trunkline_wire::Status;
-use trunkline_wire::status::not_stored;
 
 use crate::layout::{Page, Section, failure, heading, http_status};
 use crate::session::Session;

@@ -4,9 +4,9 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_api::Status;
 use trunkline_client::api::{ListSubscriptionsRequest, Subscription, SubscriptionStatus};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
-use trunkline_wire::Status;
 
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, badge, empty, heading, table};

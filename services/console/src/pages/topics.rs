@@ -6,10 +6,10 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_api::Status;
 use trunkline_client::Client;
 use trunkline_client::api::{ListTopicsRequest, TopicStats};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
-use trunkline_wire::Status;
 
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, empty, heading, notice, paged, table};

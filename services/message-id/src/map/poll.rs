@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
+use trunkline_api::Message;
+use trunkline_api::method::Unary;
 use trunkline_ordering::group::GroupState;
 use trunkline_placement::{all_voters, voters_by_distance};
-use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Phase, Role};
-use trunkline_wire::Message;
 use trunkline_wire::internal::map_service::GET_FENCE;
 use trunkline_wire::internal::node_service::IDENTIFY;
 use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
@@ -21,7 +23,6 @@ use trunkline_wire::internal::{
     GetFenceRequest, IdentifyRequest, IdentifyResponse, PollStoreRequest, PollStoreResponse,
     RaftGetMembershipRequest, RaftGetMembershipResponse,
 };
-use trunkline_wire::method::Unary;
 
 use crate::member::Members;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::group::{HistoryRead, OrderEvent};
-use trunkline_ports::process::failure_timeout;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_types::limits::{EVENTS_MESSAGE_RUNS_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, NodeId};
 use trunkline_wire::internal::{

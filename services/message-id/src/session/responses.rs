@@ -7,11 +7,11 @@ use std::future::Future;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
+use trunkline_api::Message as _;
 use trunkline_cluster::stream::{Outbound, StreamError};
 use trunkline_ports::Batching;
-use trunkline_ports::process::failure_timeout;
+use trunkline_rpc::process::failure_timeout;
 use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
 
 /// Queues responses to a store, to be sent in batches. Clones share the queue.

@@ -1,15 +1,15 @@
 //! Begins and finishes the restore of a topic, and reads and restores its deduplication state.
 
 use tokio::time::Instant;
+use trunkline_api::Message as _;
+use trunkline_api::v1::{SavedProducer, SequenceRange, TopicOptions, TopicRestore};
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX, RESTORE_RANGES_MAX};
 use trunkline_types::{ClusterId, MessageId, ProducerId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{
     OrderBeginRestoreRequest, OrderCreateTopicResponse, OrderListProducersRequest,
     OrderListProducersResponse, OrderRestoreProducersRequest, OrderUpdateTopicResponse,
 };
-use trunkline_wire::v1::{SavedProducer, SequenceRange, TopicOptions, TopicRestore};
 
 use super::{Topics, UPDATE_ATTEMPTS, check_options};
 use crate::convert::{options_bytes, retention, topic_message};

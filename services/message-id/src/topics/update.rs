@@ -1,6 +1,6 @@
 //! Applies an update mask to topic options.
 
-use trunkline_wire::v1::TopicOptions;
+use trunkline_api::v1::TopicOptions;
 
 use crate::error::InvalidField;
 

@@ -4,8 +4,10 @@ use std::future::ready;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::{Code, Status};
 use trunkline_placement::required_voters;
-use trunkline_ports::Router;
+use trunkline_rpc::Router;
 use trunkline_testkit::eventually;
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, NodeStatus, Phase, Role};
@@ -23,8 +25,6 @@ use trunkline_wire::internal::{
     MapGetChangeRequest, MapSetChangeRateRequest, NodeReference, OrderCreateTopicRequest, PollStoreRequest,
     PollStoreResponse, RaftGetMembershipRequest, RaftGetMembershipResponse, RaftVoters, ReplaceNode,
 };
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::{Code, Status};
 
 use crate::cluster::{Cluster, DATACENTERS, until};
 

@@ -4,16 +4,16 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::{Message, Status};
 use trunkline_message_id::{Options, start};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::{Service, Shutdown, metrics};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, MemoryCluster, Random, SimulatedNetwork};
 use trunkline_types::{ClusterMap, GroupId, NodeId, Role, TopicName};
 use trunkline_wire::internal::{OrderCreateTopicRequest, OrderCreateTopicResponse, order_service};
-use trunkline_wire::method::Unary;
-use trunkline_wire::{Message, Status};
 
 /// The datacenters of the test cluster, each with one voter.
 pub const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];

@@ -1,9 +1,9 @@
 use futures::future::join_all;
+use trunkline_api::{Code, Status};
 use trunkline_testkit::fixture;
 use trunkline_types::access::{AccessPolicy, Permission, PolicyChange};
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::{ChangePolicyRequest, ChangePolicyResponse, GetPolicyRequest};
-use trunkline_wire::{Code, Status};
 
 use crate::cluster::{Cluster, DATACENTERS};
 

@@ -1,11 +1,11 @@
 use std::time::Duration;
 
+use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{Entry, EntryTime, Trim};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_testkit::process::EPOCH_MS;
 use trunkline_types::{LogId, Role};
 use trunkline_wire::internal::{LogReport, OrderCreateTopicRequest, Run, order_event, order_service};
-use trunkline_wire::v1::TopicOptions;
 
 use crate::cluster::{Cluster, DATACENTERS};
 use crate::store::{FakeStore, log_report};

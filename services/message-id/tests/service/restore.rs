@@ -1,11 +1,11 @@
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
+use trunkline_api::{Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ProducerId, TopicId};
 use trunkline_wire::internal::{
     LogReport, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderFinishRestoreRequest,
     OrderListProducersRequest, OrderRestoreProducersRequest, OrderUpdateTopicRequest, Run, order_service,
 };
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
-use trunkline_wire::{Code, Status};
 
 use crate::cluster::{Cluster, until};
 use crate::store::{FakeStore, log_report};

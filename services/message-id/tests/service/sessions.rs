@@ -1,13 +1,13 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_api::Code;
+use trunkline_api::status::{reason, reason_of};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
 use trunkline_types::{Node, NodeId, Phase, Role};
-use trunkline_wire::Code;
 use trunkline_wire::internal::session_response::Kind;
 use trunkline_wire::internal::{self, EventsUnavailable, LogReport, RestartReports, order_event};
-use trunkline_wire::status::{reason, reason_of};
 
 use crate::cluster::{Cluster, DATACENTERS, until};
 use crate::store::{FakeStore, log, log_report};
@@ -338,8 +338,8 @@ async fn streams_reject_unknown_nodes() {
     let session = FakeStore::open_on(start(Role::MessageStore, 9), &cluster, "nyc", 0, 1).await.map(drop);
     assert_eq!(session.unwrap_err().code(), Code::PermissionDenied);
     for stranger in [start(Role::MessageId, 9), start(Role::MessageStore, 2)] {
-        let peer = trunkline_ports::Peer::new(cluster.address("nyc"), trunkline_ports::TrafficClass::Calls);
-        let options = trunkline_ports::CallOptions::default();
+        let peer = trunkline_rpc::Peer::new(cluster.address("nyc"), trunkline_rpc::TrafficClass::Calls);
+        let options = trunkline_rpc::CallOptions::default();
         let opened =
             stranger.ctx.network.open(&peer, internal::order_service::FORWARD_REPORTS, options).await;
         let (sender, mut receiver) = opened.unwrap();
@@ -355,7 +355,7 @@ async fn forwarding_stream_sends_heartbeats_until_it_times_out() {
     tokio::time::sleep(DEFAULT_FAILURE_TIMEOUT).await; // Let the routes settle.
     let client = node(Role::MessageId, &"mci".into(), 9);
     let ctx = SimulatedNode::start(&cluster.network, &cluster.map, &client, 1).ctx;
-    let peer = trunkline_ports::Peer::new(cluster.address("nyc"), trunkline_ports::TrafficClass::Calls);
+    let peer = trunkline_rpc::Peer::new(cluster.address("nyc"), trunkline_rpc::TrafficClass::Calls);
     let opening = ctx.network.open(&peer, internal::order_service::FORWARD_REPORTS, Default::default());
     let (sender, mut receiver) = opening.await.unwrap();
     let voter = node(Role::MessageId, &"mci".into(), 1);

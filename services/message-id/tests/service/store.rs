@@ -1,10 +1,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use trunkline_ports::{CallOptions, Peer, Receiver, Sender, Task, TrafficClass};
+use trunkline_api::Status;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, Task, TrafficClass};
 use trunkline_testkit::fixture::{SimulatedNode, node};
 use trunkline_types::{Incarnation, Lane, LogId, Ordinal, Role, Sequence};
-use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::SESSION;
 use trunkline_wire::internal::session_request::Kind as Says;
 use trunkline_wire::internal::session_response::Kind;

@@ -2,6 +2,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::status::{is_not_stored, reason, reason_of};
+use trunkline_api::{Code, Message as _, Status, v1};
 use trunkline_message_id::Options;
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, TopicId};
@@ -10,8 +12,6 @@ use trunkline_wire::internal::{
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
     OrderUpdateTopicRequest, WatchChangesRequest, WatchCursor, metadata_service, order_service,
 };
-use trunkline_wire::status::{is_not_stored, reason, reason_of};
-use trunkline_wire::{Code, Message as _, Status, v1};
 
 use crate::cluster::{Cluster, DATACENTERS};
 

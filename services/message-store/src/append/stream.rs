@@ -3,14 +3,14 @@
 
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_ports::process::{align_timer, failure_timeout};
-use trunkline_ports::{Receiver, Responder};
+use trunkline_api::{Status, status};
+use trunkline_rpc::process::{align_timer, failure_timeout};
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::checksum;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, AppendResult, Record, append_result,
 };
-use trunkline_wire::{Status, status};
 
 use crate::append::input::AppendInput;
 use crate::error::StoreError;

@@ -8,10 +8,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{
-    CallOptions, NodeContext, Peer, Receiver, Sender, Storage, StorageError, TrafficClass,
-};
+use trunkline_ports::{NodeContext, Storage, StorageError};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_CHUNKS_IN_FLIGHT_MAX};
 use trunkline_types::{LogId, Sequence};
 use trunkline_wire::internal::store_service::READ_PAYLOAD;

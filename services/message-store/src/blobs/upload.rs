@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_cluster::stream::StreamError;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Process, Receiver, Responder};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Process, Receiver, Responder};
 use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX};
 use trunkline_types::{TopicId, checksum};
 use trunkline_wire::convert::chunked_payload::{check_sizes, count, length};

@@ -5,12 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_api::Message as _;
 use trunkline_ordering::ClosedLogs;
 use trunkline_ordering::store::{Catalog, LogNo};
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage, StorageError};
 use trunkline_types::limits::{FRAME_BYTES_MAX, PAGE_BYTES_MAX};
 use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{ClosedLogRanges, IndexCursors, IndexLogCursor, IndexTopicCursor};
 

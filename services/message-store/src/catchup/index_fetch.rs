@@ -6,15 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use trunkline_api::{Code, Message as _};
 use trunkline_ordering::store::{CopiedTopic, TRIMMED_TOPIC};
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{Backoff, CallOptions, NodeContext, Peer, Storage, TrafficClass};
+use trunkline_ports::{NodeContext, Storage};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::CONNECT_TIMEOUT;
 use trunkline_types::{Bucket, IntervalSet, LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number, producer, producer_seq_run};
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{self, CopyIndexRequest, CopyIndexResponse};
-use trunkline_wire::{Code, Message as _};
 
 use crate::catchup::cursors::{Cursors, LocalIndex};
 use crate::catchup::input::{CatchUpInput, IndexPart, SourceLog, SourceRuns, SourceSequences};
@@ -413,8 +414,8 @@ impl CopyValidator {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::v1::Topic;
     use trunkline_types::{Incarnation, Lane, Ordinal};
-    use trunkline_wire::v1::Topic;
 
     use super::*;
 

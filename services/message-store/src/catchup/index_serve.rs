@@ -6,18 +6,19 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use tokio::sync::watch;
+use trunkline_api::Message;
+use trunkline_api::v1::{Topic, TopicOptions};
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
-use trunkline_ports::{Receiver, Responder, Storage, StorageError};
+use trunkline_ports::{Storage, StorageError};
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
-use trunkline_wire::Message;
 use trunkline_wire::convert::{Malformed, from_producer_seq};
 use trunkline_wire::internal::{
     self, CopiedLog, CopiedProducer, CopiedSequences, CopiedTime, CopiedTopic, CopyIndexRequest,
     CopyIndexResponse, IncarnationsEnded, RecordsOrdered,
 };
-use trunkline_wire::v1::{Topic, TopicOptions};
 
 use crate::catchup::cursors::Cursors;
 use crate::catchup::input::{CatchUpInput, IndexSnapshot};

@@ -11,15 +11,14 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout};
+use trunkline_api::Message as _;
 use trunkline_cluster::stream::Outbound;
 use trunkline_ordering::store::LogNo;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{
-    Backoff, CallOptions, NodeContext, Peer, Receiver, Responder, ScanLimit, Storage, TrafficClass,
-};
+use trunkline_ports::{NodeContext, ScanLimit, Storage};
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
 use trunkline_types::{LogId, NodeId, Sequence, TopicId, checksum};
-use trunkline_wire::Message as _;
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
 use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
+use trunkline_api::Message as _;
 use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody};
 
 use crate::delay::error::DelayError;

@@ -8,14 +8,14 @@ use std::convert::Infallible;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Message as _, status};
 use trunkline_types::limits::{DEADLINE_MAX, RELEASE_BYTES_PER_SECOND_MAX, RELEASE_MESSAGES_PER_SECOND_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, checksum};
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::{
     AppendRecord, AppendResponse, MessageAddress, Record, RecordBody, RestoredRecord, append_result,
 };
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Message as _, status};
 
 use crate::append::input::AppendInput;
 use crate::blobs::upload::copy_local;

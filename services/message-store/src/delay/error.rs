@@ -1,8 +1,8 @@
 //! The errors of a scheduler.
 
 use thiserror::Error;
+use trunkline_api::Status;
 use trunkline_ports::StorageError;
-use trunkline_wire::Status;
 
 use crate::error::{StoreError, WorkerStopped};
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use trunkline_api::Status;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_placement::replicas;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{GroupId, NodeId, TopicId};
-use trunkline_wire::Status;
 use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 

@@ -8,6 +8,7 @@ mod meta;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use trunkline_api::Message as _;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC};
 use trunkline_ports::ColumnFamily;
@@ -16,7 +17,6 @@ use trunkline_types::{
     Bucket, Incarnation, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, ProducerSeq,
     Sequence, TopicId,
 };
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ChunkedPayload, Record};
 
 pub(crate) use fields::PayloadNo;

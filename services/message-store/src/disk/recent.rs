@@ -5,9 +5,9 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use trunkline_api::Message as _;
 use trunkline_ordering::store::LogNo;
 use trunkline_types::{Sequence, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::Record;
 
 use crate::disk::keys;

@@ -1,10 +1,10 @@
 //! Serves `DescribeTopics`: the range of IDs, the size and the rates of many topics, and commit times.
 
 use tokio::sync::oneshot;
+use trunkline_api::v1::TopicStats;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
-use trunkline_wire::v1::TopicStats;
 
 use crate::delay::Schedulers;
 use crate::error::{StoreError, WorkerStopped};

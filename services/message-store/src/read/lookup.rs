@@ -1,12 +1,12 @@
 //! Answers reads and lookups from the worker's memory.
 
 use tokio::sync::oneshot;
+use trunkline_api::Message as _;
+use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{LogId, MessageId, ProducerSeq, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse};
-use trunkline_wire::v1::TopicOptions;
 
 use crate::error::StoreError;
 use crate::metrics::Metrics;

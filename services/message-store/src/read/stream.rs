@@ -4,10 +4,10 @@
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use trunkline_api::status;
 use trunkline_cluster::stream::{Inbound, Outbound, StreamError, accept};
-use trunkline_ports::{Receiver, Responder};
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_wire::internal::{ReadResponse, ReadResult, ReadsRequest, ReadsResponse, read_result};
-use trunkline_wire::status;
 
 use crate::error::StoreError;
 use crate::read::input::{PreparedRead, ReadInput, ReadLookup};

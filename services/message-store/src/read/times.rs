@@ -7,10 +7,10 @@
 
 use std::ops::Range;
 
+use trunkline_api::Message as _;
 use trunkline_ports::{Storage, StorageError};
 use trunkline_types::limits::READ_MESSAGES_MAX;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{CommitTimeRow, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse};
 
 use crate::disk::keys;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
 use tokio::time::Instant;
-use trunkline_ports::{Budget, Reservation};
+use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{READ_THROUGH_AFTER, READ_WAITERS_MAX};
 use trunkline_types::{MessageId, TopicId};
 

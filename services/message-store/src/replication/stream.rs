@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use tokio::sync::Notify;
+use trunkline_api::{Code, Message};
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, accept, expect_node};
-use trunkline_ports::{Backoff, NodeContext, Peer, Receiver, Responder, TrafficClass};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Backoff, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::{NodeId, checksum};
 use trunkline_wire::alias::{AliasDecoder, AliasEncoder, ContainsLogIds};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::replication_service::REPLICATE;
 use trunkline_wire::internal::{ReplicateRequest, ReplicateResponse};
-use trunkline_wire::{Code, Message};
 
 use crate::error::{StoreError, TransferError};
 use crate::handle::WorkerHandle;

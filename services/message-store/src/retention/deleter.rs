@@ -10,8 +10,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{BucketState, LogNo, TRIMMED_TOPIC};
-use trunkline_ports::process::TaskGuard;
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage, StorageError};
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::Bucket;
 
 use crate::change::input::ChangeInput;

@@ -10,11 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use trunkline_api::Message as _;
+use trunkline_api::v1::{TopicOptions, TopicStats};
 use trunkline_ordering::store::{IndexRun, SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::{Bucket, Lane, MessageId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::BucketSize;
-use trunkline_wire::v1::{TopicOptions, TopicStats};
 
 use crate::disk::keys;
 use crate::disk::write_batcher::WriteBatcher;

@@ -1,12 +1,12 @@
 //! Stores and datacenters that catch up after an outage.
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::Options;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ByteSize, Ordinal};
 use trunkline_wire::internal::ReplicationStatus;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
 

@@ -6,8 +6,11 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::{Options, start};
-use trunkline_ports::{CallOptions, Network, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::{Service, Shutdown, metrics};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
@@ -17,7 +20,6 @@ use trunkline_types::{
     Bucket, BucketTable, ClusterMap, LogId, Node, NodeId, Phase, Placement, ProducerSeq, Role, TopicId,
     checksum,
 };
-use trunkline_wire::Status;
 use trunkline_wire::convert::from_producer_seq;
 use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_TIME, READ, RESOLVE};
@@ -26,7 +28,6 @@ use trunkline_wire::internal::{
     PollStoreResponse, ReadRequest, ReadResponse, Record, ReplicationStatus, ResolveRequest, ResolveResponse,
     StoreFindTimeRequest, StoreStatus, TopicDescription, TopicQuery, append_result,
 };
-use trunkline_wire::v1::AckLevel;
 
 use crate::orderer::Orderer;
 use crate::reader::Reader;
@@ -418,7 +419,7 @@ impl Cluster {
         topic: TopicId,
         id: u64,
         rows_until: u64,
-    ) -> Result<Vec<(u64, u64)>, trunkline_wire::Code> {
+    ) -> Result<Vec<(u64, u64)>, trunkline_api::Code> {
         let (ctx, address) = self.client_context(store);
         let request = StoreFindTimeRequest {
             envelope: Some(ctx.envelope()),
@@ -467,10 +468,10 @@ impl Cluster {
     }
 }
 
-async fn call<Q: trunkline_wire::Message, A: trunkline_wire::Message + Default>(
+async fn call<Q: trunkline_api::Message, A: trunkline_api::Message + Default>(
     network: &Network,
     address: &str,
-    method: trunkline_wire::method::Unary<Q, A>,
+    method: trunkline_api::method::Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Status> {
     let options = CallOptions::until(Instant::now() + LONG);

@@ -3,9 +3,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use trunkline_ports::{
-    CallOptions, ColumnFamily, Peer, Receiver, Responder, Router, Storage as _, TrafficClass,
-};
+use trunkline_api::v1::{AckLevel, Topic};
+use trunkline_api::{Code, Status};
+use trunkline_ports::{ColumnFamily, Storage as _};
+use trunkline_rpc::{CallOptions, Peer, Receiver, Responder, Router, TrafficClass};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::{Bucket, Role, TopicId};
@@ -14,8 +15,6 @@ use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{
     CopiedLog, CopiedTopic, CopyIndexRequest, CopyIndexResponse, OrderedRun, RecordsOrdered,
 };
-use trunkline_wire::v1::{AckLevel, Topic};
-use trunkline_wire::{Code, Status};
 
 use crate::cluster::{Cluster, LONG, Pusher, bodies};
 

@@ -53,7 +53,7 @@ async fn losing_unsynced_records_is_no_rollback() {
     cluster.replace_disk(ONE, slow);
     cluster.start(ONE).await;
     let mut pusher = cluster.pusher(ONE).await;
-    pusher.send(topic, &bodies("b", 0..5), trunkline_wire::v1::AckLevel::Local).await;
+    pusher.send(topic, &bodies("b", 0..5), trunkline_api::v1::AckLevel::Local).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     cluster.crash(ONE);
     let disk = cluster.disk(ONE).reopen().with_sync_latency(Duration::ZERO);
@@ -167,7 +167,7 @@ async fn diverged_store_rejects_until_confirmed() {
             }
         }
         let mut pusher = cluster.pusher(TWO).await;
-        pusher.send(topic, &bodies("b", 0..1), trunkline_wire::v1::AckLevel::Local).await;
+        pusher.send(topic, &bodies("b", 0..1), trunkline_api::v1::AckLevel::Local).await;
         assert_eq!(
             matches!(pusher.results(1).await[0].1, append_result::Kind::Stored(_)),
             is_served,

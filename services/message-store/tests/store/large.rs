@@ -3,8 +3,11 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Code, Message as _, Status};
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
-use trunkline_ports::{CallOptions, ColumnFamily, Peer, Receiver, Sender, TrafficClass};
+use trunkline_ports::ColumnFamily;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{Lane, LogId, ProducerId, ProducerSeq, TopicId, checksum};
@@ -14,8 +17,6 @@ use trunkline_wire::internal::{
     Barrier, ChunkedPayload, MessageAddress, ReadPayloadRequest, RecordBody, UploadRequest, UploadResponse,
     read_payload_request,
 };
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Code, Message as _, Status};
 
 use crate::cluster::{Cluster, LONG, Pusher, bodies};
 

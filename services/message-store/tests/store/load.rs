@@ -25,7 +25,7 @@ async fn many_topics_add_no_latency() {
             for n in 0..10 {
                 let topic = topics[(round * 7 + at * 31 + n * 13) % topics.len()];
                 pusher
-                    .send(topic, &[format!("{round}-{at}-{n}-{body}")], trunkline_wire::v1::AckLevel::Ordered)
+                    .send(topic, &[format!("{round}-{at}-{n}-{body}")], trunkline_api::v1::AckLevel::Ordered)
                     .await;
             }
         }

@@ -3,11 +3,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::status;
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::Options;
 use trunkline_testkit::MapBuilder;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::status;
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 

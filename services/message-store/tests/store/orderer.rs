@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
-use trunkline_ports::Router;
+use trunkline_api::v1::{Topic, TopicOptions, TopicRestore};
+use trunkline_rpc::Router;
 use trunkline_types::{Bucket, ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{
     DurableEverywhere, EntryEvents, GetReleasesResponse, LogClosed, Predecessor, ProducersForgotten,
     StoreProgress, TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event,
     order_service,
 };
-use trunkline_wire::v1::{Topic, TopicOptions, TopicRestore};
 
 #[derive(Debug, Default)]
 struct Log {

@@ -4,19 +4,20 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::Options;
-use trunkline_ports::{CallOptions, ColumnFamily, Peer, Receiver, Responder, Router, Sender, TrafficClass};
+use trunkline_ports::ColumnFamily;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Responder, Router, Sender, TrafficClass};
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, PEER_NUMBER_MAX};
 use trunkline_types::{LogId, TopicId, checksum};
-use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::replication_service::REPLICATE;
 use trunkline_wire::internal::{
     DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogRequest, Record,
     ReplicateRequest, ReplicateResponse, replicate_rejected,
 };
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
 

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
+use trunkline_api::Code;
+use trunkline_api::status::{from_message, is_not_stored, reason, reason_of};
+use trunkline_api::v1::AckLevel;
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::limits::PRODUCERS_PER_TOPIC_MAX;
 use trunkline_types::{LogId, ProducerId, ProducerSeq, TopicId};
-use trunkline_wire::Code;
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{Ordered, ResolveResponse};
-use trunkline_wire::status::{from_message, is_not_stored, reason, reason_of};
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, Pusher, Stored, bodies};
 use crate::retention::{rows, wait_for_rows};

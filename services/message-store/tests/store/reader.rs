@@ -2,15 +2,15 @@
 
 use std::collections::VecDeque;
 
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, Task, TrafficClass};
+use trunkline_api::{Status, status};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, Task, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READS;
 use trunkline_wire::internal::{
     ReadRequest, ReadResponse, ReadResult, ReadsRequest, ReadsResponse, TaggedRead, read_result,
 };
-use trunkline_wire::status;
 
 use crate::cluster::LONG;
 

@@ -2,11 +2,11 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::Code;
 use trunkline_message_store::Options;
-use trunkline_ports::{Authentication, CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{Authentication, CallOptions, Peer, TrafficClass};
 use trunkline_testkit::MapBuilder;
 use trunkline_types::ByteSize;
-use trunkline_wire::Code;
 use trunkline_wire::internal::{ReadRequest, store_service};
 
 use crate::cluster::{Cluster, LONG, bodies};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_api::Code;
 use trunkline_message_store::Options;
 use trunkline_testkit::MapBuilder;
 use trunkline_types::limits::{
@@ -10,7 +11,6 @@ use trunkline_types::limits::{
     READS_IN_FLIGHT_BYTES_MAX,
 };
 use trunkline_types::{ByteSize, TopicId};
-use trunkline_wire::Code;
 
 use crate::cluster::{Cluster, bodies};
 use crate::reader::tagged_read;

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use trunkline_api::Code;
+use trunkline_api::v1::TopicOptions;
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_ports::ColumnFamily;
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, Random, eventually};
 use trunkline_types::TopicId;
-use trunkline_wire::Code;
 use trunkline_wire::internal::ReadResponse;
-use trunkline_wire::v1::TopicOptions;
 
 use crate::cluster::{Cluster, LONG, bodies};
 use crate::retention::wait_for_rows;

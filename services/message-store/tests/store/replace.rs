@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_testkit::{MapBuilder, eventually};
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
 

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{Bucket, GroupId, Phase, Placement, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{ClosedLogRanges, CopyIndexRequest, IndexCursors};
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
 use crate::large;

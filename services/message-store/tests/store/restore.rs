@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
+use trunkline_api::{Code, Message as _};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ProducerId, ProducerSeq, Role, TopicId};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{RecordBody, RestoredRecord};
-use trunkline_wire::v1::AckLevel;
-use trunkline_wire::{Code, Message as _};
 
 use crate::cluster::{Cluster, LONG, bodies};
 

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ByteSize, Role, TopicId};
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, bodies};
 

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::AckLevel;
 use trunkline_ports::DiskFill;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{Bucket, Phase, TopicId, TopicName};
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::status::{self, reason};
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, LONG, Pusher, bodies};
 use crate::large;

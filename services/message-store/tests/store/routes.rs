@@ -1,10 +1,10 @@
 //! Replication routes and sessions during partitions and crashes.
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_testkit::MapBuilder;
 use trunkline_testkit::network::Side;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 

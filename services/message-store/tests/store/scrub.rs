@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
-use trunkline_ports::{CallOptions, ColumnFamily, Peer, TrafficClass};
+use trunkline_ports::ColumnFamily;
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::TopicId;

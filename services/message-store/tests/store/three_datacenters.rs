@@ -1,7 +1,7 @@
 //! Pushes in a cluster with three datacenters.
+use trunkline_api::v1::AckLevel;
 use trunkline_testkit::MapBuilder;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 

@@ -1,8 +1,8 @@
 //! The tracing spans of pushes.
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_testkit::{MapBuilder, RecordedSpan};
-use trunkline_wire::v1::AckLevel;
 
 use crate::cluster::{Cluster, bodies};
 

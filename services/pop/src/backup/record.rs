@@ -1,10 +1,10 @@
 //! Converts records to saved messages, and back.
 
+use trunkline_api::{Message as _, v1};
 use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_types::{MessageId, ProducerId};
 use trunkline_wire::convert::{producer_seq, timestamp};
 use trunkline_wire::internal::{Record, RecordBody, RestoredRecord};
-use trunkline_wire::{Message as _, v1};
 
 use crate::calls::validate;
 use crate::error::{PopError, invalid};

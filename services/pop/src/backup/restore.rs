@@ -11,17 +11,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout, timeout_at};
+use trunkline_api::{Message as _, status, v1};
 use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::{CallContext, Receiver};
+use trunkline_rpc::{CallContext, Receiver};
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_IDLE_MAX,
 };
 use trunkline_types::{Checksum, MessageId, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::internal::{ChunkedPayload, RecordBody};
-use trunkline_wire::{Message as _, status, v1};
 
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
+use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::DueKey;
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1;
 
 use super::record;
 use super::topic::{FoundTopic, with_id};

@@ -1,10 +1,10 @@
 //! Looks up the topic that a backup call names.
 
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_cluster::topics::{Reach, TopicClient};
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderFindTopicResponse;
-use trunkline_wire::v1;
 
 use crate::error::{PopError, invalid};
 

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use trunkline_api::v1;
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
-use trunkline_ports::{Authentication, Caller, NodeContext};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::TopicName;
 use trunkline_types::access::{Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
-use trunkline_wire::v1;
 
 use crate::error::{AccessError, PopError};
 use crate::stores::memory::content_bytes;

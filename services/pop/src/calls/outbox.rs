@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 
 use futures::future::BoxFuture;
-use trunkline_ports::{Prepared, Responder, StreamClosed};
-use trunkline_wire::Message;
+use trunkline_api::Message;
+use trunkline_rpc::{Prepared, Responder, StreamClosed};
 
 use crate::error::PopError;
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard};
 use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
-use trunkline_ports::CallContext;
+use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
     ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
     PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
@@ -17,7 +18,6 @@ use trunkline_types::limits::{
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
-use trunkline_wire::v1;
 
 use crate::calls::decoded::PopCall;
 use crate::error::{DeliveryError, PopError, invalid};

@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
+use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
-use trunkline_ports::{Backoff, CallContext, Caller, NodeContext, Receiver, Responder, ResponseMeter};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
-use trunkline_wire::{Code, v1};
 
 use crate::calls::access::AccessControl;
 use crate::calls::validate;

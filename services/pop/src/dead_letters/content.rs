@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_api::v1::{self, Provenance, ProvenanceKind};
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_types::TopicName;
 use trunkline_wire::internal::RecordBody;
-use trunkline_wire::v1::{self, Provenance, ProvenanceKind};
 
 use crate::positions::SubscriptionKey;
 

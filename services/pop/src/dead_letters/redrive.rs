@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
+use trunkline_api::{status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     PAGE_SIZE_MAX, PEER_NUMBER_MAX, PRODUCER_KEPT_MIN, READ_MESSAGES_MAX, RETENTION_AGE_DEFAULT,
@@ -24,7 +25,6 @@ use trunkline_types::limits::{
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
 use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse};
-use trunkline_wire::{status, v1};
 
 use super::content::FailedSubscription;
 use super::dedup_keys::redrive_key;

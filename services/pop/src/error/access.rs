@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use thiserror::Error;
+use trunkline_api::{Status, status};
 use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
-use trunkline_ports::Authentication;
+use trunkline_rpc::Authentication;
 use trunkline_types::ConsumerName;
 use trunkline_types::access::TopicPrefix;
-use trunkline_wire::{Status, status};
 
 /// The suggested delay after [`AccessError::SubscriptionQuota`].
 const SUBSCRIPTION_QUOTA_DELAY: Duration = Duration::from_secs(60);

@@ -1,9 +1,9 @@
 //! The errors that are specific to Pop, Ack, Nack, Release and ExtendDeadline.
 
 use thiserror::Error;
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
 use trunkline_delivery::dispatcher::ExpiredTokens;
-use trunkline_wire::Status;
-use trunkline_wire::status::{self, reason};
 
 /// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
 const EXPIRED: &str = "expired";

@@ -14,15 +14,15 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::{Code, Message as _, Status, status};
 use trunkline_cluster::peers::PeerSelector;
-use trunkline_ports::Backoff;
-use trunkline_ports::process::TaskGuard;
+use trunkline_rpc::Backoff;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::GroupId;
 use trunkline_types::limits::COMMITS_PER_CALL_MAX;
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::position_service::COMMIT_ALL;
 use trunkline_wire::internal::{CommitAllRequest, CommitOutcome, CommitRequest, CommitResponse};
-use trunkline_wire::{Code, Message as _, Status, status};
 
 use crate::error::PopError;
 

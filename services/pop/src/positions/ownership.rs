@@ -6,7 +6,7 @@ use trunkline_delivery::dispatcher::{Ownership, Policy};
 use trunkline_delivery::filter::Filter;
 use trunkline_delivery::position::{AttemptCounts, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
-use trunkline_ports::{Authentication, Caller};
+use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Principal;
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout};
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::{Code, Status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
+use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD};
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::{Code, Status, v1};
 
 use crate::calls::access::AccessControl;
 use crate::calls::outbox::Outbox;

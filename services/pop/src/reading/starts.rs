@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::v1::start_position::At;
 use trunkline_types::limits::COMMIT_TIME_STEP;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::start_position::At;
 
 use crate::calls::validate::invalid_time;
 use crate::error::PopError;

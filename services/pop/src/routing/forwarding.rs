@@ -5,16 +5,17 @@ use std::future::Future;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use trunkline_api::{Status, retry, v1};
 use trunkline_delivery::dispatcher::Client;
 use trunkline_delivery::token::{PrincipalTag, Token};
-use trunkline_ports::{NodeContext, Peer, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Peer, trace};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::pop_peer_service::{DESCRIBE_DISPATCH, FORWARD_ACK, FORWARD_POP};
 use trunkline_wire::internal::{
     DescribeDispatchRequest, DispatchTarget, Dispatcher, ForwardAckRequest, ForwardPopRequest, PausedStream,
     TimedToken, TimedTokens, describe_dispatch_response, forward_ack_request,
 };
-use trunkline_wire::{Status, retry, v1};
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::routing::liveness::LivenessWatch;

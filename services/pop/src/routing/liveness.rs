@@ -11,12 +11,13 @@ use std::time::Duration;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ports::process::failure_timeout;
-use trunkline_ports::{CallOptions, NodeContext, Peer, TrafficClass};
+use trunkline_api::retry;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::process::failure_timeout;
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::pop_peer_service::PING;
 use trunkline_wire::internal::{Dispatcher, PingRequest};
-use trunkline_wire::retry;
 
 /// How long an unused peer is still pinged, so that the next call knows its liveness immediately.
 const LINGER: Duration = Duration::from_secs(10);

@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::status::reason;
+use trunkline_api::{Message, Status, v1};
 use trunkline_cluster::append::{AppendOutcome, encode_record, timeout_ms};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
-use trunkline_ports::{CallOptions, Receiver, Sender};
+use trunkline_rpc::{CallOptions, Receiver, Sender};
 use trunkline_types::limits::{BATCH_MESSAGES_MAX, DEFAULT_FAILURE_TIMEOUT};
 use trunkline_types::{MessageId, ProducerSeq, TopicId};
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
     AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, RecordBody,
 };
-use trunkline_wire::status::reason;
-use trunkline_wire::{Message, Status, v1};
 
 use super::payloads;
 use crate::error::PopError;

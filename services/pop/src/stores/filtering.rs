@@ -4,10 +4,10 @@
 //! applied first, and only the others are decoded.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
+use trunkline_api::Message as _;
+use trunkline_api::v1::{Provenance, ProvenanceKind};
 use trunkline_delivery::filter::Filter;
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::RestoredRecord;
-use trunkline_wire::v1::{Provenance, ProvenanceKind};
 
 // Field numbers of `RecordBody`.
 const ATTRIBUTES: u32 = 3;

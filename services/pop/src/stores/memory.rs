@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use trunkline_api::{Message as _, v1};
 use trunkline_delivery::dispatcher::{Key, Payload, Recipient};
 use trunkline_delivery::token;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{ConsumerName, MessageId, TopicId, hash64};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::{Message as _, v1};
 
 /// The memory that a decoded attribute needs beside its name and value.
 const ATTRIBUTE_BYTES: u64 = 128;

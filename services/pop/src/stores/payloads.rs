@@ -1,12 +1,13 @@
 //! Reads the large payload of a message from a store in chunks, and copies it to another store.
 
 use tokio::time::timeout;
+use trunkline_api::Status;
 use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
-use trunkline_ports::{CallOptions, NodeContext, Peer, Receiver, Sender, TrafficClass};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{CONNECT_TIMEOUT, FETCH_CHUNKS_AHEAD, PAYLOAD_IDLE_MAX};
-use trunkline_wire::Status;
 use trunkline_wire::internal::store_service::READ_PAYLOAD;
 use trunkline_wire::internal::{
     ChunkedPayload, MessageAddress, ReadPayloadRequest, ReadPayloadResponse, read_payload_request,

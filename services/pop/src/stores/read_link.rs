@@ -17,10 +17,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{NodeContext, Peer};
+use trunkline_api::Status;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Peer;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_types::NodeId;
-use trunkline_wire::Status;
 
 use crate::error;
 use pending::QueuedRead;

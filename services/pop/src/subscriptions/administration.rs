@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
-use trunkline_wire::v1;
 
 use crate::calls::access::AccessControl;
 use crate::error::PopError;

@@ -1,6 +1,6 @@
 //! Permissions, and the binding of ack tokens, client IDs and dead-letter policies to principals.
 
-use trunkline_ports::{Authentication, CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{Authentication, CallOptions, Peer, TrafficClass};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_testkit::fixture::{node, policy, principal};
 use trunkline_types::Role;

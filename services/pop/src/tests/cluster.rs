@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_ports::{Authentication, CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
+use trunkline_api::method::Unary;
+use trunkline_api::{Message, Status, v1};
+use trunkline_rpc::{Authentication, CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics};
 use trunkline_testkit::fixture::node;
@@ -18,8 +20,6 @@ use trunkline_testkit::{
 };
 use trunkline_types::access::AccessPolicy;
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, TopicName, hash64};
-use trunkline_wire::method::Unary;
-use trunkline_wire::{Message, Status, v1};
 
 use crate::Options;
 

@@ -3,9 +3,9 @@
 use std::num::NonZeroU64;
 
 use tokio::time::sleep;
+use trunkline_api::v1::{ClientState, StallReason};
 use trunkline_testkit::fixture::policy;
 use trunkline_types::access::Permission;
-use trunkline_wire::v1::{ClientState, StallReason};
 
 use super::access::{shared_subscription, start};
 use super::modes::ack;

@@ -1,12 +1,12 @@
 //! Fetch, including failover between stores.
 
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_api::v1::pop_service::FETCH;
+use trunkline_api::v1::{FetchRequest, LargePayload};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_testkit::fixture::node;
 use trunkline_types::{Role, checksum};
-use trunkline_wire::v1::pop_service::FETCH;
-use trunkline_wire::v1::{FetchRequest, LargePayload};
-use trunkline_wire::{Code, Status};
 
 use super::EARLIEST;
 use super::cluster::TestCluster;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_wire::v1::{self, pop_service};
+use trunkline_api::v1::{self, pop_service};
 
 use super::cluster::TestCluster;
 use super::{EARLIEST, ids, tokens};

@@ -1,11 +1,11 @@
 //! No response exceeds the default receive limit of gRPC clients.
 
 use bytes::Bytes;
+use trunkline_api::Message as _;
 use trunkline_delivery::token;
 use trunkline_types::limits::{
     ATTRIBUTES_MAX, EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
 };
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::RecordBody;
 
 use super::*;

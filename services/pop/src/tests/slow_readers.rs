@@ -7,11 +7,11 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallContext, Caller, Handler, Reservation, ResponseMeter};
+use trunkline_api::v1::pop_service;
+use trunkline_api::{Code, Message as _, v1};
+use trunkline_rpc::{CallContext, Caller, Handler, Reservation, ResponseMeter};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_wire::internal::pop_peer_service::FORWARD_ACK;
-use trunkline_wire::v1::pop_service;
-use trunkline_wire::{Code, Message as _, v1};
 
 use super::cluster::TestCluster;
 

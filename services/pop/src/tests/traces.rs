@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
-use trunkline_wire::v1::{self, pop_service};
+use trunkline_api::v1::{self, pop_service};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 
 use super::EARLIEST;
 use super::cluster::TestCluster;

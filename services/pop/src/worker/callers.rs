@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions};
 use trunkline_delivery::token::{self, DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
-use trunkline_wire::v1;
 
 use super::reply::Reply;
 use crate::calls::decoded::{AckCall, PopCall};

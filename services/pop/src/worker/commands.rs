@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use tokio::sync::{Notify, mpsc, oneshot};
-use trunkline_ports::trace;
+use trunkline_api::v1;
+use trunkline_rpc::trace;
 use trunkline_wire::internal::DispatchStatus;
-use trunkline_wire::v1;
 
 use crate::calls::decoded::{AckCall, PopCall};
 use crate::error::PopError;

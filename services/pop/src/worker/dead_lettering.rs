@@ -13,15 +13,15 @@ use futures::stream::FuturesUnordered;
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 use tracing::{debug, warn};
+use trunkline_api::Code;
+use trunkline_api::status::reason;
 use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
 use trunkline_delivery::position::DeadLetterDedupKeys;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::TopicName;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_wire::Code;
 use trunkline_wire::convert::dead_letter_keys;
 use trunkline_wire::internal::StoredSubscription;
-use trunkline_wire::status::reason;
 
 use super::context::Dispatched;
 use super::in_flight::RetryDelay;

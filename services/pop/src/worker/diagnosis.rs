@@ -5,15 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::v1::{self, ClientState, StallReason};
 use trunkline_delivery::dispatcher::{
     Client, ClientOrigin, ClientReport, ClientStatus, Diagnosis, KeyShard, MessageAttempts, Pause,
     STALL_AFTER_MS, Stall, StreamCredit,
 };
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
 use trunkline_types::{ConsumerName, MessageId, TopicName};
 use trunkline_wire::internal::{self, DispatchStatus, PausedStream};
-use trunkline_wire::v1::{self, ClientState, StallReason};
 
 /// The maximum number of clients in a response.
 const CLIENTS_LISTED_MAX: usize = 100;

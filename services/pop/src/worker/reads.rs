@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tracing::debug;
 use trunkline_delivery::dispatcher::{Event, StoreRead};
 use trunkline_delivery::filter::Filter;
-use trunkline_ports::trace;
+use trunkline_rpc::trace;
 use trunkline_types::MessageId;
 
 use super::context::Dispatched;

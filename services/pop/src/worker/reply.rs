@@ -1,8 +1,8 @@
 //! A dispatcher's reply to a call, and its encoding for forwarded calls.
 
+use trunkline_api::status::{from_message, to_message};
+use trunkline_api::v1;
 use trunkline_wire::internal::{forward_ack_response, forward_pop_response};
-use trunkline_wire::status::{from_message, to_message};
-use trunkline_wire::v1;
 
 use crate::error::PopError;
 use crate::positions::route::Route;

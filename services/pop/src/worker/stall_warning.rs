@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::warn;
+use trunkline_api::v1::{self, StallReason};
 use trunkline_delivery::dispatcher::STALL_AFTER_MS;
 use trunkline_types::{ConsumerName, TopicName};
-use trunkline_wire::v1::{self, StallReason};
 
 /// The minimum interval between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(STALL_AFTER_MS / 2);

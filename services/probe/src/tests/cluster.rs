@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use trunkline_ports::Router;
-use trunkline_testkit::{SimulatedNetwork, SimulatedProcess};
-use trunkline_wire::Status;
-use trunkline_wire::status::{invalid, not_found, not_stored};
-use trunkline_wire::v1::start_position::At;
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::status::{invalid, not_found, not_stored};
+use trunkline_api::v1::start_position::At;
+use trunkline_api::v1::{
     AckLevel, AckRequest, AckResponse, CreateTopicResponse, DeleteSubscriptionResponse, DeleteTopicResponse,
     Delivery, GetReceiptRequest, GetReceiptResponse, GetTopicResponse, ListTopicsResponse, Message,
     PopRequest, PopResponse, PushRequest, PushResponse, PushResult, ReadRequest, ReadResponse, ReceiptState,
     ReceivedMessage, SubscribeRequest, SubscribeResponse, Subscription, Topic, pop_service, push_service,
     topic_service,
 };
+use trunkline_rpc::Router;
+use trunkline_testkit::{SimulatedNetwork, SimulatedProcess};
 
 pub(super) const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 /// The replication delay over a slow link.

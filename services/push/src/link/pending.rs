@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_api::v1::AckLevel;
 use trunkline_cluster::append::timeout_ms;
 use trunkline_wire::internal::{AppendRecord, AppendResult, Record};
-use trunkline_wire::v1::AckLevel;
 
 use crate::admission::Permit;
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent};

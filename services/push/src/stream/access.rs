@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use lru::LruCache;
 use trunkline_cluster::access::PermissionDenied;
-use trunkline_ports::Caller;
+use trunkline_rpc::Caller;
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 

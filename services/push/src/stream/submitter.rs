@@ -7,9 +7,9 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use trunkline_api::v1::AckLevel;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::{Bucket, Lane, TopicName};
-use trunkline_wire::v1::AckLevel;
 
 use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};

@@ -8,10 +8,11 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{Caller, Responder, Span};
+use trunkline_api::Status;
+use trunkline_api::v1::{AckLevel, PushStreamResponse, PushStreamResult};
+use trunkline_ports::Span;
+use trunkline_rpc::{Caller, Responder};
 use trunkline_types::{NodeId, TopicId, TopicName};
-use trunkline_wire::Status;
-use trunkline_wire::v1::{AckLevel, PushStreamResponse, PushStreamResult};
 
 use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};

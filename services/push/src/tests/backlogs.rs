@@ -1,8 +1,8 @@
 //! Tests that a backlog of one ack level or topic leaves capacity for the others.
 
 use futures::future::join_all;
+use trunkline_api::status::{is_not_stored, retry_after};
 use trunkline_testkit::fakes::AppendBehavior;
-use trunkline_wire::status::{is_not_stored, retry_after};
 
 use super::*;
 

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_ports::{CallOptions, Receiver, Sender};
-use trunkline_testkit::fakes::{AppendBehavior, FakeStore};
-use trunkline_types::{ByteSize, ClusterMap, checksum};
-use trunkline_wire::internal::{AppendRecord, RecordBody};
-use trunkline_wire::status::{disk_full, from_message, is_not_stored};
-use trunkline_wire::v1::{
+use trunkline_api::status::{disk_full, from_message, is_not_stored};
+use trunkline_api::v1::{
     AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest, PushStreamResponse, PushStreamResult,
     TopicOptions, push_service,
 };
-use trunkline_wire::{Code, Message as _, Status};
+use trunkline_api::{Code, Message as _, Status};
+use trunkline_rpc::{CallOptions, Receiver, Sender};
+use trunkline_testkit::fakes::{AppendBehavior, FakeStore};
+use trunkline_types::{ByteSize, ClusterMap, checksum};
+use trunkline_wire::internal::{AppendRecord, RecordBody};
 
 use super::Cluster;
 use crate::Options;

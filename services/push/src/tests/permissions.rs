@@ -5,19 +5,19 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use trunkline_api::status::{is_not_stored, metadata_of};
+use trunkline_api::v1::{
+    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetReceiptRequest, GetTopicRequest, LargeMessage,
+    ListTopicsRequest, Message, PushRequest, PushStreamRequest, UpdateTopicRequest, push_service,
+    topic_service,
+};
+use trunkline_api::{Code, Status};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::policy;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::wait::eventually;
 use trunkline_types::access::Permission::{self, Consume, Manage, Push};
 use trunkline_types::{Receipt, TopicId};
-use trunkline_wire::status::{is_not_stored, metadata_of};
-use trunkline_wire::v1::{
-    AckLevel, CreateTopicRequest, DeleteTopicRequest, GetReceiptRequest, GetTopicRequest, LargeMessage,
-    ListTopicsRequest, Message, PushRequest, PushStreamRequest, UpdateTopicRequest, push_service,
-    topic_service,
-};
-use trunkline_wire::{Code, Status};
 
 use super::streaming::{end, error, request, results};
 use super::{Cluster, Session, single_result};

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost_types::FieldMask;
-use trunkline_types::access::{AccessPolicy, PrefixQuota};
-use trunkline_wire::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
-use trunkline_wire::v1::{
+use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
+use trunkline_api::v1::{
     AckLevel, CreateTopicRequest, DeleteTopicRequest, TopicOptions, UpdateTopicRequest, topic_service,
 };
-use trunkline_wire::{Code, Status};
+use trunkline_api::{Code, Status};
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
 
 use super::streaming::{end, request};
 use super::{Cluster, Session};

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_api::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
+use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
 use trunkline_client::{Client, Endpoint, Endpoints, PendingPush, StreamOptions};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
-use trunkline_wire::Status;
-use trunkline_wire::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
-use trunkline_wire::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
 
 use super::Cluster;
 use super::streaming::{end, error, request, results};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use trunkline_api::status::{from_message, is_not_stored, producer_limit, reason, reason_of};
+use trunkline_api::v1::{AckLevel, GetReceiptRequest, Message, ReceiptState, push_service};
+use trunkline_api::{Code, Status};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::Receipt;
 use trunkline_wire::internal::ResolveResponse;
-use trunkline_wire::status::{from_message, is_not_stored, producer_limit, reason, reason_of};
-use trunkline_wire::v1::{AckLevel, GetReceiptRequest, Message, ReceiptState, push_service};
-use trunkline_wire::{Code, Status};
 
 use super::{Cluster, single_result};
 
@@ -108,7 +108,7 @@ async fn duplicate_reports_original_id_and_level() {
             &cluster.peer(),
             push_service::GET_RECEIPT,
             &request,
-            trunkline_ports::CallOptions::until(tokio::time::Instant::now() + TIMEOUT),
+            trunkline_rpc::CallOptions::until(tokio::time::Instant::now() + TIMEOUT),
         )
         .await
         .expect("resolved");

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use trunkline_ports::CallOptions;
+use trunkline_api::Code;
+use trunkline_api::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
+use trunkline_api::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
+use trunkline_rpc::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::network::Side;
 use trunkline_types::Receipt;
 use trunkline_types::limits::TOPIC_CREATIONS_MAX;
-use trunkline_wire::Code;
 use trunkline_wire::internal::ResolveResponse;
-use trunkline_wire::status::{disk_full, is_not_stored, not_found, reason, reason_of, retry_after};
-use trunkline_wire::v1::{AckLevel, GetReceiptRequest, ReceiptState, TopicOptions, push_service};
 
 use super::{Cluster, code, single_result};
 use crate::Options;

@@ -1,9 +1,9 @@
 //! Tests of pushes while the server and the stores disagree on a bucket's replicas.
 
 use tokio::time::sleep;
+use trunkline_api::status::{failed_precondition, is_not_stored, reason, reason_of};
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::Phase;
-use trunkline_wire::status::{failed_precondition, is_not_stored, reason, reason_of};
 
 use super::streaming::{end, error, open, request, results};
 use super::*;

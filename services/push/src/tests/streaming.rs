@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use trunkline_ports::{CallOptions, Receiver, Sender};
-use trunkline_testkit::fakes::AppendBehavior;
-use trunkline_wire::status::{disk_full, from_message, is_not_stored, metadata_of, reason, reason_of};
-use trunkline_wire::v1::{
+use trunkline_api::status::{disk_full, from_message, is_not_stored, metadata_of, reason, reason_of};
+use trunkline_api::v1::{
     AckLevel, Message, PushStreamRequest, PushStreamResponse, PushStreamResult, push_service,
 };
-use trunkline_wire::{Code, Status};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::{CallOptions, Receiver, Sender};
+use trunkline_testkit::fakes::AppendBehavior;
 
 use super::Cluster;
 
@@ -259,7 +259,7 @@ async fn simultaneous_timeouts_are_split_into_small_responses() {
     while indexes.len() < 8_000 {
         let response = stream.1.next().await.expect("no error").expect("not the end");
         assert!(response.results.len() <= 1_000, "{} results", response.results.len());
-        assert!(trunkline_wire::Message::encoded_len(&response) <= 4 << 20);
+        assert!(trunkline_api::Message::encoded_len(&response) <= 4 << 20);
         assert!(response.results.iter().all(|entry| error(entry).is_some()));
         indexes.extend(response.results.iter().map(|entry| entry.index));
     }

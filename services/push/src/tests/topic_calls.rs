@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::CallOptions;
-use trunkline_testkit::network::Side;
-use trunkline_types::{Receipt, TopicId};
-use trunkline_wire::Code;
-use trunkline_wire::internal::MetadataChange;
-use trunkline_wire::status::{is_not_stored, reason, reason_of};
-use trunkline_wire::v1::{
+use trunkline_api::Code;
+use trunkline_api::status::{is_not_stored, reason, reason_of};
+use trunkline_api::v1::{
     AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, TopicOptions,
     TopicRestore, topic_service,
 };
+use trunkline_rpc::CallOptions;
+use trunkline_testkit::network::Side;
+use trunkline_types::{Receipt, TopicId};
+use trunkline_wire::internal::MetadataChange;
 
 use super::{Cluster, single_result};
 

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_ports::CallOptions;
+use trunkline_api::v1::{AckLevel, Message, PushRequest, PushStreamRequest, push_service};
+use trunkline_rpc::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
-use trunkline_wire::v1::{AckLevel, Message, PushRequest, PushStreamRequest, push_service};
 
 use super::Cluster;
 

@@ -1,6 +1,6 @@
 //! The end of a message's TTL, as the push server stores it.
 
-use trunkline_wire::Message as _;
+use trunkline_api::Message as _;
 use trunkline_wire::internal::{MetadataChange, RecordBody};
 
 use super::*;

@@ -6,16 +6,17 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use trunkline_api::retry::is_retryable_elsewhere;
+use trunkline_api::status::{reason, unavailable};
+use trunkline_api::v1::{Topic, TopicOptions, TopicStats};
+use trunkline_api::{Code, Message as _, Status};
 use trunkline_cluster::topics::TopicClient;
 use trunkline_placement::{holders, replicas_in};
-use trunkline_ports::{NodeContext, Peer, TrafficClass, trace};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Peer, TrafficClass, trace};
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, StoreFindTopicRequest, TopicQuery, store_service};
-use trunkline_wire::retry::is_retryable_elsewhere;
-use trunkline_wire::status::{reason, unavailable};
-use trunkline_wire::v1::{Topic, TopicOptions, TopicStats};
-use trunkline_wire::{Code, Message as _, Status};
 
 /// Time to wait for one store, in addition to the round trip.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);

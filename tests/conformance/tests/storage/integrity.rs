@@ -5,7 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use tempfile::TempDir;
-use trunkline_ports::{Batch, ColumnFamily, Process, Storage as _, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, Storage as _, StorageError};
+use trunkline_rpc::Process;
 use trunkline_storage::{Directory, DirectoryError, OpenError, Options, RocksStorage, SharedMemory};
 use trunkline_types::Role;
 

@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
-use trunkline_ports::{Batch, ColumnFamily, Process, ProcessPort, Storage, StorageError};
+use trunkline_ports::{Batch, ColumnFamily, Storage, StorageError};
+use trunkline_rpc::{Process, ProcessPort};
 use trunkline_storage::{OpenError, Options, RocksStorage, SharedMemory};
 use trunkline_types::ByteSize;
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions, start_position};
 use trunkline_client::{Client, Options, StreamOptions};
 use trunkline_integration::connect::rust_client;
 use trunkline_integration::{DATACENTERS, TestCluster, eventually};
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{AckLevel, Earliest, Message, StartPosition, SubscriptionOptions, start_position};
 
 const TOPIC: &str = "roaming";
 

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_client::{ConsumeOptions, Consumer, Delivery, Event, Options};
-use trunkline_integration::TestCluster;
-use trunkline_integration::connect::rust_client;
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, StartPosition, SubscriptionOptions,
     start_position,
 };
+use trunkline_client::{ConsumeOptions, Consumer, Delivery, Event, Options};
+use trunkline_integration::TestCluster;
+use trunkline_integration::connect::rust_client;
 
 const TOPIC: &str = "orders";
 const TIMEOUT: Duration = Duration::from_secs(30);

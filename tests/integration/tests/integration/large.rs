@@ -8,10 +8,10 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
+use trunkline_api::v1::{AckLevel, Message};
 use trunkline_client::{Client, Options, PayloadSource};
 use trunkline_integration::connect::rust_client;
 use trunkline_integration::{DATACENTERS, TestCluster};
-use trunkline_wire::v1::{AckLevel, Message};
 
 const TOPIC: &str = "films";
 
@@ -128,11 +128,11 @@ mod slow {
     use std::time::Duration;
 
     use futures::future::join_all;
+    use trunkline_api::v1::ReceiptState;
     use trunkline_integration::connect::rust_pop_client;
     use trunkline_integration::eventually;
     use trunkline_launcher::host::memory_bytes;
     use trunkline_types::checksum;
-    use trunkline_wire::v1::ReceiptState;
 
     use super::*;
 

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_client::Credentials;
 use trunkline_integration::binary::{command, trunkline};
 use trunkline_integration::connect::{load, secure_client};
 use trunkline_integration::{DATACENTERS, TestCluster, eventually};
 use trunkline_launcher::Cluster;
-use trunkline_wire::v1::AckLevel;
 
 /// The roles that trunkline@.service runs.
 const ROLES: &str = "push,pop,message-id,subscription-position,message-store,probe";

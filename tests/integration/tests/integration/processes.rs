@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::Code;
+use trunkline_api::status::is_not_stored;
+use trunkline_api::v1::{AckLevel, Message, ReceiptState};
 use trunkline_client::Options;
 use trunkline_integration::connect::{load, rust_client};
 use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
-use trunkline_wire::Code;
-use trunkline_wire::status::is_not_stored;
-use trunkline_wire::v1::{AckLevel, Message, ReceiptState};
 
 const WAIT: Duration = Duration::from_secs(60);
 

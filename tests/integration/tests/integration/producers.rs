@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use trunkline_api::v1::{AckLevel, GetReceiptResponse, ReceiptState};
 use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
-use trunkline_wire::v1::{AckLevel, GetReceiptResponse, ReceiptState};
 
 const TOPIC: &str = "payments";
 const TIMEOUT: Duration = Duration::from_secs(30);

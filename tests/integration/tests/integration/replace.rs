@@ -5,10 +5,10 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_integration::{DATACENTERS, TestCluster, eventually};
 use trunkline_runtime::OsProcess;
 use trunkline_testkit::Load;
-use trunkline_wire::v1::AckLevel;
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);

@@ -9,10 +9,10 @@ use futures::future::join_all;
 use rand::distr::{Alphanumeric, SampleString as _};
 use serde_json::Value;
 use tokio::time::Instant;
+use trunkline_api::v1::AckLevel;
 use trunkline_integration::{Client, Load, TestCluster, eventually};
 use trunkline_launcher::ALL_ROLES;
 use trunkline_runtime::OsProcess;
-use trunkline_wire::v1::AckLevel;
 
 const VOTERS: &str = "message-id,subscription-position";
 const STORE: &str = "message-store";

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use trunkline_api::v1::{AckLevel, ReceiptState};
 use trunkline_integration::binary::command;
 use trunkline_integration::{TestCluster, eventually};
 use trunkline_launcher::{DEV, Ports};
-use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(60);

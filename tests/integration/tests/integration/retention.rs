@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::{AckLevel, ExpiredRange, Message, PushRequest, push_service};
 use trunkline_integration::{DATACENTERS, TestCluster, eventually};
 use trunkline_launcher::host::file_bytes;
-use trunkline_wire::v1::{AckLevel, ExpiredRange, Message, PushRequest, push_service};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const WAIT: Duration = Duration::from_secs(90);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use trunkline_api::v1::{AckLevel, Message};
 use trunkline_client::{Client, Endpoint, Endpoints};
 use trunkline_integration::collector::{Collector, Span};
 use trunkline_integration::{TestCluster, eventually};
-use trunkline_wire::v1::{AckLevel, Message};
 
 const WAIT: Duration = Duration::from_secs(60);
 const PUSH: &str = "/trunkline.v1.PushService/Push";

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::v1::AckLevel;
 use trunkline_integration::{TestCluster, eventually};
-use trunkline_wire::v1::AckLevel;
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const PUSHES: usize = 21;

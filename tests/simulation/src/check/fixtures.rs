@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trunkline_wire::v1::AckLevel;
+use trunkline_api::v1::AckLevel;
 
 use crate::oracle::{
     Acked, Copies, Deployment, MessageNumber, Period, PushAttempt, PushOutcome, RunRecord, Sighting,

@@ -6,7 +6,7 @@
 //!   expired messages are eventually removed from all disks.
 //! - A recreated topic contains no messages of its predecessor.
 
-use trunkline_wire::v1::ReceiptState;
+use trunkline_api::v1::ReceiptState;
 
 use super::Findings;
 use crate::oracle::{Copies, RunRecord};

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trunkline_wire::v1::AckLevel;
+use trunkline_api::v1::AckLevel;
 
 use super::Findings;
 use crate::oracle::{Copies, PushOutcome, RunRecord};

@@ -2,7 +2,7 @@
 //! pushed through. A push that is reported as a duplicate is given the ID of that message. A retry of a message that
 //! retention has removed is still a duplicate, but may be given no ID.
 
-use trunkline_wire::v1::ReceiptState;
+use trunkline_api::v1::ReceiptState;
 
 use super::Findings;
 use crate::oracle::{MessageNumber, PushOutcome, RunRecord, TopicMessageId};
@@ -64,8 +64,8 @@ fn check_original(record: &RunRecord, message: MessageNumber, id: u64, by: &str)
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::v1::AckLevel;
     use trunkline_types::{ProducerId, ProducerSeq};
-    use trunkline_wire::v1::AckLevel;
 
     use super::super::fixtures::{acked, local_push, observe_id, push, record};
     use super::*;

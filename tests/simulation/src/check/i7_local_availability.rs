@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use trunkline_wire::status::reason;
-use trunkline_wire::v1::AckLevel;
+use trunkline_api::status::reason;
+use trunkline_api::v1::AckLevel;
 
 use super::Findings;
 use crate::load::PUSH_TIMEOUT;

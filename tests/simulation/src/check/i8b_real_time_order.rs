@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_wire::v1::AckLevel;
+use trunkline_api::v1::AckLevel;
 
 use super::Findings;
 use crate::oracle::{MessageNumber, RunRecord};

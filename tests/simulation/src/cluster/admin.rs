@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_api::method::Unary;
+use trunkline_api::{Message, Status};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_types::{ClusterMap, DatacenterName, GroupId, Node, PlacementRef, Role};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
@@ -15,8 +17,6 @@ use trunkline_wire::internal::{
     MapSetChangeRateRequest, NodeReference, OrderDeclareDatacenterRequest, PollStoreRequest,
     PollStoreResponse, map_service, order_service, store_change_service,
 };
-use trunkline_wire::method::Unary;
-use trunkline_wire::{Message, Status};
 
 use crate::simulation::World;
 

@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::watch;
-use trunkline_ports::{CallContext, NodeContext, Router, Storage as _};
+use trunkline_ports::{NodeContext, Storage as _};
+use trunkline_rpc::{CallContext, Router};
 use trunkline_runtime::Service;
 use trunkline_runtime::map_sync::{MapPoller, serve_poll};
 use trunkline_testkit::MemoryStorage;

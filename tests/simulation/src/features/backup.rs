@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
+use trunkline_api::v1::{self, AckLevel, backup_service};
+use trunkline_api::{Code, Status};
 use trunkline_testkit::Client;
 use trunkline_types::checksum;
 use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
-use trunkline_wire::v1::{self, AckLevel, backup_service};
-use trunkline_wire::{Code, Status};
 
 use super::clients::{CALL_TIMEOUT, Clients, describe, non_empty, not_readable_yet, push};
 use super::subscription::{Subscription, id_of, tokens};
@@ -327,7 +327,7 @@ impl Backup {
         let attempt = async |client: &Client| {
             let results = push(client, COPY, AckLevel::Ordered, messages.clone()).await?;
             match results.iter().find_map(|result| result.error.as_ref()) {
-                Some(error) => Err(trunkline_wire::status::from_message(error)),
+                Some(error) => Err(trunkline_api::status::from_message(error)),
                 None => Ok(results.last().map_or(0, |result| result.message_id)),
             }
         };

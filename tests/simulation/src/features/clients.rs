@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::method::Unary;
+use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, push_service};
+use trunkline_api::{Message, Status};
 use trunkline_testkit::process::EPOCH_MS;
 use trunkline_testkit::{Client, Random};
 use trunkline_types::invariants::Invariant;
 use trunkline_types::{Bucket, ClusterMap, Role, TopicName};
-use trunkline_wire::method::Unary;
-use trunkline_wire::retry::{ErrorClass, classify};
-use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, push_service};
-use trunkline_wire::{Message, Status};
 
 use crate::cluster::Cluster;
 use crate::faults::FaultKind;

@@ -12,10 +12,10 @@ use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
 use tokio::time::sleep;
+use trunkline_api::v1::{AckLevel, Message, ReceivedMessage};
 use trunkline_testkit::Client;
 use trunkline_types::invariants::EVENTUAL_ORDERING;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::{AckLevel, Message, ReceivedMessage};
 
 use super::clients::{Clients, PAUSE, USUAL_LAG, ms, push, read};
 use crate::oracle::{Feature, MessageNumber, payload};

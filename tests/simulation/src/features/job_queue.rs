@@ -13,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use trunkline_testkit::Client;
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{
     AckLevel, AckMode, ConsumeRequest, ConsumeStart, ExtendDeadlineRequest, Message, SubscriptionOptions,
     pop_service,
 };
-use trunkline_wire::{Code, Status};
+use trunkline_api::{Code, Status};
+use trunkline_testkit::Client;
 
 use super::clients::{CALL_TIMEOUT, Clients, push};
 use super::subscription::{Subscription, id_of, tokens};

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_delivery::token::Token;
-use trunkline_testkit::Client;
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     AckLevel, AckMode, AckRequest, ConsumeRequest, ConsumeStart, Delivery, DeliveryOptions, KeyDelivery,
     Message, SubscriptionOptions, pop_service,
 };
-use trunkline_wire::{Code, Status};
+use trunkline_api::{Code, Status};
+use trunkline_delivery::token::Token;
+use trunkline_testkit::Client;
 
 use super::clients::{CALL_TIMEOUT, Clients, push};
 use super::subscription::{Subscription, id_of, tokens};

@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use trunkline_testkit::Client;
-use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{
+use trunkline_api::Status;
+use trunkline_api::v1::{
     AckLevel, DeadLetterPolicy, ListDeadLettersRequest, Message, ReceivedMessage, RedriveDeadLettersRequest,
     pop_service,
 };
+use trunkline_testkit::Client;
+use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
 
 use super::clients::{CALL_TIMEOUT, Clients, push, text};
 use super::subscription::{Consumer, ConsumerPlan};

@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::sleep;
+use trunkline_api::Status;
+use trunkline_api::v1::{AckLevel, DeadLetterPolicy, Message, ReceivedMessage};
 use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
-use trunkline_wire::Status;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::{AckLevel, DeadLetterPolicy, Message, ReceivedMessage};
 
 use super::clients::{CALL_TIMEOUT, Clients, PAUSE, ms, push, text};
 use super::subscription::{Consumer, ConsumerPlan};

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use trunkline_api::Status;
+use trunkline_api::v1::{self, AckMode, DeadLetterPolicy, Delivery, SubscriptionOptions, pop_service};
 use trunkline_testkit::Client;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{self, AckMode, DeadLetterPolicy, Delivery, SubscriptionOptions, pop_service};
 
 use super::clients::{CALL_TIMEOUT, Clients};
 

@@ -12,20 +12,20 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{CallOptions, Peer, Process, Receiver, Sender, TrafficClass};
+use trunkline_api::method::Unary;
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{
+    self, AckLevel, ConsumeRequest, ConsumeStart, PopRequest, PushStreamRequest, pop_service,
+};
+use trunkline_api::{Message, Status};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{CallOptions, Peer, Process, Receiver, Sender, TrafficClass};
 use trunkline_testkit::{Client, Random, SimulatedProcess, fixture};
 use trunkline_types::access::Permission::{Consume, Manage, Push};
 use trunkline_types::access::{AccessPolicy, PolicyChange};
 use trunkline_types::{ClusterId, Role};
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::{ChangePolicyRequest, GetPolicyRequest};
-use trunkline_wire::method::Unary;
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{
-    self, AckLevel, ConsumeRequest, ConsumeStart, PopRequest, PushStreamRequest, pop_service,
-};
-use trunkline_wire::{Message, Status};
 
 use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
 use crate::cluster::Cluster;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use trunkline_ports::Sender;
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse, ConsumeStart, pop_service,
 };
+use trunkline_rpc::Sender;
 
 use super::subscriber::{ReceivedDelivery, Subscriber};
 use super::{ERROR_BACKOFF, LoadContext};
@@ -103,7 +103,7 @@ async fn handle_response(
     sender.send(&request).await.is_ok()
 }
 
-fn bytes(delivery: &trunkline_wire::v1::Delivery) -> u64 {
+fn bytes(delivery: &trunkline_api::v1::Delivery) -> u64 {
     let message = delivery.message.as_ref().and_then(|received| received.message.as_ref());
     message.map_or(0, |message| (message.payload.len() + message.key.len()) as u64)
 }

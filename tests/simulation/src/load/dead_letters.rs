@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_wire::v1::{ReadRequest, ReceivedMessage, pop_service};
+use trunkline_api::v1::{ReadRequest, ReceivedMessage, pop_service};
 
 use super::{ERROR_BACKOFF, LoadContext};
 

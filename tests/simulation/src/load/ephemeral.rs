@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_testkit::network::Side;
-use trunkline_testkit::{Client, Random, fixture};
-use trunkline_types::{DatacenterName, ProducerId, ProducerSeq, Receipt, Role};
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     self, AckLevel, CreateTopicRequest, DeleteTopicRequest, PopRequest, PushRequest, ReadRequest,
     TopicOptions, pop_service, push_service, topic_service,
 };
+use trunkline_testkit::network::Side;
+use trunkline_testkit::{Client, Random, fixture};
+use trunkline_types::{DatacenterName, ProducerId, ProducerSeq, Receipt, Role};
 
 use super::producer::{random_producer_id, with_producer_seq};
 use super::{ERROR_BACKOFF, LoadContext};

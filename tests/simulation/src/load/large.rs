@@ -1,11 +1,11 @@
 //! Large messages, whose payload is sent in chunks. Their key holds the message number, and a fetch verifies
 //! the payload.
 
-use trunkline_ports::Sender;
+use trunkline_api::Status;
+use trunkline_api::v1::{self, LargeMessage, PayloadChunk, PushStreamRequest, ReceivedMessage};
+use trunkline_rpc::Sender;
 use trunkline_testkit::Random;
 use trunkline_types::ProducerSeq;
-use trunkline_wire::Status;
-use trunkline_wire::v1::{self, LargeMessage, PayloadChunk, PushStreamRequest, ReceivedMessage};
 
 use super::LoadContext;
 use super::producer::with_producer_seq;

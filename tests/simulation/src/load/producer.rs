@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use futures::future::join;
+use trunkline_api::v1::{self, AckLevel, PushRequest, push_service};
 use trunkline_testkit::Random;
 use trunkline_types::{ProducerId, ProducerSeq};
 use trunkline_wire::convert::from_producer_seq;
-use trunkline_wire::v1::{self, AckLevel, PushRequest, push_service};
 
 use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
 use crate::oracle::{PushParams, payload};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use trunkline_api::v1::{self, PushRequest, push_service};
 use trunkline_types::{ProducerId, ProducerSeq};
-use trunkline_wire::v1::{self, PushRequest, push_service};
 
 use super::producer::{random_producer_id, with_producer_seq};
 use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_delivery::token::Token;
-use trunkline_testkit::Random;
-use trunkline_wire::method::Unary;
-use trunkline_wire::v1::{
+use trunkline_api::method::Unary;
+use trunkline_api::v1::{
     AckMode, AckRequest, DeleteSubscriptionRequest, Delivery, Earliest, GetSubscriptionRequest, PopRequest,
     SeekRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
-use trunkline_wire::{Code, Message, Status};
+use trunkline_api::{Code, Message, Status};
+use trunkline_delivery::token::Token;
+use trunkline_testkit::Random;
 
 use super::{ERROR_BACKOFF, LoadContext};
 use crate::oracle::{Era, ReportedPosition, RewoundSubscription};

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::Status;
+use trunkline_api::status::{reason, unavailable};
+use trunkline_api::v1::{PushStreamRequest, PushStreamResponse};
 use trunkline_testkit::Random;
 use trunkline_types::{ProducerId, ProducerSeq};
-use trunkline_wire::Status;
-use trunkline_wire::status::{reason, unavailable};
-use trunkline_wire::v1::{PushStreamRequest, PushStreamResponse};
 
 use super::producer::{random_producer_id, with_producer_seq};
 use super::publisher::body;

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_delivery::token::Token;
-use trunkline_testkit::Client;
-use trunkline_wire::Code;
-use trunkline_wire::v1::{
+use trunkline_api::Code;
+use trunkline_api::v1::{
     AckMode, AckRequest, DeadLetterPolicy, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
     GetSubscriptionRequest, Latest, NackRequest, PopRequest, ReceivedMessage, StartPosition,
     SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
+use trunkline_delivery::token::Token;
+use trunkline_testkit::Client;
 
 use super::{ERROR_BACKOFF, LoadContext, dead_letters};
 use crate::oracle::{KeyHold, Mode, ReportedPosition, Subscription};

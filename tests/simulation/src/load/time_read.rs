@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_testkit::process::EPOCH_MS;
-use trunkline_wire::Status;
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 
 use super::{ERROR_BACKOFF, Load, PUSH_TIMEOUT};
 use crate::oracle::TimeRead;

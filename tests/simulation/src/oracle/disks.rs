@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use trunkline_api::Message as _;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::{ChunkedPayload, Record, RecordBody};
 
 pub use self::leftovers::leftovers;

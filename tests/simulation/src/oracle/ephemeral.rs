@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use trunkline_wire::v1::ExpiredRange;
+use trunkline_api::v1::ExpiredRange;
 
 use super::disks::Disks;
 use super::record::MessageNumber;

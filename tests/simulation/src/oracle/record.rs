@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use trunkline_api::v1::{AckLevel, ReceiptState};
 use trunkline_types::{Bucket, ProducerSeq, Role};
-use trunkline_wire::v1::{AckLevel, ReceiptState};
 
 use super::access::AccessHistory;
 use super::deletions::Deletions;

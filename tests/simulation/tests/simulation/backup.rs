@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, topic_service};
+use trunkline_api::{Code, Status};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::features::{Backup, Clients};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{self, AckLevel, backup_service, pop_service, topic_service};
-use trunkline_wire::{Code, Status};
 
 const TOPIC: &str = "orders";
 const CONSUMER: &str = "billing";

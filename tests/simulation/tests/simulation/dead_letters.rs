@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::process::TaskGuard;
-use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Client, MapBuilder};
-use trunkline_types::DatacenterName;
-use trunkline_wire::v1::{
+use trunkline_api::v1::{
     AckLevel, AckMode, DeadLetterPolicy, Earliest, Message, NackRequest, PopRequest, PushRequest,
     ReadRequest, StartPosition, SubscribeRequest, SubscriptionOptions, pop_service, push_service,
     start_position,
 };
+use trunkline_rpc::process::TaskGuard;
+use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::{Simulation, World};
+use trunkline_testkit::{Client, MapBuilder};
+use trunkline_types::DatacenterName;
 
 const TOPIC: &str = "jobs";
 const CONSUMER: &str = "workers";

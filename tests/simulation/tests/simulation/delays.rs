@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::{self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_simulation::cluster::{Cluster, desired_cluster};
 use trunkline_simulation::features::{Clients, Delays};
@@ -15,9 +16,6 @@ use trunkline_types::Role;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
 use trunkline_wire::internal::DrainStores;
 use trunkline_wire::internal::change_cluster_request::Operation;
-use trunkline_wire::v1::{
-    self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service,
-};
 
 const TOPIC: &str = Delays::TOPIC;
 const PUSH_INTERVAL: Duration = Duration::from_millis(200);

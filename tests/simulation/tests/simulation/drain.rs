@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::{
+    AckLevel, AckRequest, ConsumeRequest, ConsumeStart, Message, PushRequest, pop_service, push_service,
+};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_wire::v1::{
-    AckLevel, AckRequest, ConsumeRequest, ConsumeStart, Message, PushRequest, pop_service, push_service,
-};
 
 const TOPIC: &str = "backlog";
 const BATCH: usize = 1_000;

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{interval, sleep};
+use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::Role;
 use trunkline_types::limits::STANDBY_INTERVAL;
-use trunkline_wire::v1::AckLevel;
 
 const TOPICS: usize = 4;
 /// Push interval of each of the three publishers. Together they send 723 messages per second, the required
@@ -51,7 +51,7 @@ fn polled_topic(number: u32) -> String {
     format!("polled-{}", number % POLLED_TOPICS)
 }
 
-async fn publish(client: Client, process: trunkline_ports::Process) {
+async fn publish(client: Client, process: trunkline_rpc::Process) {
     let mut ticks = interval(PUSH_INTERVAL);
     for number in 0.. {
         ticks.tick().await;

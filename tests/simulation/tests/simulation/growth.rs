@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::{Cluster, desired_cluster};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, Load, MapBuilder};
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::change_cluster_request::Operation;
-use trunkline_wire::v1::AckLevel;
 
 /// Interval between the pushes of one publisher.
 const PUSH_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep};
+use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::ClusterMap;
-use trunkline_wire::v1::{AckLevel, ReadRequest, pop_service};
 
 /// Enough topics to give each group some.
 const TOPICS: u32 = 8;

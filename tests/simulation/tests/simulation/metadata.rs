@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trunkline_api::status::{reason, reason_of};
+use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
+use trunkline_api::{Code, Status};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, MapBuilder, fixture};
 use trunkline_types::{Receipt, Role};
-use trunkline_wire::status::{reason, reason_of};
-use trunkline_wire::v1::{self, AckLevel, pop_service, topic_service};
-use trunkline_wire::{Code, Status};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
 const SETTLE: Duration = Duration::from_secs(4);

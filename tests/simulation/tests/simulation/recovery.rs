@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
-use trunkline_wire::v1::AckLevel;
 
 const TOPIC: &str = "t";
 const GIVE_UP: Duration = Duration::from_secs(30);

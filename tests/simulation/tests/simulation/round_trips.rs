@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName};
-use trunkline_wire::Status;
-use trunkline_wire::v1::{self, AckLevel, pop_service, topic_service};
 
 const ROUND_TRIP: Duration = Duration::from_millis(150);
 /// Allowance for disk writes, batching and polling. It is less than a one-way delay, so an extra hop exceeds it.

@@ -10,7 +10,7 @@ use trunkline_cli::bench::{ClusterUsage, PayloadSizes, Subscribers, cores};
 use trunkline_cli::{Failure, call_admin};
 use trunkline_client::Client;
 use trunkline_launcher::{Cluster, DATACENTERS, DEV};
-use trunkline_ports::Network;
+use trunkline_rpc::Network;
 use trunkline_wire::internal::{StatusRequest, StatusResponse, admin_service};
 
 use super::{interference, load, restart};

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::timeout;
-use trunkline_ports::{Receiver, Responder};
+use trunkline_api::Status;
+use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::{GroupId, LogId, NodeId};
-use trunkline_wire::Status;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::convert::producer_seq;
 use trunkline_wire::internal::{

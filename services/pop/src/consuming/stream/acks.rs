@@ -16,11 +16,11 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::status::to_message;
+use trunkline_api::{Status, v1};
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::Batching;
 use trunkline_types::limits::TOKENS_MAX;
-use trunkline_wire::status::to_message;
-use trunkline_wire::{Status, v1};
 
 use crate::calls::decoded::AckOp;
 use crate::calls::validate;

@@ -1,9 +1,9 @@
 //! Credit-based flow control of a Consume stream.
 
+use trunkline_api::status::invalid;
+use trunkline_api::{Status, v1};
 use trunkline_delivery::dispatcher::StreamCredit;
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
-use trunkline_wire::status::invalid;
-use trunkline_wire::{Status, v1};
 
 use crate::stores::memory::content_bytes;
 

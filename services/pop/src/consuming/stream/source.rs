@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
 use trunkline_delivery::token::Token;
-use trunkline_ports::{Caller, ResponseMeter};
+use trunkline_rpc::{Caller, ResponseMeter};
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
-use trunkline_wire::v1;
 
 use crate::calls::decoded::AckOp;
 use crate::calls::validate;

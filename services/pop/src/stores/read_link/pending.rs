@@ -4,14 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::oneshot;
-use trunkline_ports::{Budget, Reservation};
+use trunkline_api::{Status, status};
+use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{
     ReadRequest, ReadResponse, ReadResult, ReadsRequest, TaggedRead, read_result,
 };
-use trunkline_wire::status;
 
 use crate::error;
 

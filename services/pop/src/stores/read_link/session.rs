@@ -6,11 +6,12 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use trunkline_api::Status;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
-use trunkline_ports::{Backoff, NodeContext, Peer};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::NodeId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_wire::Status;
 use trunkline_wire::internal::{ReadsRequest, ReadsResponse, read_result, store_service};
 
 use super::pending::{PendingReads, QueuedRead};

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_api::v1::pop_service;
+use trunkline_api::{Status, v1};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_testkit::fixture::node;
 use trunkline_types::Role;
-use trunkline_wire::v1::pop_service;
-use trunkline_wire::{Status, v1};
 
 use super::{ConsumeClient, TestCluster};
 

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
+use trunkline_api::Code;
+use trunkline_api::v1::{AckLevel, Message, PushStreamRequest};
 use trunkline_integration::lines::{Line, changelogs};
 use trunkline_integration::{Client, DATACENTERS, TestCluster, eventually};
 use trunkline_types::{LogId, Receipt};
-use trunkline_wire::Code;
-use trunkline_wire::v1::{AckLevel, Message, PushStreamRequest};
 
 const TOPIC: &str = "changelogs";
 const MESSAGES_PER_REQUEST: usize = 50;

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use trunkline_api::Message as _;
 use trunkline_placement::is_replica;
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
-use trunkline_wire::Message as _;
 use trunkline_wire::internal::Record;
 
 use super::{PAYLOADS, RECORDS, all_rows};

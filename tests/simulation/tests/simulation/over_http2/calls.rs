@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::process::TaskGuard;
+use trunkline_api::status::is_not_stored;
+use trunkline_api::{Code, Status};
+use trunkline_rpc::process::TaskGuard;
 use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
-use trunkline_wire::status::is_not_stored;
-use trunkline_wire::{Code, Status};
 
 use super::harness::{CLIENT, Harness, SERVER, Server, WorkRequest, millis};
 
@@ -157,7 +157,7 @@ async fn calls_under_faults(world: World) {
     let outcomes = Shared::default();
     let mut server = harness.start_server();
     let mut slowest = Duration::ZERO;
-    harness.connect(trunkline_ports::TrafficClass::Calls).await;
+    harness.connect(trunkline_rpc::TrafficClass::Calls).await;
     let callers: Vec<TaskGuard> = (0..CALLERS)
         .map(|name| {
             harness

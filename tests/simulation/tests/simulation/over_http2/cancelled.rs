@@ -1,7 +1,7 @@
 //! A cancelled call also ends on the server, even if the client vanishes without sending the cancellation.
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::{LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT};
 

@@ -1,7 +1,7 @@
 //! Each traffic class has its own connection, so congestion in one class does not affect the others.
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_simulation::pipes::LinkConfig;
 use trunkline_simulation::{Simulation, World};
 use trunkline_wire::internal::BootstrapRequest as Frame;

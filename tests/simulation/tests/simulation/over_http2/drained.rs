@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::TrafficClass;
+use trunkline_api::Code;
+use trunkline_api::status::is_not_stored;
+use trunkline_rpc::TrafficClass;
 use trunkline_simulation::{Simulation, World};
-use trunkline_wire::Code;
-use trunkline_wire::status::is_not_stored;
 
 use super::harness::{Harness, WorkRequest, millis};
 

@@ -1,7 +1,7 @@
 //! A listener closes the half-open connections of clients that vanish, at whatever point they do so.
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_simulation::{Simulation, World};
 use trunkline_transport::GrpcTransport;
 use trunkline_types::limits::{LISTENER_KEEPALIVE_INTERVAL, LISTENER_KEEPALIVE_TIMEOUT};

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{
+use trunkline_api::Status;
+use trunkline_api::method::{Streaming, Unary};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{
     CallContext, CallOptions, Network, Peer, Receiver, Responder, Router, Sender, TrafficClass,
 };
 use trunkline_simulation::World;
@@ -15,9 +17,7 @@ use trunkline_simulation::pipes::{LinkConfig, Pipes};
 use trunkline_testkit::SimulatedProcess;
 use trunkline_transport::{GrpcTransport, Listener, ListenerKind, Routes};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, HEARTBEAT_INTERVAL};
-use trunkline_wire::Status;
 use trunkline_wire::internal::{BootstrapRequest as Frame, BootstrapResponse as Answer};
-use trunkline_wire::method::{Streaming, Unary};
 
 /// Sleeps for the requested time, then returns a response of the requested size.
 pub(crate) const WORK: Unary<Frame, Answer> = Unary::new("/test.Service/Work");

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{Identity, Network, NodeContext, Router};
+use trunkline_ports::{Identity, NodeContext};
+use trunkline_rpc::{Network, Router};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::pipes::{LinkConfig, Pipes};
 use trunkline_simulation::services::{Options, PortHooks};

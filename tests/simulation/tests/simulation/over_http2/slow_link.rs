@@ -2,7 +2,7 @@
 //! small calls.
 
 use tokio::time::Instant;
-use trunkline_ports::TrafficClass;
+use trunkline_rpc::TrafficClass;
 use trunkline_simulation::pipes::LinkConfig;
 use trunkline_simulation::{Simulation, World};
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use trunkline_ports::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_simulation::pipes::SEND_BUFFER_BYTES;
 use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::{STREAM_QUEUE_MAX, STREAM_WINDOW_BYTES};

@@ -1,13 +1,13 @@
 //! A stream to an unresponsive peer ends even if it is idle, and the client resumes it at its cursor.
 
 use tokio::time::{Instant, sleep, timeout};
-use trunkline_ports::process::TaskGuard;
-use trunkline_ports::{CallOptions, Peer, Receiver, TrafficClass};
+use trunkline_api::Code;
+use trunkline_api::status::{reason, reason_of};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{CallOptions, Peer, Receiver, TrafficClass};
 use trunkline_simulation::{Simulation, World};
 use trunkline_types::limits::{CONNECT_TIMEOUT, DEFAULT_FAILURE_TIMEOUT, RECONNECT_BACKOFF_MAX};
-use trunkline_wire::Code;
 use trunkline_wire::internal::BootstrapResponse as Answer;
-use trunkline_wire::status::{reason, reason_of};
 
 use super::harness::{ADDRESS, CLIENT, Harness, SERVER, SILENT, WorkRequest, millis, numbers};
 
