@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_api::status::{self, reason};
+use trunkline_api::status;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Message as _, Status};
 use trunkline_ports::NodeContext;
@@ -24,7 +24,7 @@ pub fn encode_record(topic: TopicId, body: &RecordBody, dedup_key: Option<Produc
     Record { topic_id: topic.0, checksum: checksum(&body), body, producer_id, producer_sequence }
 }
 
-/// Returns the time until `deadline` as the `timeout_ms` of a record. It is at least 1, because 0 means no timeout.
+/// Returns the time until `deadline` as the `timeout_ms` of a record. It is at least 1, because 0 selects the maximum.
 pub fn timeout_ms(deadline: Instant) -> u32 {
     let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_micros().div_ceil(1_000);
     u32::try_from(timeout_ms.max(1)).unwrap_or(u32::MAX)
@@ -171,11 +171,11 @@ impl Upload {
 }
 
 fn upload_ended() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the store has ended the upload")
+    Status::unavailable("the store has ended the upload")
 }
 
 fn upload_timed_out() -> Status {
-    status::unavailable(reason::UNREACHABLE, "the store does not respond to the upload")
+    Status::unavailable("the store does not respond to the upload")
 }
 
 #[cfg(test)]
