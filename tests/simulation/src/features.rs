@@ -29,9 +29,11 @@ use crate::services::Options;
 
 const DELAYED_PUSH_INTERVAL: Duration = Duration::from_millis(1_500);
 const JOBS: u32 = 300;
+/// How long the subscriptions with an idle limit have clients. Without them, the deletion would come sooner.
+const USED_FOR: Duration = Duration::from_secs(45);
 
 /// Starts all workloads, and returns the future that runs them.
-pub(crate) async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
+pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
     let (backup, delays, jobs, leases, redrives, skips) = tokio::join!(
         biased;
         Backup::start(clients, &options.push),
@@ -44,7 +46,7 @@ pub(crate) async fn start(clients: &Clients, options: &Options) -> LocalBoxFutur
     let workloads = FuturesUnordered::from_iter([
         async move { backup.run().await }.boxed_local(),
         async move { delays.run().await }.boxed_local(),
-        async move { jobs.run().await }.boxed_local(),
+        async move { jobs.run(USED_FOR).await }.boxed_local(),
         async move { leases.run().await }.boxed_local(),
         async move { redrives.run().await }.boxed_local(),
         async move { skips.run().await }.boxed_local(),

@@ -46,8 +46,6 @@ const ACK_DEADLINE: Duration = Duration::from_secs(4);
 const PROCESSING_TIME: Duration = Duration::from_secs(8);
 const EXTEND_INTERVAL: Duration = Duration::from_millis(1_500);
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
-/// How long the subscriptions with an [`IDLE_LIMIT`] have clients. Without them, the deletion would come sooner.
-const USED_FOR: Duration = Duration::from_secs(45);
 /// The documented delay of an idle deletion, and some slack.
 const DELETION_LATE_MAX: Duration = Duration::from_secs(45);
 /// Use counts only if it is committed. A stream's use is committed every 20 s, so an outage of this length can let the
@@ -82,8 +80,8 @@ impl JobQueue {
         queue
     }
 
-    /// Runs the clients and the checks.
-    pub async fn run(&self) {
+    /// Runs the clients and the checks. The subscriptions with an idle limit have clients for `used_for`.
+    pub async fn run(&self, used_for: Duration) {
         let extend = async {
             tokio::select! {
                 biased;
@@ -93,8 +91,9 @@ impl JobQueue {
         };
         let poll = self.clients.repeat(async |client| POLLED.pop(client).await.map(drop));
         let stream = self.clients.repeat(async |client| stream_without_credit(client).await);
-        let idle =
-            async { tokio::join!(biased; self.watch_idle(POLLED, poll), self.watch_idle(STREAMED, stream)) };
+        let idle = async {
+            tokio::join!(biased; self.watch_idle(POLLED, poll, used_for), self.watch_idle(STREAMED, stream, used_for))
+        };
         tokio::join!(biased; self.await_retries(), extend, idle);
     }
 
@@ -199,11 +198,16 @@ impl JobQueue {
         }
     }
 
-    /// Runs `client` for [`USED_FOR`], and checks when its subscription is deleted.
-    async fn watch_idle(&self, subscription: Subscription<'_>, client: impl Future<Output = ()>) {
-        let (name, left_at) = (subscription.consumer, Instant::now() + USED_FOR);
+    /// Runs `client` for `used_for`, and checks when its subscription is deleted.
+    async fn watch_idle(
+        &self,
+        subscription: Subscription<'_>,
+        client: impl Future<Output = ()>,
+        used_for: Duration,
+    ) {
+        let (name, left_at) = (subscription.consumer, Instant::now() + used_for);
         let deletion = async {
-            let _ = timeout(USED_FOR, client).await;
+            let _ = timeout(used_for, client).await;
             while !subscription
                 .get(self.clients.any())
                 .await

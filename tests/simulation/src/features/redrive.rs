@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::time::sleep;
 use trunkline_api::Status;
 use trunkline_api::v1::{
     AckLevel, DeadLetterPolicy, ListDeadLettersRequest, Message, ReceivedMessage, RedriveDeadLettersRequest,
@@ -30,6 +31,8 @@ const DEAD: &str = "tasks-failed";
 const FAILING: [&str; 2] = ["first", "second"];
 const PUSH_INTERVAL: Duration = Duration::from_secs(4);
 const REDRIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// The time after the first clean check in which a duplicate may still be on its way.
+const LATE_DUPLICATE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) struct Redrives {
     clients: Clients,
@@ -58,9 +61,15 @@ impl Redrives {
 
     pub(super) async fn run(&self) {
         let consumers = join_all(self.consumers.iter().map(|consumer| consumer.run(&self.clients)));
+        let settle = || self.clients.settle(NO_SKIPPED_MESSAGES, async || self.check().await);
+        let checks = async {
+            settle().await;
+            sleep(LATE_DUPLICATE_MAX).await;
+            settle().await;
+        };
         tokio::select! {
             biased;
-            () = self.clients.settle(NO_SKIPPED_MESSAGES, async || self.check().await) => {}
+            () = checks => {}
             _ = async { tokio::join!(biased; self.publish(), consumers, self.redrive()) } => {}
         }
     }

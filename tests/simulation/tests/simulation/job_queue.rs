@@ -10,6 +10,8 @@ use trunkline_testkit::MapBuilder;
 
 /// More than the limit on unacknowledged messages, so that a limit on their span would stop delivery.
 const JOBS: u32 = 60_000;
+/// Long enough that a subscription whose use did not count would be deleted while it has clients.
+const USED_FOR: Duration = Duration::from_secs(120);
 
 #[test]
 fn delayed_jobs_stop_no_others_and_return_after_a_takeover() {
@@ -28,7 +30,10 @@ fn delayed_jobs_stop_no_others_and_return_after_a_takeover() {
                 cluster.start_node(name);
             }
         };
-        assert_eq!(clients.run_during(queue.run(), restart_with_wrong_clocks).await, Vec::<String>::new());
+        assert_eq!(
+            clients.run_during(queue.run(USED_FOR), restart_with_wrong_clocks).await,
+            Vec::<String>::new()
+        );
         cluster.assert_alive();
     });
 }

@@ -5,6 +5,7 @@ mod bit_rot;
 mod dead_letters;
 mod delays;
 mod drain;
+mod features;
 mod frames;
 mod growth;
 mod job_queue;
