@@ -129,7 +129,7 @@ async fn new_topics_get_the_lowest_retention_quota() {
             retention(0, 3 * MIB),
             "options.retention_bytes is 3145728, but the quota of prefix \"a.\" allows at most 2097152",
         ),
-        (retain(61), "options.retain_until_acknowledged is 61s"),
+        (retain(61), "options.retain_until_acknowledged is 61 s"),
         (retain(40), "options.retain_until_acknowledged cannot be set"),
     ] {
         assert_exceeded(create(&session, "a.3", options).await.err(), expected);
@@ -149,7 +149,7 @@ async fn quota_applies_only_to_changed_options_of_an_older_topic() {
     for mask in [&["retention_age"][..], &[]] {
         assert_exceeded(
             update(&session, retention(601, 0), mask).await.err(),
-            "options.retention_age is 601s",
+            "options.retention_age is 601 s",
         );
     }
     let limited = update(&session, retention(0, 0), &["retention_bytes"]).await.expect("unset");
