@@ -61,6 +61,12 @@ impl Clocks {
         majority_clock(&clocks, voters)
     }
 
+    /// Returns whether this node knows the clocks of a majority of a group's `voters`. Otherwise, as after a restart,
+    /// [`Self::agreed_ms`] may be one wrong clock.
+    pub(crate) fn knows_majority(&self, voters: usize) -> bool {
+        self.readings().now(self.elapsed()).len() + 1 > voters / 2
+    }
+
     /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.
     pub(crate) fn confirm(&self) {
         self.confirmations.send_replace(());

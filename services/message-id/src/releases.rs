@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use trunkline_ordering::group::{ApplyResult, Entry};
+use trunkline_placement::voters;
 use trunkline_ports::NodeContext;
 use trunkline_types::TopicId;
 use trunkline_types::limits::RELEASE_ROUND_MESSAGES_MAX;
@@ -49,6 +50,7 @@ impl ReleaseServer {
     }
 
     /// Commits a round with the leader's time. Any other voter only returns its state, which names the leader.
+    /// So does a leader that does not yet know the other voters' clocks, because a release cannot be undone.
     pub(crate) async fn release(
         &self,
         deadline: Instant,
@@ -62,6 +64,7 @@ impl ReleaseServer {
         let member = self.member(log)?;
         let next_round = member.read(|state| Some(state.topics().get(log)?.releases.as_ref()?.round + 1));
         if next_round == Some(request.number)
+            && self.clocks.knows_majority(voters(&self.ctx.map(), member.id()).len())
             && let Some(time) = self.leader_times[&member.number()].now().await
         {
             let entry = Entry::Release { log, time, round: request.round() };

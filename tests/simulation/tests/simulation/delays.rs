@@ -89,6 +89,26 @@ fn delayed_messages_are_at_most_a_second_late() {
     });
 }
 
+/// With one voter down, the restarted one can become the leader before it has the third one's clock.
+#[test]
+fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
+    Simulation::check(2, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        let messages = vec![message(1).delayed_by(30 * MINUTE)];
+        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+        cluster.crash("nyc-message-id-1");
+        cluster.set_clock_offset_ms("mci-message-id-1", 3_600_000);
+        for _ in 0..30 {
+            cluster.crash("mci-message-id-1");
+            sleep(Duration::from_millis(world.random.below(4_000))).await;
+            cluster.start_node("mci-message-id-1");
+            sleep(3 * SECOND).await;
+        }
+        push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(2)]).await;
+        assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
+    });
+}
+
 #[test]
 fn waiting_messages_move_to_new_stores() {
     Simulation::check(1, |world| async move {
