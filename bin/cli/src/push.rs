@@ -166,7 +166,7 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
 fn time(text: &str) -> Result<SystemTime, &'static str> {
     match text.parse() {
         Ok(StartAt::Time(ms)) => Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)),
-        _ => Err("expected a UTC time like 2027-01-15T08:00:00Z, or a date; for a duration, use --delay"),
+        _ => Err("expected a time like 2027-01-15T08:00:00Z, or a date; for a duration, use --delay"),
     }
 }
 

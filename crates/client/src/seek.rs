@@ -5,6 +5,8 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use trunkline_api::Status;
 use trunkline_api::convert::timestamp;
 use trunkline_api::v1::start_position::At;
@@ -55,7 +57,8 @@ fn parse_time(text: &str) -> Option<StartAt> {
         return Some(StartAt::Ago(ago));
     }
     let day = format!("{text}T00:00:00Z");
-    let at = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&day)).ok()?;
+    let in_utc = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&day));
+    let at = in_utc.or_else(|_| OffsetDateTime::parse(text, &Rfc3339).map(Into::into)).ok()?;
     Some(StartAt::Time(u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?))
 }
 
@@ -171,7 +174,7 @@ mod tests {
     fn positions_are_parsed() {
         assert_eq!("7".parse(), Ok(StartAt::MessageId(7)));
         assert_eq!("10m".parse(), Ok(StartAt::Ago(Duration::from_secs(600))));
-        for text in ["2027-01-15T08:00:00.250Z", "2027-01-15 08:00:00.250"] {
+        for text in ["2027-01-15T08:00:00.250Z", "2027-01-15 08:00:00.250", "2027-01-15T09:30:00.25+01:30"] {
             assert_eq!(text.parse(), Ok(StartAt::Time(1_800_000_000_250)), "{text}");
         }
         assert_eq!("2027-01-15".parse(), Ok(StartAt::Time(1_799_971_200_000)));

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn passed_deadline_is_not_sent_as_no_timeout() {
+    async fn timeout_is_rounded_up_and_never_zero() {
         let timeout = |micros| timeout_ms(Instant::now() + Duration::from_micros(micros));
         assert_eq!([0, 400, 2_000].map(timeout), [1, 1, 2]);
     }

@@ -12,7 +12,6 @@ use trunkline_api::{Message, Status};
 use trunkline_placement::{BucketRole, holders, is_replica, role, voters_by_distance};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
-use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{Bucket, ClusterMap, GroupId, Node, NodeId, Role};
 
 /// Time allowed for a voter's response in addition to the network round trips.
@@ -176,7 +175,8 @@ impl PeerSelector {
         request: &Q,
         deadline: Instant,
     ) -> Result<A, Status> {
-        let attempt_timeout = |_: &Candidate, is_last: bool| (!is_last).then_some(DEFAULT_FAILURE_TIMEOUT);
+        let failure_timeout = self.ctx.process.failure_timeout();
+        let attempt_timeout = |_: &Candidate, is_last: bool| (!is_last).then_some(failure_timeout);
         let unreachable = || "no replica is reachable; retry, or use another datacenter".to_owned();
         self.fail_over(candidates, method, request, deadline, attempt_timeout, unreachable).await
     }

@@ -17,7 +17,7 @@ use trunkline_api::Code;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
-use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, REPAIRS_WAITING_MAX};
+use trunkline_types::limits::REPAIRS_WAITING_MAX;
 use trunkline_types::{LogId, MessageId, Sequence, TopicId, checksum};
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
 use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
@@ -354,7 +354,7 @@ impl Inner {
             let envelope = Some(self.ctx.envelope());
             let request = FetchRecordRequest { envelope, log: Some(log.into()), sequence: sequence.0 };
             let peer = Peer::new(address.clone(), TrafficClass::Calls);
-            let until = CallOptions::until(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
+            let until = CallOptions::until(Instant::now() + self.ctx.process.failure_timeout());
             match self.ctx.network.call(&peer, FETCH_RECORD, &request, until).await {
                 Ok(response) => {
                     if let Some(record) = response.record.filter(|record| is_intact(record, log)) {

@@ -22,7 +22,6 @@ use trunkline_api::{Code, Message, Status, retry, v1};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
 use trunkline_delivery::filter::Filter;
 use trunkline_rpc::trace;
-use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::order_service::FIND_TOPIC;
@@ -214,7 +213,7 @@ impl StoreClient {
             {
                 break;
             }
-            let until = deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
+            let until = deadline.min(self.failure_deadline());
             match self.read_bounds(candidate, topic, until).await {
                 Ok(response) if response.unknown_topic => responded = true,
                 Ok(response) => {
@@ -258,7 +257,7 @@ impl StoreClient {
 
     /// Returns the highest watermark among all reachable stores of the topic, or 0 if there is none.
     pub(crate) async fn watermark_highest(&self, topic: TopicId, deadline: Instant) -> MessageId {
-        let until = deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT);
+        let until = deadline.min(self.failure_deadline());
         let candidates = self.peers.stores(topic.bucket());
         let requests = candidates.iter().map(|candidate| self.read_bounds(candidate, topic, until));
         let responses = futures::future::join_all(requests).await;
@@ -324,8 +323,7 @@ impl StoreClient {
         for (index, candidate) in candidates.iter().enumerate() {
             let only_candidate = std::slice::from_ref(candidate);
             let is_last = index + 1 == candidates.len();
-            let until =
-                if is_last { deadline } else { deadline.min(Instant::now() + DEFAULT_FAILURE_TIMEOUT) };
+            let until = if is_last { deadline } else { deadline.min(self.failure_deadline()) };
             match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
                 Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
                 Ok(found) if found.unknown_topic => fallback = Some(found),
@@ -338,6 +336,11 @@ impl StoreClient {
             }
         }
         fallback.ok_or(PopError::StoresUnreachable)
+    }
+
+    /// Returns the time at which a store that is called now counts as failed.
+    fn failure_deadline(&self) -> Instant {
+        Instant::now() + self.peers.ctx().process.failure_timeout()
     }
 
     /// Returns the stores in the order to try them. Local stores that lag on this topic come after the other
@@ -419,7 +422,7 @@ impl StoreClient {
             }
         }
         // There was no wait, or it timed out. An immediate read returns the store's current bounds.
-        (send(false, Instant::now() + DEFAULT_FAILURE_TIMEOUT).await, false)
+        (send(false, self.failure_deadline()).await, false)
     }
 
     /// Reads past the end of the topic, which returns its bounds and no messages.

@@ -11,7 +11,7 @@ use trunkline_cluster::append::{AppendOutcome, encode_record, timeout_ms};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
 use trunkline_rpc::{CallOptions, Receiver, Sender};
-use trunkline_types::limits::{BATCH_MESSAGES_MAX, DEFAULT_FAILURE_TIMEOUT};
+use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_types::{MessageId, ProducerSeq, TopicId};
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
@@ -131,8 +131,9 @@ impl Push<'_> {
         uploaded: Option<(u64, ChunkedPayload)>,
         on_result: impl FnMut(MessageId, Result<bool, PopError>),
     ) -> Result<(), PopError> {
-        let opening = self.peers.ctx().network.open(&to.peer, APPEND, CallOptions::default());
-        let reached = timeout_at(Instant::now() + DEFAULT_FAILURE_TIMEOUT, opening).await;
+        let ctx = self.peers.ctx();
+        let opening = ctx.network.open(&to.peer, APPEND, CallOptions::default());
+        let reached = timeout_at(Instant::now() + ctx.process.failure_timeout(), opening).await;
         let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
         tokio::select! {
             biased;
