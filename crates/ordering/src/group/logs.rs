@@ -207,8 +207,11 @@ impl LogTable {
         open.declared_end = open.declared_end.or(declared_end);
     }
 
-    /// Records the end that a log declares for its predecessor. A predecessor that blocks the log is opened,
-    /// so that it can be closed even if all its records were lost.
+    /// Records the final length of the log that the writer used before `log_id`, as `dependency` states it. `index` is
+    /// the Raft index of the entry that is being applied.
+    ///
+    /// If `log_id` must wait for that earlier log and the group does not know it yet, adds it to the open logs and calls
+    /// `opened`. The earlier log can then be closed even if all its records were lost.
     fn note_predecessor(
         &mut self,
         index: u64,

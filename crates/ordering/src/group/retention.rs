@@ -15,8 +15,8 @@ const RETENTION_DIVISOR: u64 = 64;
 const SAMPLE_AGE_DIVISOR: u64 = 16;
 /// The spacing of the newest samples, unless [`RETENTION_DIVISOR`] requires less.
 const SPACING_MS: u64 = 1_000;
-/// Samples are thinned out once there are this many, and again whenever their number is a multiple of
-/// [`THINNED_EVERY`].
+/// The number of samples at which an [`AgeIndex`] first drops those that are closer together than their age requires.
+/// It does so again whenever their number is a multiple of [`THINNED_EVERY`].
 const THINNED_FROM: usize = 256;
 const THINNED_EVERY: usize = 32;
 /// Enough for ten years of a topic that is never idle. The oldest samples are dropped beyond it.

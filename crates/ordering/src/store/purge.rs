@@ -98,10 +98,11 @@ impl PurgePlan {
         })
     }
 
-    /// Returns the next page to delete, and the ID below which the topic is purged afterwards.
+    /// Returns the next batch to delete, and the message ID below which the topic is purged afterwards.
     ///
-    /// `runs` are the topic's consecutive index runs from [`PurgePlan::from`] on. `all` is set if the index
-    /// has no further runs. `was_durable` returns whether a log's records below an end may be deleted.
+    /// `runs` are the topic's consecutive index runs from [`PurgePlan::from`] on. `all` is set if the index has no further
+    /// runs. `was_durable` returns whether a log's records before a sequence number are on disk. The batch stops at the
+    /// first run for which they are not, and sets [`PurgeBatch::must_retry`].
     pub(super) fn next_page(
         &self,
         runs: &[IndexRun],

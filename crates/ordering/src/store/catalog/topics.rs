@@ -217,8 +217,10 @@ impl TopicCatalog {
         }
     }
 
-    /// Advances a topic's watermark as far as possible, and registers the record or index read that it then
-    /// waits for.
+    /// Advances a topic's watermark as far as possible, and emits [`CatalogEffect::Readable`] if it moved.
+    ///
+    /// If the next record is not durable yet, the topic waits for it. If the next part of the index is not in memory,
+    /// emits [`CatalogEffect::LoadIndex`], unless a load is in flight.
     pub(super) fn advance(&mut self, id: TopicId, logs: &mut LogCatalog, effects: &mut Vec<CatalogEffect>) {
         let Some(topic) = self.topics.get_mut(&id) else { return };
         let (moved, halt) = topic.advance(|no| logs.durable_end(no));
