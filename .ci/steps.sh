@@ -28,8 +28,6 @@ run_steps() {
 
     # A test that lacks a tool fails, instead of being skipped.
     export TRUNKLINE_SKIP_NOTHING=1
-    # A checkout is compiled once, so the state for incremental compilation would only cost time and disk space.
-    export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
     trap 'exit 130' INT
     deploy/setup && .ci/cache restore || return
     for index in "${!step_names[@]}"; do

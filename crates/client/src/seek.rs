@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -56,10 +56,10 @@ fn parse_time(text: &str) -> Option<StartAt> {
     if let Ok(ago) = humantime::parse_duration(text) {
         return Some(StartAt::Ago(ago));
     }
-    let day = format!("{text}T00:00:00Z");
-    let in_utc = humantime::parse_rfc3339_weak(text).or_else(|_| humantime::parse_rfc3339(&day));
-    let at = in_utc.or_else(|_| OffsetDateTime::parse(text, &Rfc3339).map(Into::into)).ok()?;
-    Some(StartAt::Time(u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_millis()).ok()?))
+    // Not `humantime`, because version 2.4 ignores a positive offset after a fraction of a second.
+    let parse = |suffix| OffsetDateTime::parse(&format!("{text}{suffix}"), &Rfc3339).ok();
+    let at = ["", "Z", "T00:00:00Z"].into_iter().find_map(parse)?;
+    Some(StartAt::Time(u64::try_from(at.unix_timestamp_nanos() / 1_000_000).ok()?))
 }
 
 impl StartAt {
