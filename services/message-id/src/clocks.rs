@@ -7,17 +7,21 @@ use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use trunkline_ordering::group::{VoterClocks, agreed_clock, majority_clock};
-use trunkline_rpc::Process;
+use trunkline_placement::voters;
+use trunkline_ports::NodeContext;
 use trunkline_rpc::process::next_multiple;
 use trunkline_runtime::Shutdown;
-use trunkline_types::NodeId;
 use trunkline_types::limits::PEER_NUMBER_MAX;
+use trunkline_types::{GroupId, Node, NodeId, Role};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// This node's clocks, and the latest wall clock reading of each other voter.
+/// This node's clocks, and the latest wall clock reading of each other message-id node.
+///
+/// A group's time comes only from its voters in the cluster map. Otherwise a machine would count twice while its node
+/// is being replaced.
 pub(crate) struct Clocks {
-    process: Process,
+    ctx: NodeContext,
     /// The origin of [`Self::elapsed`].
     started_at: Instant,
     /// The lock is held only briefly, and no other lock is taken under it.
@@ -27,9 +31,9 @@ pub(crate) struct Clocks {
 }
 
 impl Clocks {
-    pub(crate) fn new(process: Process) -> Self {
+    pub(crate) fn new(ctx: NodeContext) -> Self {
         Self {
-            process,
+            ctx,
             started_at: Instant::now(),
             readings: Mutex::default(),
             confirmations: watch::Sender::default(),
@@ -49,22 +53,29 @@ impl Clocks {
         }
     }
 
-    /// Returns the wall clock on which the voters agree, in milliseconds since the Unix epoch.
-    pub(crate) fn agreed_ms(&self) -> u64 {
-        self.agreed_with(self.process.wall_clock_ms())
+    /// Returns the wall clock on which the voters of `group` agree, in milliseconds since the Unix epoch.
+    pub(crate) fn agreed_ms(&self, group: GroupId) -> u64 {
+        self.agreed_among(voters(&self.ctx.map(), group))
     }
 
-    /// Like [`Self::agreed_ms`], but returns `None` unless a majority of a group's `voters` agree.
-    pub(crate) fn majority_ms(&self, voters: usize) -> Option<u64> {
-        let mut clocks = self.readings().now(self.elapsed());
-        clocks.push(self.process.wall_clock_ms());
-        majority_clock(&clocks, voters)
+    /// Like [`Self::agreed_ms`], but returns `None` unless a majority of the voters agree.
+    pub(crate) fn majority_ms(&self, group: GroupId) -> Option<u64> {
+        let map = self.ctx.map();
+        let voters = voters(&map, group);
+        majority_clock(&self.known(voters.iter().copied()), voters.len())
     }
 
-    /// Returns whether this node knows the clocks of a majority of a group's `voters`. Otherwise, as after a restart,
+    /// Returns whether this node knows the clocks of a majority of the voters of `group`. Otherwise, as after a restart,
     /// [`Self::agreed_ms`] may be one wrong clock.
-    pub(crate) fn knows_majority(&self, voters: usize) -> bool {
-        self.readings().now(self.elapsed()).len() + 1 > voters / 2
+    pub(crate) fn knows_majority(&self, group: GroupId) -> bool {
+        let map = self.ctx.map();
+        let voters = voters(&map, group);
+        self.known(voters.iter().copied()).len() > voters.len() / 2
+    }
+
+    /// Like [`Self::agreed_ms`], for all message-id nodes.
+    pub(crate) fn cluster_ms(&self) -> u64 {
+        self.agreed_among(self.ctx.map().nodes.iter().filter(|node| node.role == Role::MessageId))
     }
 
     /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.
@@ -80,15 +91,24 @@ impl Clocks {
     /// Keeps `offset_seconds` at this node's wall clock minus the agreed one, until the node stops.
     pub(crate) async fn report_offset(self: Arc<Self>, offset_seconds: Gauge, shutdown: Shutdown) {
         while timeout_at(next_multiple(REPORT_INTERVAL), shutdown.stopped()).await.is_err() {
-            let own_ms = self.process.wall_clock_ms();
-            offset_seconds.set(own_ms.wrapping_sub(self.agreed_with(own_ms)).cast_signed() / 1_000);
+            let offset_ms = self.ctx.process.wall_clock_ms().wrapping_sub(self.cluster_ms());
+            offset_seconds.set(offset_ms.cast_signed() / 1_000);
         }
     }
 
-    fn agreed_with(&self, own_ms: u64) -> u64 {
-        let mut clocks = self.readings().now(self.elapsed());
-        clocks.push(own_ms);
-        agreed_clock(clocks)
+    /// Falls back to this node's clock if no clock of `nodes` is known.
+    fn agreed_among<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> u64 {
+        let known = self.known(nodes);
+        if known.is_empty() { self.ctx.process.wall_clock_ms() } else { agreed_clock(known) }
+    }
+
+    /// Returns the current wall clocks of those `nodes` whose clock is known.
+    fn known<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<u64> {
+        let (own_ms, at, readings) = (self.ctx.process.wall_clock_ms(), self.elapsed(), self.readings());
+        let clock = |node: &Node| {
+            if node.id == self.ctx.identity.node { Some(own_ms) } else { readings.get(node.id, at) }
+        };
+        nodes.into_iter().filter_map(clock).collect()
     }
 
     fn readings(&self) -> MutexGuard<'_, VoterClocks> {

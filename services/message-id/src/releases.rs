@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use trunkline_ordering::group::{ApplyResult, Entry};
-use trunkline_placement::voters;
 use trunkline_ports::NodeContext;
 use trunkline_types::TopicId;
 use trunkline_types::limits::RELEASE_ROUND_MESSAGES_MAX;
@@ -64,7 +63,7 @@ impl ReleaseServer {
         let member = self.member(log)?;
         let next_round = member.read(|state| Some(state.topics().get(log)?.releases.as_ref()?.round + 1));
         if next_round == Some(request.number)
-            && self.clocks.knows_majority(voters(&self.ctx.map(), member.id()).len())
+            && self.clocks.knows_majority(member.id())
             && let Some(time) = self.leader_times[&member.number()].now().await
         {
             let entry = Entry::Release { log, time, round: request.round() };
@@ -83,7 +82,7 @@ impl ReleaseServer {
         GetReleasesResponse {
             releases,
             next_id,
-            commit_time_ms: self.clocks.agreed_ms().max(member.view().commit_ms_min()),
+            commit_time_ms: self.clocks.agreed_ms(member.id()).max(member.view().commit_ms_min()),
             leader: member.leadership().leader.map_or(0, |leader| leader.0),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
-use trunkline_placement::{all_voters, voters};
+use trunkline_placement::all_voters;
 use trunkline_ports::services::{MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
 use trunkline_rpc::Router;
@@ -64,8 +64,8 @@ pub async fn start(
         map_group = Some(MapGroup::new(raft, committed_map.clone()));
     }
     let members = Arc::new(start_members(&ctx, &map, consensus.as_ref(), &metrics, &feed).await?);
-    let clocks = Arc::new(Clocks::new(ctx.process.clone()));
-    members.iter().for_each(|member| publish_commit_time(&ctx, &feed, member, &clocks));
+    let clocks = Arc::new(Clocks::new(ctx.clone()));
+    members.iter().for_each(|member| publish_commit_time(&feed, member, &clocks));
 
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
@@ -145,12 +145,9 @@ async fn start_members(
 
 /// Makes `feed` report the commit time of `member`'s group. As on the leader, that is the voters' agreed clock, unless
 /// the clocks have jumped backward.
-fn publish_commit_time(ctx: &NodeContext, feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
-    let (ctx, group, view, clocks) = (ctx.clone(), member.id(), member.view().clone(), clocks.clone());
-    feed.attach_commit_time(group, move || {
-        let agreed_ms = clocks.majority_ms(voters(&ctx.map(), group).len())?;
-        Some(agreed_ms.max(view.commit_ms_min()))
-    });
+fn publish_commit_time(feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
+    let (group, view, clocks) = (member.id(), member.view().clone(), clocks.clone());
+    feed.attach_commit_time(group, move || Some(clocks.majority_ms(group)?.max(view.commit_ms_min())));
 }
 
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router

@@ -76,7 +76,7 @@ pub(crate) fn register_backup_gauges(registry: &mut Registry, members: &Arc<Memb
         );
     }
     let members = members.clone();
-    let age_ms = move || Some(clocks.agreed_ms().saturating_sub(backup_label(&members, "started-ms")?));
+    let age_ms = move || Some(clocks.cluster_ms().saturating_sub(backup_label(&members, "started-ms")?));
     let help = "Time since the last successful backup started or, if there is none, since the first attempt";
     registry.register("backup_age_seconds", help, computed_gauge(move || age_ms().unwrap_or(0) / 1_000));
 }

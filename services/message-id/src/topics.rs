@@ -219,7 +219,7 @@ impl Topics {
             earliest_id: existing.map_or(0, |existing| existing.earliest_id.0),
             ..OrderFindTopicResponse::default()
         };
-        let agreed_ms = self.clocks.agreed_ms();
+        let agreed_ms = self.clocks.agreed_ms(member.id());
         Ok(member.read(|state| {
             let commit_time_ms = state.time().commit_ms.max(agreed_ms);
             let response = match request.name.as_str() {

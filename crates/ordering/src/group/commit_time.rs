@@ -94,11 +94,13 @@ impl VoterClocks {
         self.readings.insert(voter, Reading { ms: clock_ms, at });
     }
 
-    /// Estimates each voter's wall clock at the monotonic time `at`, in milliseconds since the Unix epoch. Omits
-    /// voters whose last reading is older than 10 s.
-    pub fn now(&self, at: Duration) -> Vec<u64> {
-        let recent = self.readings.values().filter(|reading| reading.is_recent(at));
-        recent.map(|reading| reading.extrapolate(at)).collect()
+    /// Estimates a voter's wall clock at the monotonic time `at`, in milliseconds since the Unix epoch. Returns `None`
+    /// unless it has a reading from the last 10 s.
+    pub fn get(&self, voter: NodeId, at: Duration) -> Option<u64> {
+        self.readings
+            .get(&voter)
+            .filter(|reading| reading.is_recent(at))
+            .map(|reading| reading.extrapolate(at))
     }
 }
 
@@ -231,7 +233,7 @@ pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
 pub fn majority_clock(clocks: &[u64], voters: usize) -> Option<u64> {
     let agreed = agreed_clock(clocks.to_vec());
     let agreeing = clocks.iter().filter(|clock| clock.abs_diff(agreed) <= ms(CLOCK_SKEW_MAX)).count();
-    (agreeing > voters.max(clocks.len()) / 2).then_some(agreed)
+    (agreeing > voters / 2).then_some(agreed)
 }
 
 fn ms(duration: Duration) -> u64 {
@@ -383,11 +385,9 @@ mod tests {
         clocks.record(NodeId(1), NOW, START);
         clocks.record(NodeId(2), NOW + 7, START);
         clocks.record(NodeId(1), NOW + 500, after(500));
-        assert_eq!(
-            clocks.now(START + READING_AGE_MAX),
-            [NOW + ms(READING_AGE_MAX), NOW + 7 + ms(READING_AGE_MAX)]
-        );
-        assert_eq!(clocks.now(START + READING_AGE_MAX + Duration::from_millis(1)).len(), 1);
-        assert_eq!(clocks.now(START + 2 * READING_AGE_MAX), Vec::<u64>::new());
+        let both = |at| [1, 2].map(|voter| clocks.get(NodeId(voter), at));
+        let age_ms = ms(READING_AGE_MAX);
+        assert_eq!(both(after(age_ms)), [Some(NOW + age_ms), Some(NOW + 7 + age_ms)]);
+        assert_eq!(both(after(age_ms + 1)), [Some(NOW + age_ms + 1), None]);
     }
 }

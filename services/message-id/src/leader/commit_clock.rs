@@ -36,12 +36,12 @@ impl GroupClock {
 
     /// Returns the times for an assignment, or `None` if it shares those of the previous one.
     pub(super) fn propose(&mut self) -> Option<EntryTime> {
-        self.clock.propose(self.clocks.agreed_ms(), self.clocks.elapsed())
+        self.clock.propose(self.clocks.agreed_ms(self.group), self.clocks.elapsed())
     }
 
     /// Returns the current times and updates the gauge. The leader calls it at least once a second.
     pub(super) fn now(&mut self) -> EntryTime {
-        let now = self.clock.now(self.clocks.agreed_ms(), self.clocks.elapsed());
+        let now = self.clock.now(self.clocks.agreed_ms(self.group), self.clocks.elapsed());
         self.report();
         now
     }

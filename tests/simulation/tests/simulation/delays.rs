@@ -7,15 +7,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service};
 use trunkline_message_store::COLUMN_FAMILIES;
-use trunkline_simulation::cluster::{Cluster, desired_cluster};
+use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::features::{Clients, Delays};
 use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::Role;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_wire::internal::DrainStores;
 use trunkline_wire::internal::change_cluster_request::Operation;
+use trunkline_wire::internal::{DrainStores, ReplaceNode};
 
 const TOPIC: &str = Delays::TOPIC;
 const PUSH_INTERVAL: Duration = Duration::from_millis(200);
@@ -106,6 +106,29 @@ fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
         }
         push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(2)]).await;
         assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
+    });
+}
+
+/// The new voter has the old one's address, so it receives the clock readings that it sends to the old one.
+#[test]
+fn replacement_of_a_voter_with_a_wrong_clock_delays_nothing() {
+    Simulation::check(1, |world| async move {
+        const VOTER: &str = "mci-message-id-1";
+        let (mut cluster, clients) = start(&world).await;
+        let old = cluster.node(VOTER).id.to_string();
+        cluster.crash(VOTER);
+        cluster.set_clock_offset_ms(VOTER, 3_600_000);
+        let new = Some(node_reference(&cluster.lose_disk(VOTER)));
+        cluster.start_node(VOTER);
+        let publish = async {
+            for number in 1..=20 {
+                push(&clients[1], TOPIC, AckLevel::Local, vec![message(number).delayed_by(SECOND)]).await;
+                sleep(SECOND / 2).await;
+            }
+        };
+        let admin = cluster.admin();
+        tokio::join!(biased; admin.complete(Operation::ReplaceNode(ReplaceNode { old, new })), publish);
+        assert_eq!(read(&clients[1], TOPIC, 20).await.len(), 20);
     });
 }
 
