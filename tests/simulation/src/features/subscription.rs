@@ -162,7 +162,10 @@ impl Consumer {
             }
             self.subscription.ack(client, &done).await?;
         }
-        clients.pause(POP_INTERVAL).await;
+        // Messages that timed out together may be redelivered one per pop, so a backlog can need many pops.
+        if !clients.is_recovered() {
+            clients.pause(POP_INTERVAL).await;
+        }
         Ok(())
     }
 }
