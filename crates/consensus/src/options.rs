@@ -5,8 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
 
-/// The default and the minimum of [`Options::election_timeout`].
-pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(380);
+/// The default and the minimum of [`Options::election_timeout`]. It suffices for every round trip that the shortest
+/// heartbeat interval supports, so a datacenter at that distance can be added without restarts.
+pub(crate) const ELECTION_TIMEOUT_MIN: Duration = Duration::from_millis(430);
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Node-local settings that apply to each of the node's Raft groups.
@@ -36,7 +37,7 @@ pub struct Options {
     pub balance_interval: Duration,
     /// How long voters wait without a message from their leader before they may elect another. A leader that
     /// no quorum has responded to for this long stops acting as leader. A longer timeout is used
-    /// automatically if the round-trip times in the cluster map require it. From 380 ms to 10 s. Default: 380
+    /// automatically if the round-trip times in the cluster map require it. From 430 ms to 10 s. Default: 430
     /// ms.
     #[serde(with = "humantime_serde")]
     pub election_timeout: Duration,

@@ -2,7 +2,8 @@
 //!
 //! openraft uses the heartbeat interval as the deadline of a heartbeat, so the interval must exceed the round
 //! trip. The leader lease equals the maximum election timeout. It must exceed the interval plus a round trip,
-//! or it would expire between two heartbeats.
+//! or it would expire between two heartbeats. It must also exceed two intervals: a heartbeat that waits for that of a
+//! read can let the lease lapse for a moment, and openraft skips a heartbeat that is due then.
 
 use std::time::Duration;
 
@@ -111,6 +112,7 @@ mod tests {
             let timing = Timing::new(round_trip, &Options::default());
             let started_after = timing.leader_overdue() + timing.heartbeat;
             assert!(started_after + SLACK < timing.election_max + timing.election_min, "{timing:?}");
+            assert!(2 * timing.heartbeat < timing.election_max, "{timing:?}");
             // A voter that has no leader waits only for the election timeout.
             assert!(timing.heartbeat < timing.election_min, "{timing:?}");
         }
@@ -124,7 +126,7 @@ mod tests {
 
     #[test]
     fn timing_scales_with_round_trip() {
-        let table = [(0, 200, 205, 380), (72, 200, 205, 380), (150, 200, 213, 426), (300, 390, 406, 813)];
+        let table = [(0, 200, 215, 430), (150, 200, 215, 430), (160, 208, 223, 446), (300, 390, 406, 813)];
         for (round_trip, heartbeat, min, max) in table {
             let timing = Timing::new(Duration::from_millis(round_trip), &Options::default());
             let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);

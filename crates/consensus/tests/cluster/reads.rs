@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_testkit::Random;
 use trunkline_testkit::network::Side;
 
 use crate::nodes::{Cluster, leader, within};
@@ -43,4 +44,22 @@ async fn delayed_responses_do_not_confirm_read() {
     };
     let ((), (committed, confirmed)) = tokio::join!(biased; delayed_commits, read);
     assert!(confirmed >= committed, "the read at index {confirmed} misses the commit at index {committed}");
+}
+
+/// The voters keep the timeouts with which they started, as when a distant datacenter is added.
+#[tokio::test(start_paused = true)]
+async fn reads_cause_no_election_after_the_round_trip_has_grown() {
+    let mut cluster = Cluster::new(three_datacenters().round_trips(20), no_balancing());
+    let mut voters = cluster.start_all().await;
+    let voter = voters.remove(leader(&voters).await);
+    cluster.network.slow_one_way(&Side::Others, &Side::node(&voter.name), Duration::from_millis(130));
+    let (term, random) = (voter.group.leadership().borrow().term, Random::new(1));
+    let read = async || {
+        for _ in 0..1_000 {
+            sleep(Duration::from_millis(random.below(1_000))).await;
+            voter.group.confirm(within(10_000)).await.expect("there are no faults");
+        }
+    };
+    tokio::join!(biased; read(), read());
+    assert_eq!(voter.group.leadership().borrow().term, term);
 }

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use trunkline_types::{Bucket, ByteSize, DatacenterName, Node, NodeId, Placement, PlacementRef};
 
-/// The longest round trip for which the default Raft election timeout suffices.
-const ELECTION_ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 /// The longest round trip for which the default Raft heartbeat interval suffices.
 const HEARTBEAT_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
 
@@ -220,12 +218,11 @@ impl fmt::Display for Warning {
                 write!(f, "voters-per-datacenter falls to {count}, so Raft groups tolerate fewer failures")
             }
             Self::LongerRoundTrip(round_trip) => {
-                let when = if *round_trip > HEARTBEAT_ROUND_TRIP_MAX { "during the copy" } else { "afterward" };
                 let millis = round_trip.as_millis();
                 write!(
                     f,
-                    "the longest round trip grows to {millis} ms; restart the voters one at a time {when}, so that \
-                     they use longer Raft timeouts"
+                    "the longest round trip grows to {millis} ms; restart the voters one at a time during the copy, \
+                     so that they use longer Raft timeouts"
                 )
             }
             Self::AboveMinimum { bytes, minimum_bytes } => write!(
@@ -248,7 +245,7 @@ pub(super) fn topology_warnings(before: PlacementRef<'_>, after: PlacementRef<'_
         (replicas < before.replicas_per_datacenter, Warning::FewerReplicas(replicas)),
         (voters < before.voters_per_datacenter, Warning::FewerVoters(voters)),
         (
-            round_trip > before.round_trip_worst().max(ELECTION_ROUND_TRIP_MAX),
+            round_trip > before.round_trip_worst().max(HEARTBEAT_ROUND_TRIP_MAX),
             Warning::LongerRoundTrip(round_trip),
         ),
     ];
