@@ -12,7 +12,7 @@ use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftLeaderHint};
 use crate::member::Member;
 use crate::propose::{HOPS_MAX, wait_ms};
 use crate::raft::ReadPolicy;
-use crate::route::{Route, RouteProgress};
+use crate::route::{Route, RouteProgress, wait_before_retry};
 
 /// Waits until every entry that was committed before this call is applied here, and returns the applied
 /// index.
@@ -60,7 +60,7 @@ async fn read_index(member: &Member, deadline: Instant) -> Result<u64, ProposeEr
         {
             return Ok(index);
         }
-        if !member.wait_before_retry(&mut leadership, deadline).await {
+        if !wait_before_retry(&mut leadership, deadline).await {
             break;
         }
     }

@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
@@ -44,8 +43,6 @@ const PERMIT_BYTES: usize = 256;
 /// Maximum number of entries that a voter may lag and still count as caught up. It receives them before it
 /// takes over.
 const LAG_ENTRIES_MAX: u64 = 64;
-/// Delay before retrying an attempt that is known to have had no effect.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Resources that all group members of a node share.
 #[derive(Clone)]
@@ -355,18 +352,6 @@ impl Member {
             .map(|node| node.id)
             .filter(|node| *node != self.node_id && voters.contains(node))
             .collect()
-    }
-
-    /// Waits for a leadership change or for [`RETRY_PAUSE`], whichever comes first. Returns `false` if
-    /// `deadline` has passed.
-    pub(crate) async fn wait_before_retry(
-        &self,
-        leadership: &mut watch::Receiver<Leadership>,
-        deadline: Instant,
-    ) -> bool {
-        let until = deadline.min(Instant::now() + RETRY_PAUSE);
-        let _changed = tokio::time::timeout_at(until, leadership.changed()).await;
-        Instant::now() < deadline
     }
 
     /// Checks whether this voter leads the group although another voter is preferred.

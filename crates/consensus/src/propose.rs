@@ -16,7 +16,7 @@ use crate::entry;
 use crate::link::LinkError;
 use crate::member::Member;
 use crate::raft::{ClientWriteError, RaftError};
-use crate::route::{Route, RouteProgress};
+use crate::route::{Route, RouteProgress, wait_before_retry};
 
 /// Maximum number of times that a request is forwarded: once to a voter in a third datacenter, and from there
 /// to the leader.
@@ -65,7 +65,7 @@ pub(crate) async fn propose(
             AttemptOutcome::Unknown => return Err(ProposeError::Unknown(member.id())),
             AttemptOutcome::Overloaded => return Err(ProposeError::Overloaded(member.id())),
             AttemptOutcome::Invalid(reason) => return Err(ProposeError::Invalid(member.id(), reason)),
-            AttemptOutcome::NotProposed if member.wait_before_retry(&mut leadership, deadline).await => {}
+            AttemptOutcome::NotProposed if wait_before_retry(&mut leadership, deadline).await => {}
             AttemptOutcome::NotProposed => break,
         }
     }

@@ -1,6 +1,14 @@
-//! Chooses the next hop of a request to a group's leader.
+//! Chooses the next hop of a request to a group's leader, and the time of its next attempt.
 
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use trunkline_ports::Leadership;
 use trunkline_types::NodeId;
+
+/// Delay before retrying an attempt that is known to have had no effect.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The next hop of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +57,32 @@ pub(crate) fn route(
     }
 }
 
+/// Waits for a leadership change or for [`RETRY_PAUSE`], whichever comes first. Returns `false` if `deadline` has
+/// passed, or if the group has stopped.
+pub(crate) async fn wait_before_retry(
+    leadership: &mut watch::Receiver<Leadership>,
+    deadline: Instant,
+) -> bool {
+    let until = deadline.min(Instant::now() + RETRY_PAUSE);
+    let has_stopped = matches!(timeout_at(until, leadership.changed()).await, Ok(Err(_)));
+    !has_stopped && Instant::now() < deadline
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const ME: NodeId = NodeId(1);
     const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
+
+    #[tokio::test(start_paused = true)]
+    async fn stopped_group_is_not_retried() {
+        let (monitor, mut leadership) = watch::channel(Leadership::default());
+        let deadline = Instant::now() + 10 * RETRY_PAUSE;
+        assert!(wait_before_retry(&mut leadership, deadline).await);
+        drop(monitor);
+        assert!(!wait_before_retry(&mut leadership, deadline).await);
+    }
 
     #[test]
     fn tries_leader_then_reachable_voters() {
