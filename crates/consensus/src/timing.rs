@@ -3,7 +3,7 @@
 //! openraft uses the heartbeat interval as the deadline of a heartbeat, so the interval must exceed the round
 //! trip. The leader lease equals the maximum election timeout. It must exceed the interval plus a round trip,
 //! or it would expire between two heartbeats. It must also exceed two intervals: a heartbeat that waits for that of a
-//! read can let the lease lapse for a moment, and openraft skips a heartbeat that is due then.
+//! read can let the lease lapse for a moment, and openraft 0.10.0-alpha.37 skips a heartbeat that is due then.
 
 use std::time::Duration;
 

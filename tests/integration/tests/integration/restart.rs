@@ -52,7 +52,12 @@ async fn restart_preserves_data() {
     dev.start_dev().await.unwrap();
     assert_eq!(dev.at("mci").list_topics().await.expect("answered"), ["kept"]);
     for (payload, receipt) in &receipts {
-        let response = dev.at("mci").receipt(receipt).await.expect("answered");
+        // After a kill, a store may have to receive its last order events again.
+        let response = eventually(WAIT, "the receipt to be resolved", async || {
+            let response = dev.at("mci").receipt(receipt).await.expect("answered");
+            (response.state() != ReceiptState::Pending).then_some(response)
+        })
+        .await;
         assert_eq!(response.state(), ReceiptState::Ordered, "{payload}");
         assert_eq!(&before[&response.message_id], payload);
     }
