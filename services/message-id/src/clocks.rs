@@ -75,7 +75,7 @@ impl Clocks {
 
     /// Like [`Self::agreed_ms`], for all message-id nodes.
     pub(crate) fn cluster_ms(&self) -> u64 {
-        self.agreed_among(self.ctx.map().nodes.iter().filter(|node| node.role == Role::MessageId))
+        self.agreed_among(self.ctx.map().nodes_of(Role::MessageId))
     }
 
     /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.

@@ -389,5 +389,6 @@ mod tests {
         let age_ms = ms(READING_AGE_MAX);
         assert_eq!(both(after(age_ms)), [Some(NOW + age_ms), Some(NOW + 7 + age_ms)]);
         assert_eq!(both(after(age_ms + 1)), [Some(NOW + age_ms + 1), None]);
+        assert_eq!(both(after(2 * age_ms)), [None, None]);
     }
 }
