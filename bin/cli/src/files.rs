@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +98,7 @@ async fn read_inline(client: &Client, topic: &str, id: u64) -> Result<Bytes, Fai
     Ok(found.message.unwrap_or_default().payload)
 }
 
-/// A file that is written under a temporary name, and removed unless it is finished.
+/// A file that is written under a temporary name, and removed unless it is finished. Only its owner can read it.
 ///
 /// A device, pipe or symbolic link is written directly, because renaming a file over it would destroy it.
 pub(crate) struct Output<'a> {
@@ -111,7 +111,17 @@ impl<'a> Output<'a> {
     pub(crate) fn create(path: &'a Path) -> io::Result<Self> {
         let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
         let temporary = (!is_special).then(|| path.with_added_extension("part"));
-        Ok(Self { file: File::create(temporary.as_deref().unwrap_or(path))?, path, temporary })
+        let mut options = File::options();
+        options.write(true).mode(0o600);
+        let file = match &temporary {
+            Some(temporary) => {
+                // A file that is already there would keep its mode and its owner.
+                let _ = std::fs::remove_file(temporary);
+                options.create_new(true).open(temporary)?
+            }
+            None => options.create(true).truncate(true).open(path)?,
+        };
+        Ok(Self { file, path, temporary })
     }
 
     pub(crate) fn file(&self) -> &File {

@@ -1,7 +1,10 @@
 //! Access to the objects under one URL or directory.
 
-use std::fmt;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -26,6 +29,8 @@ const CHECK_OBJECT: &str = "create-only-check";
 pub struct Location {
     name: String,
     store: Arc<dyn ObjectStore>,
+    /// Set if the location is a directory.
+    directory: Option<PathBuf>,
 }
 
 impl Location {
@@ -42,11 +47,33 @@ impl Location {
             location: location.to_owned(),
             problem: problem.to_string(),
         })?;
-        Ok(Self::new(location, store))
+        let directory = to_url(location)
+            .ok()
+            .filter(|url| url.scheme() == "file")
+            .and_then(|url| url.to_file_path().ok());
+        Ok(Self { directory, ..Self::new(location, store) })
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
-        Self { name: name.to_owned(), store }
+        Self { name: name.to_owned(), store, directory: None }
+    }
+
+    /// Writes an object. In a directory, only the owner can read it.
+    async fn write(&self, name: &str, content: Bytes, mode: PutMode) -> object_store::Result<()> {
+        let file = self.directory.as_ref().map(|directory| directory.join(name));
+        // The store creates files and directories with the default modes.
+        if let Some(parent) = file.as_ref().and_then(|file| file.parent()) {
+            create_private_directory(parent).map_err(|error| object_store::Error::Generic {
+                store: "LocalFileSystem",
+                source: format!("cannot create {}: {error}", parent.display()).into(),
+            })?;
+        }
+        self.store.put_opts(&name.into(), content.into(), mode.into()).await?;
+        if let Some(file) = file {
+            // Some network file systems have no modes.
+            let _ = fs::set_permissions(file, Permissions::from_mode(0o600));
+        }
+        Ok(())
     }
 
     /// Fails unless the store rejects a create-only write of an existing object.
@@ -58,8 +85,8 @@ impl Location {
 
     /// Writes an object unless it exists. Returns whether this request wrote it.
     pub(crate) async fn create(&self, name: &str, content: Vec<u8>) -> Result<bool, Error> {
-        match self.store.put_opts(&name.into(), content.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
+        match self.write(name, content.into(), PutMode::Create).await {
+            Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
@@ -82,7 +109,7 @@ impl Location {
         content: Bytes,
     ) -> Result<ObjectReference, Error> {
         let object = ObjectReference::new(number, kind, &content);
-        self.store.put(&object.name.as_str().into(), content.into()).await?;
+        self.write(&object.name, content, PutMode::Overwrite).await?;
         Ok(object)
     }
 
@@ -130,17 +157,27 @@ impl Location {
     }
 }
 
+/// Durably creates a directory and its missing ancestors, which only the owner can enter.
+fn create_private_directory(directory: &std::path::Path) -> io::Result<()> {
+    let missing: Vec<_> = directory.ancestors().take_while(|path| !path.exists()).collect();
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    missing.iter().filter_map(|path| path.parent()).try_for_each(|parent| File::open(parent)?.sync_all())
+}
+
+fn to_url(location: &str) -> Result<Url, Box<dyn std::error::Error>> {
+    if location.contains("://") {
+        return Ok(Url::parse(location)?);
+    }
+    let path = fs::canonicalize(location).or_else(|_| std::path::absolute(location))?;
+    // Parsing the URL again resolves `..` in the path of a directory that does not exist yet.
+    Ok(Url::parse(Url::from_file_path(path).map_err(|()| "the path is invalid")?.as_str())?)
+}
+
 fn open_store(
     location: &str,
     variables: impl Iterator<Item = (String, String)>,
 ) -> Result<Arc<dyn ObjectStore>, Box<dyn std::error::Error>> {
-    let url = if location.contains("://") {
-        Url::parse(location)?
-    } else {
-        let path = std::fs::canonicalize(location).or_else(|_| std::path::absolute(location))?;
-        // Parsing the URL again resolves `..` in the path of a directory that does not exist yet.
-        Url::parse(Url::from_file_path(path).map_err(|()| "the path is invalid")?.as_str())?
-    };
+    let url = to_url(location)?;
     match url.scheme() {
         "file" if url.host().is_some() => Err("a file URL starts with file:///".into()),
         "file" => {

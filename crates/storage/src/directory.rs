@@ -17,7 +17,8 @@ mod fingerprint;
 mod identity;
 mod sequence;
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -263,10 +264,12 @@ pub(crate) fn mark_corrupt(directory: &Path, why: &str) {
 
 /// Creates a folder and its ancestors, and fsyncs their parents. Otherwise a power cut could lose the folder
 /// together with the fsynced files in it.
+///
+/// Only the owner can enter the new folders, because RocksDB creates its files with the default mode.
 pub(crate) fn create_durably(folder: &Path) -> std::io::Result<()> {
     let missing: Vec<_> =
         folder.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists()).collect();
-    fs::create_dir_all(folder)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     for parent in missing.iter().filter_map(|path| path.parent()) {
         let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
         File::open(parent)?.sync_all()?;

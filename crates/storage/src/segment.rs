@@ -14,7 +14,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, ErrorKind, IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -158,7 +158,7 @@ impl SegmentFolder {
     /// Opens a segment for appending at `end`, and cuts off any bytes after that. Creates the segment if necessary.
     /// The file and its first `end` bytes are durable afterwards.
     pub(crate) fn append_to(&self, segment: u32, end: u32) -> io::Result<SegmentWriter> {
-        let file = File::options().append(true).create(true).open(self.path(segment))?;
+        let file = File::options().append(true).create(true).mode(0o600).open(self.path(segment))?;
         file.set_len(end.into())?;
         file.sync_all()?;
         File::open(&self.0)?.sync_all()?;
