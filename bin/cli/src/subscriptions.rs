@@ -162,7 +162,7 @@ fn format_options(mut options: SubscriptionOptions) -> String {
     options.filter.clear();
     let mut text = options.summary(|time| humantime::format_duration(time).to_string());
     for (name, value) in &options.labels {
-        text += &format!(", label {name}={value}");
+        text += &format!(", label {}={}", output::escape(name), output::escape(value));
     }
     text
 }

@@ -32,6 +32,10 @@ pub const IMMUTABLE: &[&str] = &["filter", "key_delivery"];
 /// The name under which [`SubscriptionOptions::describe`] lists the dead-letter policy.
 pub const DEAD_LETTERS: &str = "dead letters";
 
+/// The start of the year 10000, in milliseconds since the Unix epoch. Later timestamps have no JSON form, and the
+/// protobuf libraries of clients cannot convert them.
+const TIMESTAMP_END_MS: u64 = 253_402_300_800_000;
+
 impl SubscriptionOptions {
     /// Validates the options, and returns them in the form in which equivalent options are equal: with their defaults,
     /// and with times in whole milliseconds. Does not check the syntax of the filter.
@@ -152,8 +156,8 @@ impl StartPosition {
         match self.at {
             Some(At::MessageId(0)) => Err(invalid(format!("{field}.message_id"), "must be at least 1")),
             Some(At::Time(time)) => match timestamp::to_ms(&time) {
-                Some(ms) => Ok(Some(At::Time(timestamp::from_ms(ms)))),
-                None => Err(invalid(format!("{field}.time"), timestamp::INVALID)),
+                Some(ms) if ms < TIMESTAMP_END_MS => Ok(Some(At::Time(timestamp::from_ms(ms)))),
+                _ => Err(invalid(format!("{field}.time"), timestamp::INVALID)),
             },
             at => Ok(at),
         }
@@ -258,6 +262,13 @@ mod tests {
              filter attributes:a, processing time at most 2 h, deleted after 5.5 s without use, keys one at a time"
         );
         assert_eq!(normalized.clone().normalize().unwrap(), normalized);
+    }
+
+    #[test]
+    fn start_time_must_have_a_json_form() {
+        let start = |ms| StartPosition { at: Some(At::Time(timestamp::from_ms(ms))) }.normalize("start");
+        assert!(start(TIMESTAMP_END_MS - 1).is_ok());
+        assert!(start(TIMESTAMP_END_MS).unwrap_err().message().starts_with("start.time "));
     }
 
     #[test]

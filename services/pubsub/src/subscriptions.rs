@@ -253,7 +253,8 @@ impl Subscriptions {
     fn to_resource(&self, subscription: v1::Subscription) -> pubsub::Subscription {
         let options = subscription.options.unwrap_or_default();
         let (properties, mut labels) = (properties(&options), options.labels);
-        let retention = labels.get(RETENTION_LABEL).and_then(|text| text.parse().ok());
+        // The native API can store any text in this label.
+        let retention = labels.get(RETENTION_LABEL).and_then(|text| text.parse().ok()).filter(is_retention);
         let retain_acked_messages = labels.contains_key(RETAIN_ACKED_LABEL);
         labels.retain(|name, _| !name.starts_with(LABEL_PREFIX));
         let topic = |name: String| self.names.topic_resource(&name).unwrap_or(name);
@@ -314,13 +315,18 @@ fn to_retry(policy: pubsub::RetryPolicy) -> Result<v1::RetryPolicy, Status> {
     Ok(v1::RetryPolicy { min: Some(min), max: Some(max) })
 }
 
+/// Returns whether `time` is a valid `message_retention_duration`.
+fn is_retention(time: &prost_types::Duration) -> bool {
+    to_std(*time).is_some() && time.seconds <= EXPIRATION_DEFAULT.seconds
+}
+
 /// Returns the subscription's own labels, and those that store its fields.
 fn to_labels(subscription: &pubsub::Subscription) -> Result<BTreeMap<String, String>, Status> {
     if subscription.labels.keys().any(|name| name.starts_with(LABEL_PREFIX)) {
         return Err(invalid("labels", format!("must not have a name that starts with {LABEL_PREFIX}")));
     }
     let retention = subscription.message_retention_duration.filter(|time| *time != RETENTION_DEFAULT);
-    if retention.is_some_and(|time| to_std(time).is_none() || time.seconds > EXPIRATION_DEFAULT.seconds) {
+    if retention.is_some_and(|time| !is_retention(&time)) {
         return Err(invalid("message_retention_duration", "must be from 0 to 31 days"));
     }
     let flag = |is_set: bool| is_set.then(|| "true".to_owned());
