@@ -106,7 +106,7 @@ class Manifests(unittest.TestCase):
         common = {"auth": {"issuers": issuers}, "limits": {"count": 10_000_000, "share": 0.5, "on": True}}
         nyc = render("nyc", json.dumps({"config": common, "roles": {"pop": {"config": {"limits": {"count": 0, "on": False}}}}}))
         push, pop = (nyc.config(*workload(nyc, role)[1:]) for role in ("push", "pop"))
-        self.assertEqual(push["auth"], {"issuers": issuers, "jwks-file": f"{rules.CERTS}/jwks.json"})
+        self.assertEqual(push["auth"], {"issuers": issuers, "jwks-file": f"{rules.CERTS}/jwks.json", "trust-forwarded-for": True})
         # In JSON, because Python considers 1 and 1.0 equal.
         self.assertEqual(json.dumps(push["limits"]), '{"count": 10000000, "on": true, "share": 0.5}')
         self.assertEqual(json.dumps(pop["limits"]), '{"count": 0, "on": false, "share": 0.5}')

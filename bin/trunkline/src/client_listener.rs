@@ -6,10 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
-use trunkline_rpc::{Process, Router};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Router;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
-    Audience, BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Routes, in_process,
+    Audience, BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Policies, Routes, in_process,
 };
 use trunkline_types::Role;
 
@@ -29,6 +30,7 @@ pub(crate) struct ClientListener {
 #[derive(Debug)]
 pub(crate) struct ClientRoutes {
     routes: Routes,
+    policies: Policies,
     roles: Vec<Role>,
     routers: Mutex<BTreeMap<Role, Router>>,
     ready: Mutex<BTreeMap<Role, ReadyCheck>>,
@@ -54,10 +56,12 @@ impl ClientListener {
         os_process: OsProcess,
     ) -> Result<Self, BindError> {
         let bound = BoundSocket::bind(address).await?;
-        let protection = env.protection(roles[0], Audience::Principals);
+        let policies = Policies::default();
+        let protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         let routes = crate::gateways::starting_routes();
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
+            policies,
             roles,
             routers: Mutex::default(),
             ready: Mutex::default(),
@@ -97,9 +101,11 @@ impl ClientListener {
 
 impl ClientRoutes {
     /// Registers the public methods of a node that has started or restarted. The handlers run in the node's
-    /// `process` and are cancelled with it.
-    pub(crate) fn register(&self, role: Role, public: Router, ready: ReadyCheck, process: &Process) {
+    /// process and are cancelled with it.
+    pub(crate) fn register(&self, node: &NodeContext, public: Router, ready: ReadyCheck) {
         assert_eq!(public.undeclared(), None, "a public method needs a declaration");
+        let (role, process) = (node.identity.role, &node.process);
+        self.policies.follow(role, node.map.clone());
         self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
         let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);
         routers.insert(role, public.map(|_, handler| in_process(handler, process.clone())));

@@ -218,6 +218,8 @@ impl Cluster {
             newest_map: None,
             audit: certs.is_some().then(AuditLog::default),
             security: certs.as_ref().map(DevCerts::load).transpose()?.map(Arc::new),
+            // Containers of Docker Desktop reach the loopback interface by this name.
+            hosts: Arc::from(["host.docker.internal".to_owned()]),
         };
         env.start_security();
         let (embedded, client_listeners) = EmbeddedNodes::start(&layout, env.clone()).await?;

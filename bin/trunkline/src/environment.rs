@@ -55,6 +55,8 @@ pub(crate) struct Environment {
     pub(crate) audit: Option<AuditLog>,
     /// `None` if the process has no certificate.
     pub(crate) security: Option<Arc<ProcessSecurity>>,
+    /// The setting `console.hosts`.
+    pub(crate) hosts: Arc<[String]>,
     /// The credentials with which a probe calls the client listeners.
     pub(crate) probe_credentials: Credentials,
 }
@@ -77,7 +79,7 @@ impl Environment {
     /// Returns the protection of a listener that presents the certificate of `role`.
     pub(crate) fn protection(&self, role: Role, audience: Audience) -> Protection {
         let security = self.security.as_ref().map(|security| Arc::new(security.listener(role, audience)));
-        Protection { audit: self.audit.clone(), security }
+        Protection { audit: self.audit.clone(), security, hosts: self.hosts.clone() }
     }
 
     /// Returns the network on which a caller in `datacenter` reaches nodes, with the certificate of `role`.

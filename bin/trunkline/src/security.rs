@@ -106,6 +106,7 @@ pub(crate) struct ProcessSecurity {
     tokens: TokenVerifier,
     mode: TlsMode,
     anonymous_metrics: bool,
+    trusts_forwarded_for: bool,
     plaintext_connections: Gauge,
 }
 
@@ -119,8 +120,14 @@ impl ProcessSecurity {
         key_cache: Option<&Path>,
     ) -> Result<Self, StartupError> {
         let tokens = TokenVerifier::new(auth, cluster, key_cache).map_err(StartupError::new)?;
-        let anonymous_metrics = auth.anonymous_metrics;
-        Ok(Self { certificates, tokens, mode, anonymous_metrics, plaintext_connections: Gauge::default() })
+        Ok(Self {
+            certificates,
+            tokens,
+            mode,
+            anonymous_metrics: auth.anonymous_metrics,
+            trusts_forwarded_for: auth.trust_forwarded_for,
+            plaintext_connections: Gauge::default(),
+        })
     }
 
     /// Starts the tasks that reload the certificates and keys.
@@ -164,6 +171,7 @@ impl ProcessSecurity {
             audience,
             allows_plaintext: self.mode != TlsMode::Require,
             anonymous_metrics: self.anonymous_metrics,
+            trusts_forwarded_for: self.trusts_forwarded_for,
             plaintext_connections: self.plaintext_connections.clone(),
         }
     }

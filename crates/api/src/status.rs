@@ -134,6 +134,11 @@ pub fn deadline_exceeded() -> Status {
     Status::deadline_exceeded("no response before the deadline")
 }
 
+/// Returns `CANCELLED` for the audit record of a call that has ended without an outcome.
+pub fn cancelled() -> Status {
+    Status::cancelled("the call was cancelled or has timed out; it may have taken effect")
+}
+
 /// Returns a `NOT_FOUND` error with `message`, for a resource that does not exist.
 pub fn not_found(message: impl Into<String>) -> Status {
     with_info(Code::NotFound, message, reason::NOT_FOUND)

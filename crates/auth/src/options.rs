@@ -20,8 +20,12 @@ pub struct Options {
     pub jwks_file: Option<PathBuf>,
     /// The principals that have every permission without a grant.
     pub superusers: Vec<String>,
-    /// Whether the admin listener serves `/metrics` to callers without credentials.
+    /// Whether the admin listener serves `/metrics` to callers without credentials. They see no names of topics or
+    /// consumers.
     pub anonymous_metrics: bool,
+    /// Whether the audit log and the lists of a subscription's clients use the address in the `x-forwarded-for` header of
+    /// a client's call. Set it only if the client listener is reachable only through a proxy that sets this header.
+    pub trust_forwarded_for: bool,
     /// The external identity providers whose tokens are accepted. Each is a table with the keys `name`, `issuer`
     /// and `audience`, and optionally `jwks-file`, `jwks-url`, `ca` and `subject-claim`.
     pub issuers: Vec<IssuerOptions>,
@@ -60,6 +64,7 @@ impl Default for Options {
             jwks_file: None,
             superusers: vec![ADMIN_PRINCIPAL.into()],
             anonymous_metrics: false,
+            trust_forwarded_for: false,
             issuers: Vec::new(),
         }
     }

@@ -18,8 +18,16 @@ pub struct Caller {
     pub authentication: Authentication,
     /// The remote address of the connection. `None` for a call within the process.
     pub address: Option<SocketAddr>,
-    /// The last address in the `x-forwarded-for` header. A proxy sets it, but so can any client.
+    /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
     pub forwarded_for: Option<IpAddr>,
+    /// The audit record of the call. `None` unless every call of its method gets one.
+    pub record: Option<Arc<dyn AuditRecord>>,
+}
+
+/// The audit record of a call in progress.
+pub trait AuditRecord: fmt::Debug + Send + Sync {
+    /// Adds `fields` such as `topic=orders` to the record's resource, unless it has them.
+    fn add(&self, fields: &str);
 }
 
 /// The identity that a caller has proved.
@@ -42,7 +50,7 @@ impl Caller {
 
     /// Creates a caller without an address.
     pub const fn new(authentication: Authentication) -> Self {
-        Self { authentication, address: None, forwarded_for: None }
+        Self { authentication, address: None, forwarded_for: None, record: None }
     }
 
     /// Returns the principal, if the caller is an authenticated client.
@@ -56,6 +64,14 @@ impl Caller {
     /// Returns whether the caller is a node whose certificate does not name `role`.
     pub fn is_node_without(&self, role: Role) -> bool {
         matches!(&self.authentication, Authentication::Node(roles) if roles.split(',').all(|name| name != role.as_str()))
+    }
+
+    /// Adds a resource that the request does not name to the audit record of the call, if it has one. Call this before
+    /// the change, because the call can be cancelled at any time. See [`target`](crate::declaration::target).
+    pub fn add_to_record(&self, fields: impl FnOnce() -> String) {
+        if let Some(record) = &self.record {
+            record.add(&fields());
+        }
     }
 
     /// Writes an audit record. `action` is a method such as `TopicService/DeleteTopic`, and `resource` describes its

@@ -1,11 +1,12 @@
 //! The properties that a method declares where it is registered: its limits, its permission and its audit record.
 //!
 //! A listener applies the [`Limits`] and the [`Audit`] rule. The [`Router`](crate::Router) checks [`Needs`], so that
-//! the check also applies to the calls of gateways.
+//! the check also applies to the calls of gateways. Before a listener reads a request, it rejects a principal that has
+//! the needed permission on no topic at all.
 
 use std::fmt::Debug;
 
-use prost::Message;
+use trunkline_api::v1::SubscriptionOptions;
 use trunkline_api::{Status, entries};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -13,8 +14,8 @@ use trunkline_types::limits::{FRAME_BYTES_MAX, NAME_BYTES_MAX};
 
 use crate::caller::Caller;
 
-/// The largest request that [`all_fields`] describes.
-const ALL_FIELDS_BYTES_MAX: usize = 16 << 10;
+/// The longest value that [`target`] keeps. No valid name is longer, even with the path that a gateway puts before it.
+const VALUE_BYTES_MAX: usize = 2 * NAME_BYTES_MAX;
 
 /// The limits, the permission and the audit record of a method whose request is `Q`.
 #[derive(Debug)]
@@ -102,8 +103,8 @@ pub enum Backpressure {
 /// The permission that the caller of a method needs.
 #[derive(Debug)]
 pub enum Needs<Q> {
-    /// Nothing beyond the listener's own check. The client listener accepts every principal, the admin listener only
-    /// administrators, and an internal listener the roles in the role table.
+    /// Nothing beyond the listener's own check. The client listener accepts every principal with a grant, the admin
+    /// listener only administrators, and an internal listener the roles in the role table.
     Listener,
     /// The admin permission.
     Admin,
@@ -111,8 +112,33 @@ pub enum Needs<Q> {
     /// unary methods.
     Topic(Permission, fn(&Q) -> Result<TopicName, Status>),
     /// The handler checks permissions itself, for example on several topics or for as long as it runs. The handler of a
-    /// gateway does so by calling other methods.
+    /// gateway does so by calling other methods. Any permission may be enough.
     Handler,
+    /// Like `Handler`, but no call succeeds without one of these permissions.
+    OneOf(&'static [Permission]),
+}
+
+impl<Q> Needs<Q> {
+    /// The handler checks the push permission.
+    pub const PUSH: Self = Self::OneOf(&[Permission::Push]);
+    /// The handler checks the consume permission.
+    pub const CONSUME: Self = Self::OneOf(&[Permission::Consume]);
+    /// The handler checks the manage permission.
+    pub const MANAGE: Self = Self::OneOf(&[Permission::Manage]);
+    /// The handler accepts the consume or the manage permission.
+    pub const CONSUME_OR_MANAGE: Self = Self::OneOf(&[Permission::Consume, Permission::Manage]);
+
+    /// See [`Route::permissions`](crate::Route::permissions).
+    pub(crate) fn permissions(&self) -> &'static [Permission] {
+        match self {
+            Self::Listener | Self::Handler => &[],
+            Self::Topic(Permission::Push, _) => &[Permission::Push],
+            Self::Topic(Permission::Consume, _) => &[Permission::Consume],
+            Self::Topic(Permission::Manage, _) => &[Permission::Manage],
+            Self::Topic(Permission::Admin, _) | Self::Admin => &[Permission::Admin],
+            Self::OneOf(permissions) => permissions,
+        }
+    }
 }
 
 /// Decides whether a server accepts the calls of clients, and checks their permissions.
@@ -142,16 +168,13 @@ pub enum Audit<Q> {
     /// Only the calls that are denied.
     Denials,
     /// Every call. The function returns its target, such as `topic=orders`, which must contain no secret or payload.
-    /// Only for unary methods.
+    /// If a gateway calls the method, the target is added to the record of the gateway's call. Only for unary methods.
     Target(fn(&Q) -> String),
 }
 
-/// Returns all fields of a request that holds no secret, as the target of an audit record. A request above 16 KiB has no
-/// target.
-pub fn all_fields(request: &(impl Message + Debug)) -> String {
-    if request.encoded_len() > ALL_FIELDS_BYTES_MAX {
-        return String::new();
-    }
+/// Returns all fields of a request that holds no secret, as the target of an audit record. Only for methods of
+/// administrators, because the result has no size limit.
+pub fn all_fields(request: &impl Debug) -> String {
     let text = format!("{request:?}");
     text.split_once(" { ").and_then(|(_, fields)| fields.strip_suffix(" }")).unwrap_or_default().to_owned()
 }
@@ -159,7 +182,7 @@ pub fn all_fields(request: &(impl Message + Debug)) -> String {
 /// Returns `name=value`, for the target of an audit record. A long value is truncated, and one that could be mistaken
 /// for several fields is quoted.
 pub fn target(name: &str, value: &str) -> String {
-    let value = &value[..value.floor_char_boundary(NAME_BYTES_MAX)];
+    let value = &value[..value.floor_char_boundary(VALUE_BYTES_MAX)];
     let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"=".contains(&byte));
     if is_plain { format!("{name}={value}") } else { format!("{name}={value:?}") }
 }
@@ -167,6 +190,20 @@ pub fn target(name: &str, value: &str) -> String {
 /// Returns the target of an audit record about a subscription, such as `topic=orders consumer=billing`.
 pub fn subscription_target(topic: &str, consumer: &str) -> String {
     format!("{} {}", target("topic", topic), target("consumer", consumer))
+}
+
+/// Like [`subscription_target`], and adds the dead-letter topic in `options`, if there is one.
+pub fn new_subscription_target(topic: &str, consumer: &str, options: Option<&SubscriptionOptions>) -> String {
+    let subscription = subscription_target(topic, consumer);
+    match options.and_then(|options| options.dead_letter.as_ref()) {
+        Some(policy) => format!("{subscription} {}", dead_letter_target(&policy.topic)),
+        None => subscription,
+    }
+}
+
+/// Returns the part of a target that names a dead-letter topic.
+pub fn dead_letter_target(topic: &str) -> String {
+    target("dead_letter_topic", topic)
 }
 
 #[cfg(test)]
@@ -179,12 +216,12 @@ mod tests {
     fn targets_are_quoted_and_bounded() {
         assert_eq!(subscription_target("orders", "billing"), "topic=orders consumer=billing");
         assert_eq!(target("topic", "a consumer=b\n"), r#"topic="a consumer=b\n""#);
-        assert!(target("topic", &"é".repeat(10_000)).len() < 2 * NAME_BYTES_MAX);
+        assert!(target("topic", &"é".repeat(10_000)).len() < 2 * VALUE_BYTES_MAX);
     }
 
     #[test]
-    fn all_fields_of_a_small_request_are_its_target() {
+    fn all_fields_of_a_request_are_its_target() {
         assert_eq!(all_fields(&DeleteTopicRequest { topic: "sea".into() }), r#"topic: "sea""#);
-        assert_eq!(all_fields(&DeleteTopicRequest { topic: "x".repeat(ALL_FIELDS_BYTES_MAX) }), "");
+        assert!(all_fields(&DeleteTopicRequest { topic: "x".repeat(100_000) }).len() > 100_000);
     }
 }

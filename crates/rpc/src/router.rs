@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, status};
+use trunkline_types::access::Permission;
 
 use crate::budget::{Reservation, ResponseMeter};
 use crate::caller::Caller;
@@ -94,6 +95,9 @@ pub struct Route {
     pub handler: Handler,
     /// The limits that the method has declared.
     pub limits: Limits,
+    /// The permissions of which a principal needs one, on any topic, before its request is read. If it is empty, any
+    /// permission is enough.
+    pub permissions: &'static [Permission],
     /// Set if every call gets an audit record.
     describe: Option<Describe>,
     /// A [`TypedUnary`] or a [`TypedStreaming`].
@@ -158,12 +162,21 @@ impl Router {
         R: Future<Output = Result<A, Status>> + Send + 'static,
     {
         let Declaration { limits, needs, audit } = declaration;
+        let permissions = needs.permissions();
         let check = self.checker(method.path(), needs);
-        let typed: TypedUnary<Q, A> =
-            Arc::new(move |context, request| match check(&context, Some(&request)) {
+        let target = match audit {
+            Audit::Denials => None,
+            Audit::Target(target) => Some(target),
+        };
+        let typed: TypedUnary<Q, A> = Arc::new(move |context: CallContext, request: Q| {
+            if let Some(target) = target {
+                context.caller.add_to_record(|| target(&request));
+            }
+            match check(&context, Some(&request)) {
                 Ok(()) => Box::pin(trace::scope(context.trace.clone(), handler(context, request))),
                 Err(error) => Box::pin(ready(Err(error))),
-            });
+            }
+        });
         let handler = typed.clone();
         let handler = Handler::Unary(Arc::new(move |context, bytes| {
             let handler = handler.clone();
@@ -178,15 +191,12 @@ impl Router {
                 })
             })
         }));
-        let describe: Option<Describe> = match audit {
-            Audit::Denials => None,
-            Audit::Target(describe) => {
-                Some(Arc::new(move |request| Some(describe(&Q::decode(request).ok()?))))
-            }
-        };
+        let describe = target.map(|target| -> Describe {
+            Arc::new(move |request: &[u8]| Some(target(&Q::decode(request).ok()?)))
+        });
         self.with(
             method.path(),
-            Route { handler, limits, describe, typed: Some(Arc::new(typed)), is_declared: true },
+            Route { handler, limits, permissions, describe, typed: Some(Arc::new(typed)), is_declared: true },
         )
     }
 
@@ -210,6 +220,7 @@ impl Router {
         let Declaration { limits, needs, audit } = declaration;
         let needs_request = matches!(needs, Needs::Topic(..)) || !matches!(audit, Audit::Denials);
         assert!(!needs_request && limits.backpressure != Backpressure::Discard, "{method:?} is not unary");
+        let permissions = needs.permissions();
         let check = self.checker(method.path(), needs);
         let typed: TypedStreaming<Q, A> =
             Arc::new(move |context, requests, responses| match check(&context, None) {
@@ -224,7 +235,10 @@ impl Router {
             handler(context, Receiver::new(requests), responses)
         }));
         let typed = Some(Arc::new(typed) as _);
-        self.with(method.path(), Route { handler, limits, describe: None, typed, is_declared: true })
+        self.with(
+            method.path(),
+            Route { handler, limits, permissions, describe: None, typed, is_declared: true },
+        )
     }
 
     /// Returns the check that precedes each call of the method at `path`. A stream has no request yet.
@@ -234,12 +248,12 @@ impl Router {
         needs: Needs<Q>,
     ) -> impl Fn(&CallContext, Option<&Q>) -> Result<(), Status> + Send + Sync + use<Q> {
         let guard = self.guard.clone();
-        assert!(guard.is_some() || matches!(needs, Needs::Listener | Needs::Handler), "{path} needs a guard");
+        assert!(guard.is_some() || !matches!(needs, Needs::Admin | Needs::Topic(..)), "{path} needs a guard");
         move |context, request| {
             let Some(guard) = &guard else { return Ok(()) };
             guard.check_available()?;
             match needs {
-                Needs::Listener | Needs::Handler => Ok(()),
+                Needs::Listener | Needs::Handler | Needs::OneOf(_) => Ok(()),
                 Needs::Admin => guard.check_admin(&context.caller),
                 Needs::Topic(permission, topic) => guard.check_topic(
                     &context.caller,
@@ -325,7 +339,8 @@ impl Router {
 
     /// Calls a unary method without encoding its messages, as the caller of `context` and until its deadline.
     ///
-    /// Permissions and quotas apply. The method's limits and audit rule do not, because the gateway's own call has them.
+    /// Permissions and quotas apply. The method's limits do not, because the gateway's own call has them. The method's
+    /// audit target is added to the record of that call.
     /// A gateway that keeps a large response while it waits must count it with [`CallContext::reserve_response`].
     ///
     /// # Errors

@@ -29,7 +29,7 @@ mod routes;
 mod wan;
 mod wan_dialer;
 
-pub use admission::{Audience, AuditLog, ClientLimits, ClientOptions, Protection, Security};
+pub use admission::{Audience, AuditLog, ClientLimits, ClientOptions, Policies, Protection, Security};
 pub use denials::RetryableDenials;
 pub use handler_task::in_process;
 pub use in_process::{InProcessRegistration, InProcessTransport};

@@ -170,7 +170,9 @@ impl Listener {
         serve: impl Fn(Arc<Connection>, Box<dyn Socket>, oneshot::Receiver<()>) -> F + Clone + Send + 'static,
     ) -> Self {
         let connections = Arc::new(Semaphore::new(CONNECTIONS_PER_LISTENER_MAX as usize));
-        let (draining, open) = (watch::Sender::new(false), Connections::new(process.clone(), limits));
+        let is_secured = protection.security.as_ref().is_some_and(|security| !security.allows_plaintext);
+        let (draining, open) =
+            (watch::Sender::new(false), Connections::new(process.clone(), limits, is_secured));
         let drain = draining.subscribe();
         let serve = move |accepted, connection| {
             supervise(accepted, protection.clone(), connection, drain.clone(), serve.clone())

@@ -23,6 +23,8 @@ pub use change::{InvalidPolicy, LimitChange, PolicyChange};
 /// The principal of the probes. Without a grant, it has every topic permission on [`PROBE_TOPIC_PREFIX`], and it may list
 /// all subscriptions in order to monitor their lag.
 pub const PROBE_PRINCIPAL: &str = "system:probe";
+/// The principal of Prometheus. It sees the names of all topics and consumers in the metrics, and has no other permission.
+pub const METRICS_PRINCIPAL: &str = "system:metrics";
 /// The start of the names of all topics that probes use.
 pub const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
 
@@ -279,6 +281,18 @@ impl AccessPolicy {
         self.scopes(principal).next().is_some()
     }
 
+    /// Returns whether `principal` has one of `permissions` on some topic. An empty list stands for any permission.
+    pub fn allows_somewhere(&self, principal: &Principal, permissions: &[Permission]) -> bool {
+        self.scopes(principal).any(|(granted, _)| {
+            permissions.is_empty() || granted == Permission::Admin || permissions.contains(&granted)
+        })
+    }
+
+    /// Returns whether `principal` may see every name in the metrics.
+    pub fn allows_all_metrics(&self, principal: &Principal) -> bool {
+        principal.name.as_str() == METRICS_PRINCIPAL || self.is_admin(principal)
+    }
+
     /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
     /// with another.
     pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {
@@ -370,6 +384,27 @@ mod tests {
             assert_eq!(allowed, is_allowed, "{name} {permission} {topic}");
         }
         assert!(policy.is_admin(&Principal::new("carol".parse().unwrap(), true)));
+    }
+
+    #[test]
+    fn permission_on_any_prefix_counts_before_the_topic_is_known() {
+        let policy = policy(&[("alice", Push, "orders."), ("root", Admin, "")]);
+        for (name, permissions, is_allowed) in [
+            ("alice", &[][..], true),
+            ("alice", &[Consume, Push][..], true),
+            ("alice", &[Consume, Manage][..], false),
+            ("root", &[Consume][..], true),
+            ("stranger", &[][..], false),
+            (METRICS_PRINCIPAL, &[][..], false),
+            (PROBE_PRINCIPAL, &[Manage][..], true),
+            (PROBE_PRINCIPAL, &[Admin][..], false),
+        ] {
+            assert_eq!(
+                policy.allows_somewhere(&principal(name), permissions),
+                is_allowed,
+                "{name} {permissions:?}"
+            );
+        }
     }
 
     #[test]

@@ -174,8 +174,9 @@ pub const CONNECTIONS_PER_LISTENER_MAX: u32 = 1 << 17;
 /// Default of the setting `clients.calls-max`: the maximum number of concurrent client calls on one listener.
 ///
 /// Four kinds of call each get this many: Push, PushStream, health checks, and all others. Calls that wait for
-/// messages are limited by [`CLIENT_POLLS_MAX`] instead.
-pub const CLIENT_CALLS_MAX: usize = 20_000;
+/// messages are limited by [`CLIENT_POLLS_MAX`] instead. One principal's three quarters exceed the 16,384 pushes that
+/// can wait for other datacenters, so that its LOCAL pushes still pass (I7).
+pub const CLIENT_CALLS_MAX: usize = 24_000;
 /// Default of the setting `clients.polls-max`: the maximum number of concurrent long polls, such as Pop and Read
 /// calls, on one listener. It is twice the planned load of 50,000 concurrent long polls.
 pub const CLIENT_POLLS_MAX: usize = 100_000;

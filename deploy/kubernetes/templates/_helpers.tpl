@@ -138,6 +138,8 @@ volumeMounts:
   "listen" (dict $role (printf "0.0.0.0:%v" $node.port) "admin" "0.0.0.0:7120") }}
 {{- if $node.clients }}
 {{- $_ := set $config.listen "clients" "0.0.0.0:7101" }}
+{{- /* The network policies admit clients only through the edge proxy, which sets this header. */}}
+{{- $_ := set $config.auth "trust-forwarded-for" true }}
 {{- else if eq $role "probe" }}
 {{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "token-file" "/etc/trunkline-certs/token") }}
 {{- else if eq $role "message-id" }}

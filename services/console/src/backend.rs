@@ -15,7 +15,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Verifies `token`, and returns the name of its principal.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED` if the token is invalid, or `UNAVAILABLE` if it cannot be verified at present.
+    /// `UNAUTHENTICATED` if the token is invalid, `PERMISSION_DENIED` if its principal has no grants, or another code if
+    /// the user cannot sign in at present.
     fn authenticate(&self, token: &str) -> Result<String, Status>;
 
     /// Calls the admin API's method at `path` with an encoded request, and returns the encoded response.

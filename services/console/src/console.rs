@@ -13,12 +13,13 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{BoxError, Router};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 use trunkline_api::Status;
 use trunkline_client::Endpoints;
-use trunkline_rpc::Process;
+use trunkline_rpc::budget::counted;
+use trunkline_rpc::{Budget, Process, Reservation};
+use trunkline_types::hash64;
 
 use crate::backend::Backend;
 use crate::lag_history::LagHistory;
@@ -27,7 +28,8 @@ use crate::options::Options;
 use crate::session::{self, Session, Shared};
 use crate::{guard, pages};
 
-/// Requests of signed-in users that are in flight, or whose responses are not sent yet.
+/// Requests of signed-in users that are in flight, or whose responses are not sent yet. One principal may have three
+/// quarters of what the others leave.
 pub(crate) const REQUESTS_MAX: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const FORM_BYTES_MAX: usize = 256 << 10;
@@ -38,11 +40,10 @@ const SIGN_IN_FORM_BYTES_MAX: usize = 16 << 10;
 #[derive(Clone, Debug)]
 pub struct Console {
     shared: Arc<Shared>,
-    hosts: Arc<[String]>,
     /// The routes that need no sign-in.
     public: Router,
     pages: Router,
-    requests: Arc<Semaphore>,
+    requests: Budget,
 }
 
 impl Console {
@@ -64,10 +65,9 @@ impl Console {
             .route("/session/sign-out", post(session::sign_out));
         Ok(Self {
             shared: Arc::new(Shared { endpoints, process, lag_history: LagHistory::default() }),
-            hosts: options.hosts.as_slice().into(),
             public: public.layer(DefaultBodyLimit::max(SIGN_IN_FORM_BYTES_MAX)),
             pages: pages::router().layer(DefaultBodyLimit::max(FORM_BYTES_MAX)),
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            requests: Budget::new(REQUESTS_MAX),
         })
     }
 
@@ -84,7 +84,7 @@ impl Console {
 
     async fn respond(self, backend: Arc<dyn Backend>, request: Request<Body>) -> Response<Bytes> {
         let (mut head, body) = request.into_parts();
-        if let Err(error) = guard::check(&head, backend.needs_token(), &self.hosts) {
+        if let Err(error) = guard::check(&head, backend.needs_token()) {
             return finish(Page::from(error).into_response(), None, None).await;
         }
         let path = head.uri.path();
@@ -97,12 +97,13 @@ impl Console {
             Err(sign_in) => return finish(*sign_in, None, None).await,
         };
         let principal = session.principal().map(str::to_owned);
-        let permit = self.requests.try_acquire_owned().ok();
+        let permit =
+            self.requests.try_reserve(hash64(principal.as_deref().unwrap_or_default().as_bytes()), 1);
         let response = if permit.is_some() {
             head.extensions.insert(session);
             route(self.pages, Request::from_parts(head, body)).await
         } else {
-            let message = format!("the console is serving {REQUESTS_MAX} other requests; try again");
+            let message = "the console is serving too many other requests; try again";
             Page::from(Status::resource_exhausted(message)).into_response()
         };
         finish(response, principal.as_deref(), permit).await
@@ -122,11 +123,7 @@ async fn route(router: Router, request: Request<Body>) -> Response {
 }
 
 /// Puts the frame around a page, and turns a rejection of axum into a page. `permit` lasts until the body has been sent.
-async fn finish(
-    response: Response,
-    principal: Option<&str>,
-    permit: Option<OwnedSemaphorePermit>,
-) -> Response<Bytes> {
+async fn finish(response: Response, principal: Option<&str>, permit: Option<Reservation>) -> Response<Bytes> {
     let (mut head, body) = response.into_parts();
     let mut body = to_bytes(body, usize::MAX).await.unwrap_or_default();
     let rejection =
@@ -137,16 +134,5 @@ async fn finish(
     }
     head.headers.remove(CONTENT_LENGTH);
     guard::add_headers(&mut head.headers);
-    Response::from_parts(head, Bytes::from_owner(CountedBody { body, _permit: permit }))
-}
-
-struct CountedBody {
-    body: Bytes,
-    _permit: Option<OwnedSemaphorePermit>,
-}
-
-impl AsRef<[u8]> for CountedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.body
-    }
+    Response::from_parts(head, counted(body, permit))
 }

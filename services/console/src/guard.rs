@@ -1,7 +1,5 @@
 //! Protects the console from other web sites that are open in the same browser.
 
-use std::net::IpAddr;
-
 use axum::http::header::{self, HeaderName};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
@@ -12,18 +10,13 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
                                        connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// Rejects a request that another site may have caused. `is_secured` is true if it has come over TLS and needs a token.
-pub(crate) fn check(head: &Parts, is_secured: bool, hosts: &[String]) -> Result<(), Status> {
+/// The listener has already checked the host name.
+pub(crate) fn check(head: &Parts, is_secured: bool) -> Result<(), Status> {
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok());
     let authority = head.uri.authority().cloned().or_else(|| header("host")?.parse::<Authority>().ok());
     let Some(authority) = authority else {
         return Err(Status::invalid_argument("the request has no valid Host header"));
     };
-    // DNS rebinding makes another site's name point here. That site gets no cookie, so it matters only without sign-in.
-    if !is_secured && !is_known_host(authority.host(), hosts) {
-        return Err(Status::permission_denied(
-            "this host name is not in the setting `console.hosts`; add it there, or use an IP address or localhost",
-        ));
-    }
     // Scripts cannot set either header. Browsers send the first only to localhost and over TLS, and the second always.
     let is_same_origin = match header("sec-fetch-site") {
         Some(site) => site == "same-origin",
@@ -36,12 +29,6 @@ pub(crate) fn check(head: &Parts, is_secured: bool, hosts: &[String]) -> Result<
         return Err(Status::permission_denied("the form was not sent from a page of this console"));
     }
     Ok(())
-}
-
-fn is_known_host(host: &str, hosts: &[String]) -> bool {
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || host.eq_ignore_ascii_case("localhost")
-        || hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
 }
 
 /// Adds the headers that every response has.

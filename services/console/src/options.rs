@@ -17,8 +17,8 @@ pub struct Options {
     pub endpoints: String,
     /// The CAs that sign the certificates of `endpoints`, as a PEM file. Defaults to `probe.ca`, or else to `tls.ca`.
     pub ca: Option<PathBuf>,
-    /// The DNS names at which browsers may open the console without authentication. IP addresses and `localhost` are
-    /// always allowed. This prevents DNS rebinding attacks. It has no effect on users who sign in with a token.
+    /// The DNS names by which callers without TLS may use the console, `/metrics` and the REST API. IP addresses and
+    /// `localhost` are always allowed. This prevents DNS rebinding attacks. It also applies if the console is turned off.
     pub hosts: Vec<String>,
 }
 

@@ -59,7 +59,7 @@ impl Session {
         let Some(token) = cookie(head) else { return Err(Box::new(sign_in_page(next, None))) };
         match backend.authenticate(token) {
             Ok(name) => Ok(Self { backend, shared, token: Some(token.to_owned()), principal: Some(name) }),
-            Err(error) if error.code() == Code::Unauthenticated => {
+            Err(error) if matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied) => {
                 let page = sign_in_page(next, Some(error.message()));
                 Err(Box::new(([(SET_COOKIE, expired_cookie())], page).into_response()))
             }

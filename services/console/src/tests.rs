@@ -63,8 +63,7 @@ impl Backend for Fake {
 }
 
 fn console() -> Console {
-    let options = Options { hosts: vec!["ops.example".to_owned()], ..Options::default() };
-    Console::new(&options, "nyc", SimulatedProcess::standalone(1).process()).unwrap()
+    Console::new(&Options::default(), "nyc", SimulatedProcess::standalone(1).process()).unwrap()
 }
 
 fn get(path: &str) -> Builder {
@@ -79,25 +78,6 @@ async fn send(backend: &Fake, request: Builder, body: &str) -> Response<String> 
     let response =
         console().handle(backend.clone(), request.body(Body::from(body.to_owned())).unwrap()).await;
     response.map(|body| String::from_utf8(body.to_vec()).unwrap())
-}
-
-#[tokio::test]
-async fn unknown_host_names_are_rejected_without_authentication() {
-    for (host, is_secured, expected) in [
-        ("127.0.0.1:7120", false, 200),
-        ("[::1]:7120", false, 200),
-        ("OPS.example", false, 200),
-        ("attacker.example:7120", false, 403),
-        ("localhost.attacker.example", false, 403),
-        ("any.example", true, 401),
-    ] {
-        let backend = Fake { is_secured, ..Fake::default() };
-        assert_eq!(
-            send(&backend, Request::get("/").header("host", host), "").await.status(),
-            expected,
-            "{host}"
-        );
-    }
 }
 
 #[tokio::test]
@@ -167,16 +147,20 @@ async fn bad_requests_get_an_error_page() {
 }
 
 #[tokio::test]
-async fn unsent_responses_count_toward_the_request_limit() {
+async fn unsent_responses_count_toward_the_share_of_their_principal() {
     let console = console();
-    let request = || console.handle(Fake::default(), get("/").body(Body::empty()).unwrap());
+    let request = |is_secured| {
+        let request = get("/slos").header("cookie", format!("__Host-trunkline-token={TOKEN}"));
+        console.handle(Fake { is_secured, ..Fake::default() }, request.body(Body::empty()).unwrap())
+    };
     let mut unsent = Vec::new();
-    for _ in 0..REQUESTS_MAX {
-        unsent.push(request().await);
+    for _ in 0..REQUESTS_MAX * 3 / 4 {
+        unsent.push(request(true).await);
     }
-    assert_eq!(request().await.status(), 429);
+    assert_eq!(request(true).await.status(), 429);
+    assert_eq!(request(false).await.status(), 200, "another user has room");
     unsent.pop();
-    assert_eq!(request().await.status(), 200);
+    assert_eq!(request(true).await.status(), 200);
 }
 
 #[tokio::test]

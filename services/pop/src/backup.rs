@@ -18,7 +18,7 @@ use trunkline_api::v1;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::services::BackupService;
-use trunkline_rpc::declaration::{subscription_target, target};
+use trunkline_rpc::declaration::{new_subscription_target, target};
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 
 use self::restore::Restorer;
@@ -54,6 +54,22 @@ fn name_of(reference: Option<&v1::TopicReference>) -> &str {
     reference.map_or("", |reference| &reference.name)
 }
 
+fn begin_restore_target(request: &v1::BeginRestoreRequest) -> String {
+    let v1::TopicRestore { source_cluster_id, source_topic_id, .. } = request.restore.unwrap_or_default();
+    let topic = target("topic", &request.topic);
+    format!("{topic} source_cluster={source_cluster_id:016x} source_topic_id={source_topic_id}")
+}
+
+fn restore_subscription_target(request: &v1::RestoreSubscriptionRequest) -> String {
+    let topic = name_of(request.topic.as_ref());
+    let Some(saved) = &request.subscription else { return target("topic", topic) };
+    let subscription = new_subscription_target(topic, &saved.consumer, saved.options.as_ref());
+    match saved.dead_letter_owner.as_str() {
+        "" => subscription,
+        owner => format!("{subscription} {}", target("dead_letter_owner", owner)),
+    }
+}
+
 const fn admin<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
     Declaration::new(limits, Needs::Admin, audit)
 }
@@ -70,16 +86,9 @@ impl BackupService for BackupServer {
     const READ_SAVED_MESSAGES: Declaration<v1::ReadSavedMessagesRequest> =
         admin(Limits::BULK_READ, Audit::Denials);
     const BEGIN_RESTORE: Declaration<v1::BeginRestoreRequest> =
-        admin(Limits::SHORT, Audit::Target(|r| target("topic", &r.topic)));
-    const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> = admin(
-        Limits::SHORT,
-        Audit::Target(|r| {
-            subscription_target(
-                name_of(r.topic.as_ref()),
-                r.subscription.as_ref().map_or("", |saved| &saved.consumer),
-            )
-        }),
-    );
+        admin(Limits::SHORT, Audit::Target(begin_restore_target));
+    const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> =
+        admin(Limits::SHORT, Audit::Target(restore_subscription_target));
     const RESTORE_PRODUCERS: Declaration<v1::RestoreProducersRequest> = admin(Limits::SHORT, Audit::Denials);
     const RESTORE_MESSAGES: Declaration<v1::RestoreMessagesRequest> = admin(Limits::SHORT, Audit::Denials);
     const RESTORE_LARGE_MESSAGE: Declaration<v1::RestoreLargeMessageRequest> =

@@ -1,6 +1,6 @@
 //! The gRPC services of a pop server: `PopService` for clients, and `PopPeerService` for other pop servers.
 //!
-//! Each method validates its request and passes it to a handler. A method that declares [`Needs::Handler`] also checks the
+//! Each method validates its request and passes it to a handler. Unless a method declares [`Needs::Topic`], it also checks the
 //! caller's permission, here or in that handler. A [`PopError`] becomes a gRPC status when the method returns.
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService, PopService};
-use trunkline_rpc::declaration::subscription_target;
+use trunkline_rpc::declaration::{new_subscription_target, subscription_target};
 use trunkline_rpc::{
     Audit, Backpressure, CallClass, CallContext, Declaration, Limits, Needs, Receiver, Responder,
 };
@@ -86,37 +86,37 @@ macro_rules! on_deliveries {
 impl PopService for PopServer {
     type Error = PopError;
 
-    const POP: Declaration<v1::PopRequest> = Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+    const POP: Declaration<v1::PopRequest> = Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
     const CONSUME: Declaration<v1::ConsumeRequest> =
-        Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
     const FETCH: Declaration<v1::FetchRequest> =
-        Declaration::new(Limits::POLL, Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
     const READ: Declaration<v1::ReadRequest> =
-        Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::CONSUME, Audit::Denials);
     const ACK: Declaration<v1::AckRequest> = on_deliveries!();
     const NACK: Declaration<v1::NackRequest> = on_deliveries!();
     const RELEASE: Declaration<v1::ReleaseRequest> = on_deliveries!();
     const EXTEND_DEADLINE: Declaration<v1::ExtendDeadlineRequest> = on_deliveries!();
     const GET_SUBSCRIPTION: Declaration<v1::GetSubscriptionRequest> =
-        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials);
     const LIST_SUBSCRIPTIONS: Declaration<v1::ListSubscriptionsRequest> =
         Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
     const LIST_DEAD_LETTERS: Declaration<v1::ListDeadLettersRequest> =
-        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::SHORT, Needs::CONSUME, Audit::Denials);
     const SUBSCRIBE: Declaration<v1::SubscribeRequest> = Declaration::new(
         Limits::SHORT,
-        Needs::Handler,
-        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+        Needs::CONSUME,
+        Audit::Target(|r| new_subscription_target(&r.topic, &r.consumer, r.options.as_ref())),
     );
     const UPDATE_SUBSCRIPTION: Declaration<v1::UpdateSubscriptionRequest> = Declaration::new(
         Limits::SHORT,
-        Needs::Handler,
+        Needs::MANAGE,
         Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
     );
     const REDRIVE_DEAD_LETTERS: Declaration<v1::RedriveDeadLettersRequest> = Declaration::new(
         Limits::SHORT,
-        Needs::Handler,
-        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+        Needs::MANAGE,
+        Audit::Target(|r| format!("{} force={}", subscription_target(&r.topic, &r.consumer), r.force)),
     );
     const SEEK: Declaration<v1::SeekRequest> = Declaration::new(
         Limits::SHORT,

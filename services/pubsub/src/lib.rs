@@ -72,8 +72,9 @@ impl Options {
 
 static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::new(DESCRIPTORS));
 
-/// Returns the declaration of a method of this API. The public methods that its handler calls check the permissions.
-fn declare<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
+/// Returns the declaration of a method of this API. The public methods that its handler calls check the permissions,
+/// and add the native names to the audit record.
+fn declare<Q>(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Declaration<Q> {
     let limits = Limits {
         message_bytes_max: PUBSUB_FRAME_BYTES_MAX,
         check_entries: |path, request| SCHEMA.check(path, request),
@@ -81,13 +82,13 @@ fn declare<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
         on_expiry: |error| status::unavailable(reason::UNAUTHENTICATED, error.message()),
         ..limits
     };
-    Declaration::new(limits, Needs::Handler, audit)
+    Declaration::new(limits, needs, audit)
 }
 
-/// Registers each method with an `async fn(&self, CallContext, Request)` of a service, its limits and its audit rule.
+/// Registers each method with an `async fn(&self, CallContext, Request)` of a service, and its declaration.
 macro_rules! unary_methods {
-    ($($method:path => $service:ident.$handler:ident, $limits:expr, $audit:expr;)*) => {
-        Router::new()$(.declare_unary($method, declare($limits, $audit), {
+    ($($method:path => $service:ident.$handler:ident, $limits:expr, $needs:expr, $audit:expr;)*) => {
+        Router::new()$(.declare_unary($method, declare($limits, $needs, $audit), {
             let service = $service.clone();
             move |context, request| {
                 let service = service.clone();
@@ -102,15 +103,18 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
     let topics = Arc::new(Topics::new(Names::new(&options.project), Native::new(public, process)));
     let publisher = Arc::new(Publisher::new(topics.clone()));
     let router = unary_methods! {
-        publisher::GET_TOPIC => topics.get, Limits::SHORT, Audit::Denials;
-        publisher::LIST_TOPICS => topics.list, Limits::BULK_READ, Audit::Denials;
-        publisher::CREATE_TOPIC => topics.create, Limits::SHORT, Audit::Target(|r| target("name", &r.name));
-        publisher::UPDATE_TOPIC => topics.update, Limits::SHORT,
+        publisher::GET_TOPIC => topics.get, Limits::SHORT, Needs::Handler, Audit::Denials;
+        publisher::LIST_TOPICS => topics.list, Limits::BULK_READ, Needs::Handler, Audit::Denials;
+        publisher::CREATE_TOPIC => topics.create, Limits::SHORT, Needs::MANAGE,
+            Audit::Target(|r| target("name", &r.name));
+        publisher::UPDATE_TOPIC => topics.update, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| r.topic.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
-        publisher::DELETE_TOPIC => topics.delete, Limits::SHORT, Audit::Target(|r| target("name", &r.topic));
-        publisher::PUBLISH => publisher.publish, Limits::new(CallClass::Push, Backpressure::None), Audit::Denials;
+        publisher::DELETE_TOPIC => topics.delete, Limits::SHORT, Needs::MANAGE,
+            Audit::Target(|r| target("name", &r.topic));
+        publisher::PUBLISH => publisher.publish, Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH,
+            Audit::Denials;
     };
-    let empty = declare(Limits::SHORT, Audit::Denials);
+    let empty = declare(Limits::SHORT, Needs::Handler, Audit::Denials);
     metrics::count_calls(
         router.declare_unary(publisher::LIST_TOPIC_SNAPSHOTS, empty, async |_, _| Ok(Empty {})),
         registry,
@@ -124,28 +128,36 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
     let acks = Arc::new(Acks::new(subscriptions.clone(), registry));
     let puller = Arc::new(Puller::new(subscriptions.clone(), acks.clone(), registry));
     let router = unary_methods! {
-        publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Audit::Denials;
-        subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Audit::Denials;
-        subscriber::LIST_SUBSCRIPTIONS => subscriptions.list, Limits::BULK_READ, Audit::Denials;
-        subscriber::CREATE_SUBSCRIPTION => subscriptions.create, Limits::SHORT,
+        publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Needs::Handler,
+            Audit::Denials;
+        subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials;
+        subscriber::LIST_SUBSCRIPTIONS => subscriptions.list, Limits::BULK_READ, Needs::Handler, Audit::Denials;
+        subscriber::CREATE_SUBSCRIPTION => subscriptions.create, Limits::SHORT, Needs::CONSUME,
             Audit::Target(|r| target("name", &r.name));
-        subscriber::UPDATE_SUBSCRIPTION => subscriptions.update, Limits::SHORT,
+        subscriber::UPDATE_SUBSCRIPTION => subscriptions.update, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| r.subscription.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
-        subscriber::DELETE_SUBSCRIPTION => subscriptions.delete, Limits::SHORT,
+        subscriber::DELETE_SUBSCRIPTION => subscriptions.delete, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| target("name", &r.subscription));
-        subscriber::SEEK => subscriptions.seek, Limits::SHORT, Audit::Target(|r| target("name", &r.subscription));
-        subscriber::PULL => puller.pull, Limits::POLL, Audit::Denials;
-        subscriber::ACKNOWLEDGE => acks.acknowledge, Limits::SHORT, Audit::Denials;
-        subscriber::MODIFY_ACK_DEADLINE => acks.modify_ack_deadline, Limits::SHORT, Audit::Denials;
+        subscriber::SEEK => subscriptions.seek, Limits::SHORT, Needs::MANAGE,
+            Audit::Target(|r| target("name", &r.subscription));
+        subscriber::PULL => puller.pull, Limits::POLL, Needs::CONSUME, Audit::Denials;
+        subscriber::ACKNOWLEDGE => acks.acknowledge, Limits::SHORT, Needs::CONSUME, Audit::Denials;
+        subscriber::MODIFY_ACK_DEADLINE => acks.modify_ack_deadline, Limits::SHORT, Needs::CONSUME, Audit::Denials;
     };
     let stream = move |context, requests, responses| {
         let puller = puller.clone();
         async move { puller.streaming_pull(context, requests, responses).await }
     };
     let router = router
-        .declare_streaming(subscriber::STREAMING_PULL, declare(Limits::POLL, Audit::Denials), stream)
-        .declare_unary(subscriber::LIST_SNAPSHOTS, declare(Limits::SHORT, Audit::Denials), async |_, _| {
-            Ok(Empty {})
-        });
+        .declare_streaming(
+            subscriber::STREAMING_PULL,
+            declare(Limits::POLL, Needs::CONSUME, Audit::Denials),
+            stream,
+        )
+        .declare_unary(
+            subscriber::LIST_SNAPSHOTS,
+            declare(Limits::SHORT, Needs::Handler, Audit::Denials),
+            async |_, _| Ok(Empty {}),
+        );
     metrics::count_calls(router, registry)
 }

@@ -32,14 +32,11 @@ impl PushService for PushHandlers {
     type Error = Status;
 
     const PUSH: Declaration<PushRequest> =
-        Declaration::new(Limits::new(CallClass::Push, Backpressure::None), Needs::Handler, Audit::Denials);
-    const PUSH_STREAM: Declaration<PushStreamRequest> = Declaration::new(
-        Limits::new(CallClass::PushStream, Backpressure::None),
-        Needs::Handler,
-        Audit::Denials,
-    );
+        Declaration::new(Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH, Audit::Denials);
+    const PUSH_STREAM: Declaration<PushStreamRequest> =
+        Declaration::new(Limits::new(CallClass::PushStream, Backpressure::None), Needs::PUSH, Audit::Denials);
     const GET_RECEIPT: Declaration<GetReceiptRequest> =
-        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+        Declaration::new(Limits::SHORT, Needs::PUSH, Audit::Denials);
 
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.admission.enter()?;

@@ -8,7 +8,9 @@ use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
+use trunkline_rpc::Authentication;
 use trunkline_transport::{Page, Pages, Wan};
+use trunkline_types::access::AccessPolicy;
 
 use super::state::AdminState;
 
@@ -17,8 +19,12 @@ const TEXT: &str = "text/plain; charset=utf-8";
 
 pub(super) fn pages(state: &AdminState) -> Pages {
     let (metrics, wan, healthy) = (state.metrics.clone(), state.wan.clone(), state.healthy.clone());
-    Pages::new(move |path| match path {
-        "/metrics" => Some(page(200, METRICS, metrics.text(process_metrics(wan.as_deref())))),
+    let map = state.map.clone();
+    Pages::new(move |path, viewer| match path {
+        "/metrics" => {
+            let (text, map) = (metrics.text(process_metrics(wan.as_deref())), map.borrow().clone());
+            Some(page(200, METRICS, visible_series(text, viewer, &map.policy)))
+        }
         "/health" if healthy() => Some(page(200, TEXT, "serving\n")),
         "/health" => Some(page(503, TEXT, "not serving\n")),
         _ => None,
@@ -27,6 +33,32 @@ pub(super) fn pages(state: &AdminState) -> Pages {
 
 fn page(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Page {
     Page { status, content_type, body: body.into() }
+}
+
+/// Removes the series that name a topic, consumer or topic prefix which `viewer` may not list. Only a viewer of all
+/// metrics gets the series that name a principal.
+fn visible_series(text: String, viewer: &Authentication, policy: &AccessPolicy) -> String {
+    let (topics, subscriptions) = match viewer {
+        Authentication::Disabled => return text,
+        Authentication::Principal(principal) if policy.allows_all_metrics(principal) => return text,
+        Authentication::Principal(principal) => {
+            (policy.visible_prefixes(principal), policy.subscription_prefixes(principal))
+        }
+        Authentication::Anonymous | Authentication::Node(_) => (Vec::new(), Vec::new()),
+    };
+    let is_visible = |line: &str| {
+        let prefixes = if label(line, "consumer").is_some() { &subscriptions } else { &topics };
+        let name = label(line, "topic").or_else(|| label(line, "prefix"));
+        label(line, "principal").is_none()
+            && name.is_none_or(|name| prefixes.iter().any(|prefix| name.starts_with(*prefix)))
+    };
+    text.split_inclusive('\n').filter(|line| is_visible(line)).collect()
+}
+
+/// Returns the value of the label `name` in one line of the OpenMetrics text format.
+fn label<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let (_, labels) = line.split_once('{')?;
+    labels.split(',').find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\"")?.split('"').next())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -89,7 +121,44 @@ fn parse(stat: &str) -> Option<Usage> {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_types::access::{Grant, METRICS_PRINCIPAL, Permission, Principal};
+
     use super::*;
+
+    #[test]
+    fn names_are_shown_only_to_those_who_may_list_them() {
+        let lines = [
+            "total{node=\"a\"} 1\n",
+            "bytes{node=\"a\",topic=\"shop.orders\"} 1\n",
+            "lag{topic=\"shop.orders\",consumer=\"billing\"} 1\n",
+            "bytes{topic=\"payroll\"} 1\n",
+            "stored{prefix=\"payroll\"} 1\n",
+            "calls{principal=\"alice\"} 1\n",
+        ];
+        let mut policy = AccessPolicy::default();
+        for (name, permission) in [("pusher", Permission::Push), ("reader", Permission::Consume)] {
+            let grant = Grant { permission, prefix: "shop.".parse().unwrap() };
+            policy.grants.insert(name.parse().unwrap(), [grant].into());
+        }
+        let principal = |name: &str, is_superuser| {
+            Authentication::Principal(Principal::new(name.parse().unwrap(), is_superuser).into())
+        };
+        for (viewer, visible) in [
+            (Authentication::Anonymous, 1),
+            (principal("stranger", false), 1),
+            (principal("pusher", false), 2),
+            (principal("reader", false), 3),
+            (principal(METRICS_PRINCIPAL, false), 6),
+            (principal("admin", true), 6),
+            (Authentication::Disabled, 6),
+        ] {
+            assert_eq!(
+                visible_series(lines.concat(), &viewer, &policy),
+                lines[..visible].concat(),
+                "{viewer}"
+            );
+        }
+    }
 
     #[test]
     fn parse_handles_parentheses_in_name() {

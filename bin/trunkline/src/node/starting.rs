@@ -206,12 +206,7 @@ impl ServiceStarter {
         if let Some(client_routes) = self.client_routes {
             let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
             let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));
-            client_routes.register(
-                self.ctx.identity.role,
-                traced(service.public, MissingParent::StartTrace),
-                ready,
-                &self.ctx.process,
-            );
+            client_routes.register(&self.ctx, traced(service.public, MissingParent::StartTrace), ready);
         }
         Ok(())
     }

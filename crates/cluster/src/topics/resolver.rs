@@ -45,6 +45,27 @@ const TOMBSTONES_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero")
 /// The action in the audit record of an automatic creation.
 const AUTOMATIC_CREATION: &str = "TopicService/CreateTopic (automatic)";
 
+/// Writes the audit record of an automatic creation when it is dropped, so that a caller cannot avoid the record by
+/// cancelling its call.
+struct CreationRecord<'a> {
+    name: &'a TopicName,
+    caller: &'a Caller,
+    /// `None` if the call has certainly not created the topic.
+    outcome: Option<Result<(), Status>>,
+}
+
+impl Drop for CreationRecord<'_> {
+    fn drop(&mut self) {
+        if let Some(outcome) = self.outcome.as_ref().filter(|_| self.caller.principal().is_some()) {
+            self.caller.audit(
+                AUTOMATIC_CREATION,
+                &format!("topic={}", self.name),
+                outcome.as_ref().map(drop),
+            );
+        }
+    }
+}
+
 /// The ID of a topic, and the options that a push needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicInfo {
@@ -528,12 +549,13 @@ impl TopicResolver {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<(TopicInfo, bool), Status> {
+        let mut record = CreationRecord { name, caller, outcome: Some(Err(status::cancelled())) };
         let result = self.client.create(name, None, deadline).await;
-        let may_be_new =
-            result.as_ref().map_or_else(|error| !status::is_not_stored(error), |response| response.created);
-        if may_be_new && caller.principal().is_some() {
-            caller.audit(AUTOMATIC_CREATION, &format!("topic={name}"), result.as_ref().map(drop));
-        }
+        record.outcome = match &result {
+            Ok(response) => response.created.then_some(Ok(())),
+            Err(error) => (!status::is_not_stored(error)).then(|| Err(error.clone())),
+        };
+        drop(record);
         let response = result?;
         let topic = response.topic.ok_or_else(|| Status::internal("malformed message: topic"))?;
         Ok((self.insert(name, CachedTopic::new(&topic, response.index)), response.created))

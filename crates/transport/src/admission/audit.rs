@@ -1,10 +1,10 @@
 //! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials and for
 //! calls that were rejected without a permission check.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use governor::{DefaultDirectRateLimiter, DefaultKeyedRateLimiter, Quota, RateLimiter};
@@ -12,66 +12,94 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use tokio::time::sleep;
+use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
-use trunkline_rpc::{Authentication, Caller};
+use trunkline_rpc::{AuditRecord, Authentication, Caller};
+use trunkline_types::access::{PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
 /// The rate of denial records of one [`Source`].
 const SOURCE_QUOTA: Quota =
     Quota::per_second(NonZeroU32::new(5).unwrap()).allow_burst(NonZeroU32::new(50).unwrap());
-/// The rate of denial records of all sources together.
+/// The rate of denial records of all sources of one [`Limiter`].
 const TOTAL_QUOTA: Quota = Quota::per_second(NonZeroU32::new(200).unwrap());
 /// Sources whose rate is tracked. Further sources are limited only by [`TOTAL_QUOTA`].
 const SOURCES_MAX: usize = 4_096;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
+/// Callers that get a summary of their own in one interval.
+const SUMMARIES_MAX: usize = 64;
 /// Maximum length of a field that a caller can influence. Longer text is truncated.
 const ACTION_BYTES_MAX: usize = 128;
-const TEXT_BYTES_MAX: usize = 1_024;
+const ERROR_BYTES_MAX: usize = 1_024;
+/// Applies only to calls without an effect. It exceeds the valid names of any call of a client.
+const RESOURCE_BYTES_MAX: usize = 4_096;
 
+/// The administrative calls that probes make all the time.
+const PROBE_ACTIONS: [&str; 5] = [
+    "PopService/Subscribe",
+    "PopService/DeleteSubscription",
+    "TopicService/CreateTopic",
+    "TopicService/UpdateTopic",
+    "TopicService/DeleteTopic",
+];
 const HANDSHAKE: &str = "TLS handshake";
 const UNAUTHENTICATED: [(&str, &str); 1] = [("reason", "unauthenticated")];
 const PERMISSION_DENIED: [(&str, &str); 1] = [("reason", "permission-denied")];
 
-/// The IP address and identity of a denied caller. A failed handshake has no identity.
-type Source = (Option<IpAddr>, Option<String>);
+/// The origin of rate-limited records.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Source {
+    /// A principal, from any address. Its administrative calls are limited separately, so that it cannot hide a denied
+    /// change among denied reads.
+    Principal { tag: u64, is_administrative: bool },
+    /// The IP address and the identity of any other caller. A failed handshake has no identity.
+    Other(Option<IpAddr>, Option<String>),
+}
 
 /// The audit log of all listeners of a process. Clones share the rate limits and the metrics.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct AuditLog(Arc<Denials>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Denials {
-    by_source: DefaultKeyedRateLimiter<Source>,
-    total: DefaultDirectRateLimiter,
-    /// Denials without a record since the last summary.
-    suppressed: AtomicU64,
+    /// Principals have their own limits, so that anonymous callers cannot suppress their records.
+    principals: Limiter,
+    others: Limiter,
+    /// The number of records that were suppressed since the last summary, by caller.
+    suppressed: Mutex<BTreeMap<String, u64>>,
     calls: Family<[(&'static str, &'static str); 1], Counter>,
     handshakes: Counter,
 }
 
-impl Default for AuditLog {
+#[derive(Debug)]
+struct Limiter {
+    by_source: DefaultKeyedRateLimiter<Source>,
+    total: DefaultDirectRateLimiter,
+}
+
+impl Default for Limiter {
     fn default() -> Self {
-        Self(Arc::new(Denials {
-            by_source: RateLimiter::keyed(SOURCE_QUOTA),
-            total: RateLimiter::direct(TOTAL_QUOTA),
-            suppressed: AtomicU64::new(0),
-            calls: Family::default(),
-            handshakes: Counter::default(),
-        }))
+        Self { by_source: RateLimiter::keyed(SOURCE_QUOTA), total: RateLimiter::direct(TOTAL_QUOTA) }
     }
 }
 
 impl AuditLog {
-    /// Reports the number of suppressed records once per second, and forgets inactive sources. Never returns.
+    /// Reports the number of suppressed records of each caller once per second, and forgets inactive sources. Never
+    /// returns.
     pub async fn run(self) {
         loop {
             sleep(SUMMARY_INTERVAL).await;
-            self.0.by_source.retain_recent();
-            let suppressed = self.0.suppressed.swap(0, Ordering::Relaxed);
-            if suppressed > 0 {
-                tracing::info!(target: AUDIT_TARGET, action = "suppressed denials", suppressed);
+            self.0.principals.by_source.retain_recent();
+            self.0.others.by_source.retain_recent();
+            let summaries = std::mem::take(&mut *self.suppressed());
+            for (caller, suppressed) in summaries {
+                tracing::info!(target: AUDIT_TARGET, action = "suppressed denials", caller, suppressed);
             }
         }
+    }
+
+    fn suppressed(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.0.suppressed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds the counters of denied calls and failed handshakes to `registry`.
@@ -86,10 +114,12 @@ impl AuditLog {
         registry.register("tls_handshake_failures", help, self.0.handshakes.clone());
     }
 
-    /// Records a call that ended with `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-    pub(super) fn denied(&self, caller: &Caller, action: &str, resource: &str, error: &Status) {
+    /// Records an action other than a call that ended with `UNAUTHENTICATED` or `PERMISSION_DENIED`.
+    pub(super) fn denied(&self, caller: &Caller, action: &str, error: &Status) {
         self.count_denial(error);
-        self.write_limited(caller, action, resource, Err(error));
+        if self.admits(source(caller, false), caller) {
+            write(caller, action, "", Err(error));
+        }
     }
 
     fn count_denial(&self, error: &Status) {
@@ -97,33 +127,39 @@ impl AuditLog {
         self.0.calls.get_or_create(&labels).inc();
     }
 
-    /// Writes a record unless `caller` has exceeded its rate.
-    fn write_limited(&self, caller: &Caller, action: &str, resource: &str, outcome: Result<(), &Status>) {
-        if self.admits((caller.address.map(|address| address.ip()), Some(caller.authentication.to_string())))
-        {
-            write(caller, action, resource, outcome);
-        }
-    }
-
     /// Records a failed TLS handshake.
     pub(super) fn handshake_failed(&self, address: Option<SocketAddr>, cause: &str) {
         self.0.handshakes.inc();
-        if self.admits((address.map(|address| address.ip()), None)) {
-            let caller = Caller { address, ..Caller::new(Authentication::Anonymous) };
+        let caller = Caller { address, ..Caller::new(Authentication::Anonymous) };
+        if self.admits(Source::Other(address.map(|address| address.ip()), None), &caller) {
             write(&caller, HANDSHAKE, "", Err(&Status::unauthenticated(cause)));
         }
     }
 
-    /// Returns whether a denial of `source` gets a record. The source's own limit is checked first, so that one
-    /// source cannot use up the total rate.
-    fn admits(&self, source: Source) -> bool {
-        let Denials { by_source, total, suppressed, .. } = &*self.0;
+    /// Returns whether a denial of `source` gets a record, and otherwise counts it for `caller`. The source's own limit
+    /// is checked first, so that one source cannot use up the total rate.
+    fn admits(&self, source: Source, caller: &Caller) -> bool {
+        let Limiter { by_source, total } = match source {
+            Source::Principal { .. } => &self.0.principals,
+            Source::Other(..) => &self.0.others,
+        };
         let is_admitted =
             (by_source.len() >= SOURCES_MAX || by_source.check_key(&source).is_ok()) && total.check().is_ok();
         if !is_admitted {
-            suppressed.fetch_add(1, Ordering::Relaxed);
+            let (mut suppressed, name) = (self.suppressed(), caller.authentication.to_string());
+            let has_room = suppressed.len() < SUMMARIES_MAX || suppressed.contains_key(&name);
+            *suppressed.entry(if has_room { name } else { "(others)".to_owned() }).or_default() += 1;
         }
         is_admitted
+    }
+}
+
+fn source(caller: &Caller, is_administrative: bool) -> Source {
+    match caller.principal() {
+        Some(principal) => Source::Principal { tag: principal.tag().get(), is_administrative },
+        None => {
+            Source::Other(caller.address.map(|address| address.ip()), Some(caller.authentication.to_string()))
+        }
     }
 }
 
@@ -131,17 +167,16 @@ fn write(caller: &Caller, action: &str, resource: &str, outcome: Result<(), &Sta
     let error = outcome.err().map(|error| match error.code() {
         // These messages can quote any part of the request, such as a label.
         Code::InvalidArgument | Code::AlreadyExists => Status::new(error.code(), ""),
-        code => Status::new(code, truncate(error.message(), TEXT_BYTES_MAX)),
+        code => Status::new(code, truncate(error.message(), ERROR_BYTES_MAX)),
     });
-    let (action, resource) = (truncate(action, ACTION_BYTES_MAX), truncate(resource, TEXT_BYTES_MAX));
-    caller.audit(action, resource, error.as_ref().map_or(Ok(()), Err));
+    caller.audit(truncate(action, ACTION_BYTES_MAX), resource, error.as_ref().map_or(Ok(()), Err));
 }
 
 fn truncate(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-/// Collects the facts about one call, and writes at most one audit record.
+/// Collects the facts about one call, and writes its audit record.
 ///
 /// An administrative call that is dropped without an outcome is recorded as cancelled.
 #[derive(Debug)]
@@ -150,28 +185,25 @@ pub(super) struct CallRecord {
     path: Box<str>,
     is_administrative: bool,
     caller: Caller,
-    resource: OnceLock<String>,
-    is_finished: OnceLock<()>,
+    state: Mutex<RecordState>,
+}
+
+#[derive(Debug, Default)]
+struct RecordState {
+    /// `None` until the request of an administrative call has been read.
+    resource: Option<String>,
+    is_written: bool,
 }
 
 impl CallRecord {
     /// Starts the record of a call of the method at `path`. Unless the call is administrative, only a denial is written.
     pub(super) fn new(log: AuditLog, path: &str, is_administrative: bool, caller: Caller) -> Arc<Self> {
-        Arc::new(Self {
-            log,
-            path: truncate(path, ACTION_BYTES_MAX).into(),
-            is_administrative,
-            caller,
-            resource: OnceLock::new(),
-            is_finished: OnceLock::new(),
-        })
+        let path = truncate(path, ACTION_BYTES_MAX).into();
+        Arc::new(Self { log, path, is_administrative, caller, state: Mutex::default() })
     }
 
-    /// Sets the target of an administrative call.
-    pub(super) fn set_resource(&self, describe: impl FnOnce() -> String) {
-        if self.is_administrative {
-            self.resource.get_or_init(describe);
-        }
+    pub(super) fn is_administrative(&self) -> bool {
+        self.is_administrative
     }
 
     /// Writes the record, if the call needs one. Only the first outcome counts.
@@ -179,10 +211,14 @@ impl CallRecord {
         let denial = outcome
             .err()
             .filter(|error| matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied));
-        if (denial.is_none() && !self.is_administrative) || self.is_finished.set(()).is_err() {
+        if denial.is_none() && !self.is_administrative {
             return;
         }
-        let caller = &self.caller;
+        let mut state = self.state();
+        if std::mem::replace(&mut state.is_written, true) {
+            return;
+        }
+        let (caller, target) = (&self.caller, state.resource.as_deref());
         // `/trunkline.v1.TopicService/DeleteTopic` becomes `TopicService/DeleteTopic`.
         let package_end = self.path.rsplit_once('/').and_then(|(service, _)| service.rfind('.'));
         let action = &self.path[package_end.map_or(0, |dot| dot + 1)..];
@@ -190,77 +226,124 @@ impl CallRecord {
         let denied_topic = denial
             .and_then(|error| status::metadata_of(error, "topic"))
             .map(|topic| format!("topic={topic}"));
-        let resource = self.resource.get().or(denied_topic.as_ref()).map_or("", String::as_str);
-        match denial {
-            // The credential became invalid during the call, which may have taken effect.
-            Some(error) if self.is_administrative && !status::is_not_stored(error) => {
+        let resource = target.or(denied_topic.as_deref()).unwrap_or_default();
+        let is_limited = match denial {
+            Some(error) => {
                 self.log.count_denial(error);
-                write(caller, action, resource, outcome);
+                // A credential can become invalid during a call that has taken effect.
+                !self.is_administrative || status::is_not_stored(error)
             }
-            Some(error) => self.log.denied(caller, action, resource, error),
-            None if outcome.is_err_and(|error| self.may_be_unchecked(error)) => {
-                self.log.write_limited(caller, action, resource, outcome);
-            }
-            None => write(caller, action, resource, outcome),
+            None if is_routine_of_probe(caller, action, resource) => return,
+            // Administrative methods are unary, so no handler has run unless there is a target.
+            None => outcome.is_err_and(|error| target.is_none() || is_rejection(error)),
+        };
+        if !is_limited {
+            write(caller, action, resource, outcome);
+        } else if self.log.admits(source(caller, self.is_administrative), caller) {
+            write(caller, action, truncate(resource, RESOURCE_BYTES_MAX), outcome);
         }
     }
 
-    /// Returns whether the call has failed without effect, in a way that a caller without grants can also cause.
-    fn may_be_unchecked(&self, error: &Status) -> bool {
-        // Administrative methods are unary, so no handler has run unless `set_resource` was called.
-        self.resource.get().is_none()
-            || matches!(error.code(), Code::InvalidArgument | Code::Unimplemented)
-            || (status::is_not_stored(error)
-                && status::reason_of(error).as_deref() == Some(status::reason::OVERLOADED))
+    fn state(&self) -> MutexGuard<'_, RecordState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl AuditRecord for CallRecord {
+    fn add(&self, fields: &str) {
+        let mut state = self.state();
+        state.resource = Some(match &state.resource {
+            Some(resource) if format!(" {resource} ").contains(&format!(" {fields} ")) => return,
+            Some(resource) => format!("{resource} {fields}").trim().to_owned(),
+            None => fields.to_owned(),
+        });
+        // A handler can run for a moment after the deadline of its call. The call then gets a second record.
+        state.is_written = false;
     }
 }
 
 impl Drop for CallRecord {
     fn drop(&mut self) {
         if self.is_administrative {
-            self.finish(Err(&Status::cancelled("the caller disconnected; the call may have taken effect")));
+            self.finish(Err(&status::cancelled()));
         }
     }
+}
+
+/// Returns whether a call has failed without effect, in a way that a caller can repeat at no cost.
+fn is_rejection(error: &Status) -> bool {
+    matches!(error.code(), Code::InvalidArgument | Code::Unimplemented)
+        || (status::is_not_stored(error)
+            && matches!(
+                status::reason_of(error).as_deref(),
+                Some(reason::OVERLOADED | reason::QUOTA_EXCEEDED)
+            ))
+}
+
+/// Returns whether a probe makes this call all the time, and it concerns nothing but one of the probes' own topics.
+/// Without authentication, only the topic identifies a probe.
+fn is_routine_of_probe(caller: &Caller, action: &str, resource: &str) -> bool {
+    let is_probe = caller.authentication == Authentication::Disabled
+        || caller.principal().is_some_and(|principal| principal.name().as_str() == PROBE_PRINCIPAL);
+    let is_own = |field: &str| match field.split_once('=') {
+        Some(("topic", topic)) => topic.starts_with(PROBE_TOPIC_PREFIX),
+        Some(("consumer", _)) => true,
+        _ => false,
+    };
+    is_probe && PROBE_ACTIONS.contains(&action) && resource.split(' ').all(is_own)
 }
 
 #[cfg(test)]
 mod tests {
     use std::fmt::Debug;
-    use std::sync::Mutex;
 
     use tracing::field::Field;
     use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+    use trunkline_types::access::Principal;
 
     use super::*;
 
-    /// Collects the fields `action`, `outcome` and `error` of all events.
-    #[derive(Clone, Default)]
-    struct Fields(Arc<Mutex<Vec<String>>>);
+    /// Collects the fields with the given names from all events.
+    #[derive(Clone)]
+    struct Fields(&'static [&'static str], Arc<Mutex<Vec<String>>>);
 
     impl<S: tracing::Subscriber> Layer<S> for Fields {
         fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
             event.record(&mut |field: &Field, value: &dyn Debug| {
-                if matches!(field.name(), "action" | "outcome" | "error") {
-                    self.0.lock().unwrap().push(format!("{value:?}").replace('"', ""));
+                if self.0.contains(&field.name()) {
+                    self.1.lock().unwrap().push(format!("{value:?}").replace('"', ""));
                 }
             });
         }
     }
 
+    /// Returns the fields `names` of the records that `act` writes.
+    fn written(names: &'static [&'static str], act: impl FnOnce()) -> Vec<String> {
+        let fields = Fields(names, Arc::default());
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(fields.clone()), act);
+        std::mem::take(&mut *fields.1.lock().unwrap())
+    }
+
+    fn principal(name: &str) -> Caller {
+        Caller::new(Authentication::Principal(Arc::new(Principal::new(name.parse().unwrap(), false))))
+    }
+
+    fn from_address(number: u32, caller: Caller) -> Caller {
+        Caller { address: Some((std::net::Ipv4Addr::from_bits(number), 1).into()), ..caller }
+    }
+
     #[test]
     fn administrative_calls_have_one_record_even_if_cancelled() {
-        let fields = Fields::default();
-        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry().with(fields.clone()));
         let call = |is_administrative, outcome: Option<Result<(), &Status>>| {
-            let record = CallRecord::new(
-                AuditLog::default(),
-                "/a.Service/Method",
-                is_administrative,
-                Caller::UNRESTRICTED,
-            );
-            outcome.into_iter().for_each(|outcome| record.finish(outcome));
-            drop(record);
-            std::mem::take(&mut *fields.0.lock().unwrap())
+            written(&["action", "outcome", "error"], || {
+                let record = CallRecord::new(
+                    AuditLog::default(),
+                    "/a.Service/Method",
+                    is_administrative,
+                    Caller::UNRESTRICTED,
+                );
+                outcome.into_iter().for_each(|outcome| record.finish(outcome));
+            })
         };
         let (action, invalid) = ("Service/Method", Status::invalid_argument("a label"));
         assert_eq!(call(true, Some(Ok(()))), [action, "Ok"]);
@@ -270,22 +353,54 @@ mod tests {
     }
 
     #[test]
-    fn one_source_cannot_suppress_the_denials_of_another() {
-        let log = AuditLog::default();
-        let source = |last: u8| (Some(IpAddr::from([192, 0, 2, last])), None);
-        let admitted = (0..1_000).filter(|_| log.admits(source(1))).count() as u64;
-        assert!((50..200).contains(&admitted), "{admitted}");
-        assert_eq!(log.0.suppressed.load(Ordering::Relaxed), 1_000 - admitted);
-        assert!(log.admits(source(2)));
+    fn resources_are_complete_even_if_found_after_the_deadline() {
+        let long = format!("name={}", "n".repeat(2 * RESOURCE_BYTES_MAX));
+        let resources = written(&["resource"], || {
+            let record = CallRecord::new(AuditLog::default(), "/a.Service/Method", true, principal("alice"));
+            record.add(&long);
+            record.add(&long);
+            record.finish(Err(&status::deadline_exceeded()));
+            record.add("topic=orders");
+        });
+        assert_eq!(resources, [long.clone(), format!("{long} topic=orders")]);
     }
 
     #[test]
-    fn tracked_sources_are_bounded() {
-        let log = AuditLog::default();
-        for address in 0..10_000 {
-            log.admits((Some(std::net::Ipv4Addr::from_bits(address).into()), None));
+    fn only_routine_calls_of_probes_have_no_record() {
+        let (own, denied) = ("topic=trunkline-probe.nyc.0 consumer=c", status::permission_denied(""));
+        let with_dead_letters = format!("{own} dead_letter_topic=trunkline-probe.x");
+        for (name, method, resource, outcome, is_recorded) in [
+            (PROBE_PRINCIPAL, "Subscribe", own, Ok(()), false),
+            (PROBE_PRINCIPAL, "Subscribe", own, Err(&denied), true),
+            (PROBE_PRINCIPAL, "Subscribe", with_dead_letters.as_str(), Ok(()), true),
+            (PROBE_PRINCIPAL, "Subscribe", "topic=orders consumer=c", Ok(()), true),
+            (PROBE_PRINCIPAL, "Seek", own, Ok(()), true),
+            ("alice", "Subscribe", own, Ok(()), true),
+        ] {
+            let actions = written(&["action"], || {
+                let path = format!("/trunkline.v1.PopService/{method}");
+                let record = CallRecord::new(AuditLog::default(), &path, true, principal(name));
+                record.add(resource);
+                record.finish(outcome);
+            });
+            assert_eq!(actions.len(), usize::from(is_recorded), "{name} {method} {resource}");
         }
-        assert_eq!(log.0.by_source.len(), SOURCES_MAX);
+    }
+
+    #[test]
+    fn no_flood_suppresses_the_denials_of_another_source() {
+        let log = AuditLog::default();
+        let admits =
+            |caller: &Caller, is_administrative| log.admits(source(caller, is_administrative), caller);
+        for address in 0..10_000 {
+            admits(&from_address(address, Caller::new(Authentication::Anonymous)), false);
+        }
+        assert_eq!(log.0.others.by_source.len(), SOURCES_MAX);
+        let flood = (0..1_000).filter(|address| admits(&from_address(*address, principal("flooder")), false));
+        let admitted = flood.count() as u64;
+        assert!((50..150).contains(&admitted), "{admitted}");
+        assert_eq!(log.suppressed()["flooder"], 1_000 - admitted);
+        assert!(admits(&principal("flooder"), true) && admits(&principal("alice"), false));
     }
 
     #[test]
@@ -300,6 +415,7 @@ mod tests {
             (operator.clone(), Status::cancelled("disconnected"), false, true),
             (operator.clone(), status::invalid("topic", "is empty"), true, true),
             (operator.clone(), status::overloaded("busy", SUMMARY_INTERVAL), true, true),
+            (operator.clone(), status::quota_exceeded("quota", SUMMARY_INTERVAL), true, true),
             (operator.clone(), expired.clone(), true, true),
             (operator.clone(), status::maybe_stored(&expired), true, false),
             (operator.clone(), Status::cancelled("disconnected"), true, false),
@@ -309,14 +425,14 @@ mod tests {
             for _ in 0..1_000 {
                 let record = CallRecord::new(log.clone(), "/a.Service/Method", true, caller.clone());
                 if has_request {
-                    record.set_resource(String::new);
+                    record.add("");
                 }
                 record.finish(Err(&error));
             }
             let denials =
                 [UNAUTHENTICATED, PERMISSION_DENIED].map(|labels| log.0.calls.get_or_create(&labels).get());
             assert_eq!(denials != [0, 0], error.code() == Code::Unauthenticated, "{error}");
-            assert_eq!(log.0.suppressed.load(Ordering::Relaxed) > 0, is_limited, "{error}");
+            assert_eq!(!log.suppressed().is_empty(), is_limited, "{error}");
         }
     }
 }

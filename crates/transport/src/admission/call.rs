@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 use trunkline_api::{Status, status};
-use trunkline_rpc::{Backpressure, CallClass, CallContext, Caller, Limits, Reservation, ResponseMeter};
+use trunkline_rpc::{
+    AuditRecord, Backpressure, CallClass, CallContext, Caller, Limits, Reservation, ResponseMeter,
+};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::audit::CallRecord;
@@ -24,6 +27,9 @@ pub struct CallHead<'a> {
     pub method: &'a str,
     /// The limits of the method.
     pub limits: Limits,
+    /// The permissions of which a principal needs one, on any topic. If it is empty, any permission is enough. Only a
+    /// listener for principals checks it.
+    pub permissions: &'a [Permission],
     /// Whether every call of the method gets an audit record. Otherwise only a denial does.
     pub is_audited: bool,
     /// The client's address according to a proxy.
@@ -45,12 +51,29 @@ pub struct InFlight {
 /// An audited call whose last clone is dropped before [`Call::finish`] is recorded as cancelled.
 #[derive(Clone, Debug)]
 pub struct Call {
-    connection: Arc<Connection>,
+    account: Account,
     limits: Limits,
     /// Whether this is a health check or watch on a connection whose other calls need a credential.
     is_anonymous: bool,
     /// `None` if no outcome of the call would be recorded.
     record: Option<Arc<CallRecord>>,
+}
+
+/// One owner on one connection. A proxy's connection carries the calls of many.
+#[derive(Clone, Debug)]
+struct Account {
+    connection: Arc<Connection>,
+    owner: u64,
+}
+
+impl ResponseMeter for Account {
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.connection.reserve_response(self.owner, bytes)
+    }
+
+    fn headroom(&self) -> usize {
+        self.connection.response_headroom(self.owner)
+    }
 }
 
 impl InFlight {
@@ -61,18 +84,23 @@ impl InFlight {
     /// The first of these that applies:
     /// - The error in `credential`, or `UNAUTHENTICATED` if the credential is no longer valid.
     /// - `PERMISSION_DENIED` if the caller may not use the method on this listener.
-    /// - `OVERLOADED` if the connection has too many unread responses, or too many calls of the class are in flight.
+    /// - `OVERLOADED` if the caller has too many connections, unread responses, or calls of the class in flight.
     pub fn admit(
         connection: Arc<Connection>,
         head: CallHead<'_>,
         credential: Result<Credential, Status>,
     ) -> Result<Self, Status> {
         let (_activity, peer) = (connection.start_call(), connection.peer());
-        let caller = peer.caller(credential.as_ref().ok(), head.forwarded_for);
+        let mut caller = peer.caller(credential.as_ref().ok(), head.forwarded_for);
         let record = peer.start_record(head.method, head.is_audited, &caller);
         let is_anonymous = credential.as_ref().is_ok_and(Credential::is_anonymous);
-        let mut call = Call { connection, limits: head.limits, is_anonymous, record };
-        match credential.and_then(|credential| Ok((call.take_slots(head.method, &credential)?, credential))) {
+        caller.record =
+            record.clone().filter(|_| head.is_audited).map(|record| record as Arc<dyn AuditRecord>);
+        let owner = if is_anonymous { connection.owner() } else { connection.owner_for(&caller) };
+        let mut call =
+            Call { account: Account { connection, owner }, limits: head.limits, is_anonymous, record };
+        match credential.and_then(|credential| Ok((call.take_slots(head, &caller, &credential)?, credential)))
+        {
             Ok((_slots, credential)) => Ok(Self { call, caller, credential, _slots, _activity }),
             Err(error) => call.finish(Err(error)),
         }
@@ -91,7 +119,7 @@ impl InFlight {
     /// Returns the context for the call's handler.
     pub fn context(&self, deadline: Instant, trace: Option<String>) -> CallContext {
         let meter =
-            self.call.is_from_client().then(|| self.call.connection.clone() as Arc<dyn ResponseMeter>);
+            self.call.is_from_client().then(|| Arc::new(self.call.account.clone()) as Arc<dyn ResponseMeter>);
         CallContext { deadline, trace, meter, caller: self.caller.clone() }
     }
 
@@ -113,10 +141,11 @@ impl Call {
     /// calls.
     fn take_slots(
         &mut self,
-        method: &str,
+        head: CallHead<'_>,
+        caller: &Caller,
         credential: &Credential,
     ) -> Result<[Option<Reservation>; 2], Status> {
-        let connection = &self.connection;
+        let connection = &self.account.connection;
         if self.is_anonymous {
             let is_watch = self.limits.class == CallClass::Poll;
             // Anonymous watches must not use the budgets of the polls.
@@ -124,8 +153,8 @@ impl Call {
             return connection.anonymous_slots(is_watch);
         }
         credential.check()?;
-        connection.peer().authorize(credential, method)?;
-        connection.mark_authorized();
+        connection.peer().authorize(credential, head.method, head.permissions)?;
+        connection.claim(caller)?;
         if self.limits.backpressure != Backpressure::None {
             self.check_headroom()?;
         }
@@ -133,14 +162,18 @@ impl Call {
         Ok([slot.transpose()?, None])
     }
 
-    /// Returns the party among which the listener shares its budgets for calls and requests.
     fn owner(&self) -> u64 {
-        self.connection.id()
+        self.account.owner
+    }
+
+    /// Returns the meter that counts the call's responses until they are written.
+    pub fn meter(&self) -> &dyn ResponseMeter {
+        &self.account
     }
 
     /// Returns the connection on which the call has arrived.
     pub fn connection(&self) -> &Connection {
-        &self.connection
+        &self.account.connection
     }
 
     pub(crate) fn limits(&self) -> &Limits {
@@ -152,7 +185,7 @@ impl Call {
     }
 
     pub(crate) fn is_from_client(&self) -> bool {
-        self.connection.limits().is_some()
+        self.connection().limits().is_some()
     }
 
     /// Checks the size of one request message.
@@ -164,12 +197,12 @@ impl Call {
         if bytes > bytes_max { Err(status::invalid("request", too_large(bytes_max))) } else { Ok(()) }
     }
 
-    /// Reserves memory for one request message. With `may_wait`, waits up to one second for it.
+    /// Reserves memory for a request message or a part of it. With `may_wait`, waits up to one second for it.
     ///
     /// # Errors
-    /// `OVERLOADED` if the request budget of the call's class is used up.
+    /// `OVERLOADED` if the caller has used up its share of the request budget of the call's class.
     pub async fn reserve_request(&self, bytes: usize, may_wait: bool) -> Result<Reservation, Status> {
-        let budget = self.connection.request_budget(self.limits.class);
+        let budget = self.connection().request_budget(self.limits.class);
         let reservation = match budget.try_reserve(self.owner(), bytes) {
             None if may_wait => timeout(REQUEST_WAIT, budget.reserve(self.owner(), bytes)).await.ok(),
             reservation => reservation,
@@ -179,21 +212,21 @@ impl Call {
 
     /// Reserves memory for data that a client has sent on a stream, and that the handler has not read yet.
     pub(crate) fn reserve_unread(&self, bytes: usize) -> Result<Reservation, Status> {
-        let budget = self.connection.limits().map(|limits| &limits.budgets(self.limits.class).unread);
+        let budget = self.connection().limits().map(|limits| &limits.budgets(self.limits.class).unread);
         budget.and_then(|budget| budget.try_reserve(self.owner(), bytes)).ok_or_else(|| self.requests_full())
     }
 
     fn requests_full(&self) -> Status {
-        match self.connection.limits() {
+        match self.connection().limits() {
             Some(limits) => limits.requests_full(),
             None => status::overloaded("too many requests are incomplete; retry later", OVERLOAD_RETRY),
         }
     }
 
-    /// Fails if the connection has used up its share of the response budget.
+    /// Fails if the caller has used up its share of the response budget.
     fn check_headroom(&self) -> Result<(), Status> {
-        match self.connection.limits() {
-            Some(limits) if self.connection.headroom() == 0 => Err(limits.responses_full()),
+        match self.connection().limits() {
+            Some(limits) if self.account.headroom() == 0 => Err(limits.responses_full()),
             _ => Ok(()),
         }
     }
@@ -201,8 +234,8 @@ impl Call {
     /// Sets the target in the record of an audited call. Call it before the handler runs, because the record of a failed
     /// call without a target is subject to a rate limit.
     pub fn set_target(&self, describe: impl FnOnce() -> String) {
-        if let Some(record) = &self.record {
-            record.set_resource(describe);
+        if let Some(record) = self.record.as_ref().filter(|record| record.is_administrative()) {
+            record.add(&describe());
         }
     }
 
@@ -238,14 +271,15 @@ mod tests {
         let options =
             ClientOptions { calls_max, response_bytes_max: BUDGET_BYTES, ..ClientOptions::default() };
         let connections =
-            Connections::new(OsProcess::new(|_| ()).process(), Some(ClientLimits::new(options)));
+            Connections::new(OsProcess::new(|_| ()).process(), Some(ClientLimits::new(options)), false);
         let connection = connections.admit(None).await.unwrap().connection.clone();
         connection.set_peer(Peer::default());
         connection
     }
 
     fn admit(connection: &Arc<Connection>, limits: Limits) -> Result<InFlight, Status> {
-        let head = CallHead { method: "Method", limits, is_audited: false, forwarded_for: None };
+        let head =
+            CallHead { method: "Method", limits, permissions: &[], is_audited: false, forwarded_for: None };
         InFlight::admit(connection.clone(), head, connection.peer().authenticate(Presented::Nothing))
     }
 

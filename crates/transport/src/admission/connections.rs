@@ -1,14 +1,15 @@
 //! The open connections of a listener, and the budgets that they share.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use tokio::sync::watch;
 use trunkline_api::{Status, status};
-use trunkline_rpc::{Budget, CallClass, Process, Reservation, ResponseMeter};
+use trunkline_rpc::{Budget, CallClass, Caller, Process, Reservation, ResponseMeter};
 use trunkline_types::limits::{CONNECTIONS_PER_LISTENER_MAX, OVERLOAD_RETRY};
 
+use super::descriptors::Descriptors;
 use super::limits::ClientLimits;
 use super::peer::Peer;
 
@@ -18,9 +19,10 @@ const INCOMPLETE_BYTES_MAX: usize = 256 << 20;
 const ANONYMOUS_CALLS_MAX: usize = 128;
 /// Concurrent anonymous health watches of one listener.
 const ANONYMOUS_WATCHES_MAX: usize = 1_024;
-
-/// Accepted connections of all listeners, which share the file descriptors of the process.
-static OPEN_IN_PROCESS: AtomicUsize = AtomicUsize::new(0);
+/// The one owner of all anonymous connections, so that a caller without a credential gains no room by opening more.
+const ANONYMOUS: u64 = u64::MAX;
+/// The most open connections at which a listener can still accept the one that replaces another.
+const OPEN_MAX: usize = CONNECTIONS_PER_LISTENER_MAX as usize - 1;
 
 /// The open connections of one listener.
 #[derive(Debug)]
@@ -28,11 +30,12 @@ pub(crate) struct Connections {
     process: Process,
     /// `None` unless the listener is for clients.
     limits: Option<ClientLimits>,
+    /// Whether every call other than a health check needs a credential.
+    is_secured: bool,
     /// The request budget of a listener without `limits`.
     incomplete: Budget,
     anonymous_watches: Budget,
     open: Mutex<BTreeMap<u64, Arc<Connection>>>,
-    next_id: AtomicU64,
 }
 
 /// One accepted connection.
@@ -42,8 +45,10 @@ pub struct Connection {
     all: Arc<Connections>,
     /// Set after the TLS handshake.
     peer: OnceLock<Peer>,
-    /// Whether a call other than an anonymous health check has been accepted.
-    is_authorized: AtomicBool,
+    /// See [`Connection::owner`].
+    owner: AtomicU64,
+    /// The limit on the connections of the process when this one was accepted.
+    process_max: usize,
     anonymous_calls: Budget,
     calls_started: AtomicU64,
     calls_in_flight: AtomicUsize,
@@ -58,57 +63,63 @@ pub(crate) struct Registration {
 }
 
 impl Connections {
-    pub(crate) fn new(process: Process, limits: Option<ClientLimits>) -> Arc<Self> {
+    pub(crate) fn new(process: Process, limits: Option<ClientLimits>, is_secured: bool) -> Arc<Self> {
         let incomplete = Budget::new(INCOMPLETE_BYTES_MAX);
         Arc::new(Self {
             process,
             limits,
+            is_secured,
             incomplete,
             anonymous_watches: Budget::new(ANONYMOUS_WATCHES_MAX),
             open: Mutex::default(),
-            next_id: AtomicU64::new(0),
         })
     }
 
     /// Registers a new connection, or returns `None` if it must be refused.
     ///
-    /// All listeners together keep at most `process_max` connections. One listener takes at most 3/4 of what the others
-    /// leave, so that a flood on one port does not block the other ports. At the limit, an anonymous or idle
-    /// connection is closed to make room.
+    /// All listeners together keep at most `process_max` connections. At the limit, one is closed to make room.
     pub(crate) async fn admit(self: &Arc<Self>, process_max: Option<usize>) -> Option<Registration> {
-        let free = process_max.map(|max| max.saturating_sub(OPEN_IN_PROCESS.load(Ordering::Relaxed)));
-        let own = self.open().len();
-        if own + 1 >= CONNECTIONS_PER_LISTENER_MAX as usize
-            || free.is_some_and(|free| own >= free.saturating_mul(3))
-        {
-            let idle = self.oldest_anonymous().or_else(|| self.least_used_idle())?;
-            idle.close.send_replace(true);
-            idle.close.closed().await;
+        if self.is_full(process_max) {
+            let close = self.choose_to_close()?;
+            close.send_replace(true);
+            close.closed().await;
         }
         let (sender, close) = watch::channel(false);
+        let id = Descriptors::of_process().add(self.is_secured.then(|| sender.clone()));
         let connection = Arc::new(Connection {
-            id: self.next_id.fetch_add(1, Ordering::Relaxed),
+            id,
             all: self.clone(),
             peer: OnceLock::new(),
-            is_authorized: AtomicBool::new(false),
+            owner: AtomicU64::new(if self.is_secured { ANONYMOUS } else { id }),
+            process_max: capped(process_max),
             anonymous_calls: Budget::new(ANONYMOUS_CALLS_MAX),
             calls_started: AtomicU64::new(0),
             calls_in_flight: AtomicUsize::new(0),
             close: sender,
         });
-        self.open().insert(connection.id, connection.clone());
-        OPEN_IN_PROCESS.fetch_add(1, Ordering::Relaxed);
+        self.open().insert(id, connection.clone());
         Some(Registration { connection, close })
     }
 
-    /// Returns the oldest connection that needs a credential and has made no authorized call. Its health watches do not
+    /// A listener without credentials cannot tell its callers apart. It takes at most 3/4 of what the other listeners
+    /// leave, so that a flood on one port does not block the other ports.
+    fn is_full(&self, process_max: Option<usize>) -> bool {
+        let in_process = Descriptors::of_process().open();
+        if self.is_secured {
+            return in_process >= capped(process_max);
+        }
+        let own = self.open().len();
+        own >= OPEN_MAX
+            || process_max.is_some_and(|max| own >= max.saturating_sub(in_process).saturating_mul(3))
+    }
+
+    /// Returns the signal of the connection that must make room. The health watches of an anonymous connection do not
     /// protect it, because anonymous callers could otherwise occupy every connection.
-    fn oldest_anonymous(&self) -> Option<Arc<Connection>> {
-        let is_anonymous = |connection: &&Arc<Connection>| {
-            connection.peer.get().is_none_or(Peer::is_checked)
-                && !connection.is_authorized.load(Ordering::Relaxed)
-        };
-        self.open().values().find(is_anonymous).cloned()
+    fn choose_to_close(&self) -> Option<watch::Sender<bool>> {
+        if self.is_secured {
+            return Descriptors::of_process().take_oldest_anonymous();
+        }
+        self.least_used_idle().map(|idle| idle.close.clone())
     }
 
     /// Returns the idle connection that has made the fewest calls, or the oldest one in a tie. A connection is idle if it
@@ -124,6 +135,10 @@ impl Connections {
     }
 }
 
+fn capped(process_max: Option<usize>) -> usize {
+    process_max.map_or(OPEN_MAX, |max| max.min(OPEN_MAX))
+}
+
 impl Registration {
     /// Resolves when the connection must be closed to free a file descriptor or memory.
     pub(crate) async fn evicted(&mut self) {
@@ -134,26 +149,18 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.connection.all.open().remove(&self.connection.id);
-        OPEN_IN_PROCESS.fetch_sub(1, Ordering::Relaxed);
+        Descriptors::of_process().remove(self.connection.id);
     }
 }
 
+/// Counts the responses that belong to no admitted call. See [`Call::meter`](super::Call::meter) for the others.
 impl ResponseMeter for Connection {
-    /// Closes the connections that hold the most, if the response budget is exceeded.
     fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        let limits = self.limits()?;
-        let reservation = limits.responses.force_reserve(self.id, bytes);
-        while let Some(id) = limits.responses.evict() {
-            if self.all.open().get(&id).is_some_and(|evicted| !evicted.close.send_replace(true)) {
-                limits.evictions.inc();
-                tracing::warn!("closing a client connection that does not read its responses");
-            }
-        }
-        Some(reservation)
+        self.reserve_response(self.owner(), bytes)
     }
 
     fn headroom(&self) -> usize {
-        self.limits().map_or(usize::MAX, |limits| limits.responses.headroom(self.id))
+        self.response_headroom(self.owner())
     }
 }
 
@@ -172,10 +179,6 @@ impl Connection {
         &self.all.process
     }
 
-    pub(super) fn id(&self) -> u64 {
-        self.id
-    }
-
     /// Returns `None` unless the listener is for clients.
     pub(super) fn limits(&self) -> Option<&ClientLimits> {
         self.all.limits.as_ref()
@@ -192,9 +195,52 @@ impl Connection {
         Activity(self.clone())
     }
 
-    /// Protects the connection from being closed in favor of a new one, except while it is idle.
-    pub(super) fn mark_authorized(&self) {
-        self.is_authorized.store(true, Ordering::Relaxed);
+    /// Returns the owner of the memory that belongs to no admitted call, such as the errors of rejected ones. On a
+    /// secured listener, this is the first principal that has used the connection.
+    pub(crate) fn owner(&self) -> u64 {
+        self.owner.load(Ordering::Relaxed)
+    }
+
+    /// Returns the owner of the calls that `caller` makes on this connection.
+    pub(super) fn owner_for(&self, caller: &Caller) -> u64 {
+        caller.principal().map_or(self.id, |principal| principal.tag().get())
+    }
+
+    /// Counts an anonymous connection toward the authorized `caller`. It is then not closed in favor of a new one.
+    ///
+    /// # Errors
+    /// `OVERLOADED` if the caller's principal has used up its share of the connections.
+    pub(crate) fn claim(&self, caller: &Caller) -> Result<(), Status> {
+        if self.owner() != ANONYMOUS {
+            return Ok(());
+        }
+        let owner = self.owner_for(caller);
+        if !Descriptors::of_process().claim(self.id, caller.principal().map(|_| owner), self.process_max) {
+            let problem = format!(
+                "{} has too many connections to this server; close some, or make more calls on each",
+                caller.authentication
+            );
+            return Err(status::overloaded(problem, OVERLOAD_RETRY));
+        }
+        self.owner.store(owner, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Counts response bytes of `owner`, and closes the connections that hold the most if the budget requires it.
+    pub(super) fn reserve_response(&self, owner: u64, bytes: usize) -> Option<Reservation> {
+        let limits = self.limits()?;
+        let reservation = limits.responses.force_reserve(owner, self.id, bytes);
+        while let Some(id) = limits.responses.evict() {
+            if self.all.open().get(&id).is_some_and(|evicted| !evicted.close.send_replace(true)) {
+                limits.evictions.inc();
+                tracing::warn!("closing a client connection that does not read its responses");
+            }
+        }
+        Some(reservation)
+    }
+
+    pub(super) fn response_headroom(&self, owner: u64) -> usize {
+        self.limits().map_or(usize::MAX, |limits| limits.responses.headroom(owner, self.id))
     }
 
     /// Takes the slots of an anonymous health check or watch.

@@ -43,7 +43,7 @@ impl Default for ClientOptions {
     }
 }
 
-/// The budgets of one [`CallClass`]. Their owners are connections.
+/// The budgets of one [`CallClass`].
 #[derive(Clone, Debug)]
 pub(super) struct ClassBudgets {
     calls: Budget,
@@ -126,7 +126,7 @@ impl ClientLimits {
     }
 
     pub(super) fn responses_full(&self) -> Status {
-        self.reject("response-bytes-max", "too many responses on this connection are unread")
+        self.reject("response-bytes-max", "too many responses of this client are unread")
     }
 
     fn reject(&self, limit: &'static str, problem: &str) -> Status {

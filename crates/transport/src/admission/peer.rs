@@ -11,6 +11,7 @@ use trunkline_auth::TokenError;
 use trunkline_channel::Socket;
 use trunkline_rpc::{Authentication, Caller, Process};
 use trunkline_tls::{ReadAhead, ServerKind};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
 use super::audit::CallRecord;
@@ -22,8 +23,10 @@ use crate::roles;
 /// The content type of a TLS handshake record (RFC 8446, section 5.1). No HTTP request starts with this byte.
 const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// The page that every principal may see on an admin listener.
+/// The page that every principal may request on an admin listener. Its content depends on the principal's grants.
 pub(crate) const METRICS_PAGE: &str = "/metrics";
+/// The action of using the web site of an admin listener, which every principal with a grant may do.
+pub(crate) const CONSOLE_SIGN_IN: &str = "console sign-in";
 
 pub(crate) const TLS_REQUIRED: &str = "this port requires TLS; connect with https or with the cluster's CA (--ca), and present a token or a certificate";
 
@@ -70,7 +73,7 @@ impl Peer {
         }
         let config = security.tls.server_config(match security.audience {
             Audience::Nodes(_) => ServerKind::Internal,
-            Audience::Principals => ServerKind::Client,
+            Audience::Principals(_) => ServerKind::Client,
             Audience::Administrators(_) => ServerKind::Admin,
         });
         let handshake = timeout_at(deadline, trunkline_tls::accept(config, socket)).await;
@@ -132,6 +135,24 @@ impl Peer {
         self.is_tls && self.security().is_some_and(|security| security.anonymous_metrics)
     }
 
+    /// Returns whether `host` is an IP address, `localhost` or one of the configured names.
+    pub(crate) fn is_known_host(&self, host: &str) -> bool {
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || host.eq_ignore_ascii_case("localhost")
+            || self.protection.hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
+    }
+
+    /// Returns whether `caller` has any use for an admin listener, beyond the metrics without names.
+    pub(crate) fn has_grants(&self, caller: &Caller) -> bool {
+        match (self.security().map(|security| &security.audience), caller.principal()) {
+            (Some(Audience::Administrators(map)), Some(principal)) => {
+                let map = map.borrow();
+                map.policy.has_permissions(principal) || map.policy.allows_all_metrics(principal)
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the audit record for a call of `method`, or `None` if no outcome would be recorded.
     pub(super) fn start_record(
         &self,
@@ -147,14 +168,18 @@ impl Peer {
     /// Records the denial of an `action` that is not a call. `UNAVAILABLE` is no denial.
     pub(crate) fn record_denial(&self, caller: &Caller, action: &str, error: &Status) {
         if let Some(log) = self.protection.audit.as_ref().filter(|_| error.code() != Code::Unavailable) {
-            log.denied(caller, action, "", error);
+            log.denied(caller, action, error);
         }
     }
 
     /// Describes the caller of a request. `credential` is `None` if authentication has failed.
     pub(crate) fn caller(&self, credential: Option<&Credential>, forwarded_for: Option<IpAddr>) -> Caller {
         let authentication = credential.map_or(Authentication::Anonymous, Credential::authentication);
-        Caller { authentication, address: self.address, forwarded_for }
+        let is_behind_proxy = self.protection.security.as_ref().is_some_and(|security| {
+            security.trusts_forwarded_for && matches!(security.audience, Audience::Principals(_))
+        });
+        let forwarded_for = forwarded_for.filter(|_| is_behind_proxy);
+        Caller { address: self.address, forwarded_for, ..Caller::new(authentication) }
     }
 
     /// Returns the credential of a health check, which needs no token or certificate.
@@ -197,11 +222,17 @@ impl Peer {
             .inspect_err(|error| self.record_denial(&self.caller(None, None), action, error))
     }
 
-    /// Checks that the holder of `credential` may use the method or page at `path` on this listener.
+    /// Checks that the holder of `credential` may use the method or page at `path` on this listener. See
+    /// [`CallHead::permissions`](super::CallHead::permissions).
     ///
     /// # Errors
     /// `PERMISSION_DENIED`, or `UNAVAILABLE` if the decision needs a policy that has not arrived yet.
-    pub(crate) fn authorize(&self, credential: &Credential, path: &str) -> Result<(), Status> {
+    pub(crate) fn authorize(
+        &self,
+        credential: &Credential,
+        path: &str,
+        permissions: &[Permission],
+    ) -> Result<(), Status> {
         let Some(security) = self.security() else { return Ok(()) };
         let caller = credential.authentication();
         let problem = match (&security.audience, &caller) {
@@ -214,10 +245,16 @@ impl Peer {
             (Audience::Nodes(_), _) => {
                 "is not a node; this port is only for nodes, so use the client or admin port".into()
             }
-            (Audience::Principals, Authentication::Principal(_)) => return Ok(()),
+            (Audience::Principals(policies), Authentication::Principal(principal)) => {
+                if policies.newest().is_none_or(|map| map.policy.allows_somewhere(principal, permissions)) {
+                    return Ok(());
+                }
+                describe_lack(permissions)
+            }
             (Audience::Administrators(map), Authentication::Principal(principal)) => {
                 let map = map.borrow();
-                if path == METRICS_PAGE || map.policy.is_admin(principal) {
+                let needed: &[Permission] = if path == CONSOLE_SIGN_IN { &[] } else { &[Permission::Admin] };
+                if path == METRICS_PAGE || map.policy.allows_somewhere(principal, needed) {
                     return Ok(());
                 }
                 if map.version == 0 {
@@ -230,7 +267,7 @@ impl Peer {
                             "has called the admin port; use the client port, which is {number} by default"
                         )
                     }
-                    _ => "does not have the admin permission; see `trunkline acl grant`".into(),
+                    _ => describe_lack(needed),
                 }
             }
             _ => {
@@ -247,6 +284,19 @@ impl Drop for Peer {
             security.plaintext_connections.dec();
         }
     }
+}
+
+/// Returns the end of the denial for a principal that has none of `permissions` on any topic.
+fn describe_lack(permissions: &[Permission]) -> String {
+    let missing = match permissions {
+        [] => "a permission on any topic".to_owned(),
+        [Permission::Admin] => "the admin permission".to_owned(),
+        _ => {
+            let names: Vec<String> = permissions.iter().map(Permission::to_string).collect();
+            format!("the {} permission on any topic", names.join(" or "))
+        }
+    };
+    format!("does not have {missing}; see `trunkline acl grant`")
 }
 
 fn token_status(error: &TokenError) -> Status {

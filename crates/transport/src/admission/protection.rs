@@ -1,6 +1,7 @@
 //! The security settings of a listener.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
@@ -17,6 +18,9 @@ pub struct Protection {
     pub audit: Option<AuditLog>,
     /// Without it, the listener accepts only plaintext, and allows every call.
     pub security: Option<Arc<Security>>,
+    /// The DNS names by which callers that need no credential may request pages and make REST calls. IP addresses and
+    /// `localhost` are always allowed.
+    pub hosts: Arc<[String]>,
 }
 
 /// The settings with which a listener accepts TLS, and authenticates and authorizes its callers.
@@ -33,6 +37,8 @@ pub struct Security {
     pub allows_plaintext: bool,
     /// Whether the page `/metrics` needs no credential.
     pub anonymous_metrics: bool,
+    /// Whether the client addresses that a proxy reports to a listener for principals are used.
+    pub trusts_forwarded_for: bool,
     /// Counts the open plaintext connections that have made a call other than a health check.
     pub plaintext_connections: Gauge,
 }
@@ -43,8 +49,29 @@ pub enum Audience {
     /// Other nodes, as far as [`roles::may_call`](crate::roles::may_call) allows. The value is the role of the
     /// listener's own node.
     Nodes(Role),
-    /// All principals. The services check their permissions on topics.
-    Principals,
+    /// The principals that have a method's permission on some topic. The services check the topics.
+    Principals(Policies),
     /// The principals that the policy in this cluster map makes administrators.
     Administrators(watch::Receiver<Arc<ClusterMap>>),
+}
+
+/// The cluster maps of the nodes behind a listener for clients, whose newest access policy the listener applies. Clones
+/// share the maps.
+///
+/// A node must be added before its methods are served. Until the first one is, every principal passes the listener.
+#[derive(Clone, Debug, Default)]
+pub struct Policies(Arc<RwLock<MapsByRole>>);
+
+type MapsByRole = BTreeMap<Role, watch::Receiver<Arc<ClusterMap>>>;
+
+impl Policies {
+    /// Adds the map of the node with `role`, in place of that of its predecessor.
+    pub fn follow(&self, role: Role, map: watch::Receiver<Arc<ClusterMap>>) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).insert(role, map);
+    }
+
+    pub(super) fn newest(&self) -> Option<Arc<ClusterMap>> {
+        let maps = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        maps.values().map(|map| map.borrow().clone()).max_by_key(|map| map.policy.version)
+    }
 }

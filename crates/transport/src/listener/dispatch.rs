@@ -16,13 +16,14 @@ use tonic_reflection::server::Builder;
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Code, Status, status};
-use trunkline_rpc::{Backpressure, CallClass, Handler, Limits, Process, ResponseMeter as _, Route};
+use trunkline_rpc::budget::counted;
+use trunkline_rpc::{Authentication, Backpressure, Budget, CallClass, Handler, Limits, Process, Route};
 use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::admission::{Connection, Credential, InFlight, Peer, TLS_REQUIRED};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
 use crate::listener::framing::{self, RequestReader};
-use crate::listener::headers::check_page;
+use crate::listener::headers::{HEALTH_PAGE, check_host, check_page, has_grpc_type};
 use crate::listener::health::{Health, WATCH};
 use crate::listener::kind::{ListenerKind, Page, Pages};
 use crate::listener::layers::{self, Arrival};
@@ -46,6 +47,9 @@ const ANONYMOUS_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Responses that wait in the queue of a client's stream. A longer queue would only hold more of a slow client's data.
 const CLIENT_STREAM_QUEUE_MAX: usize = 1;
 
+/// Pages such as `/metrics` whose responses are not yet written to a socket.
+const PAGES_MAX: usize = 64;
+
 /// The destination of a gRPC call.
 enum Target {
     Route(Arc<Route>),
@@ -67,10 +71,11 @@ struct Exchange {
 pub(super) struct RequestDispatcher {
     process: Process,
     pages: Option<Pages>,
+    page_slots: Budget,
     health: TonicService,
     reflection: Option<(TonicService, TonicService)>,
     /// Set if the listener is for clients.
-    lingering: Option<Arc<Lingering>>,
+    lingering: Option<Lingering>,
     routes: Routes,
 }
 
@@ -87,8 +92,8 @@ impl RequestDispatcher {
             ListenerKind::Clients(_) => (None, Some(reflection(&routes.descriptors))),
             ListenerKind::Admin(pages) => (Some(pages), None),
         };
-        let lingering = reflection.is_some().then(|| Lingering::new(process.clone()));
-        Self { process, pages, health, reflection, lingering, routes }
+        let lingering = reflection.is_some().then(Lingering::new);
+        Self { process, pages, page_slots: Budget::new(PAGES_MAX), health, reflection, lingering, routes }
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -121,6 +126,16 @@ impl RequestDispatcher {
             return Either::Left(Either::Left(ready(rest.error_response(&error))));
         }
         let (path, peer) = (head.uri.path(), connection.peer());
+        let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
+        // A script can send any content type, but browsers use HTTP/2 only with TLS.
+        let is_grpc = head.version == http::Version::HTTP_2 && has_grpc_type(&head);
+        if self.serves_pages()
+            && !is_grpc
+            && path != HEALTH_PAGE
+            && let Err(error) = check_host(peer, &head)
+        {
+            return respond(denial_page(peer, &error));
+        }
         if let Some(site) = self.pages.as_ref().and_then(|pages| pages.site_for(&head))
             && !peer.lacks_tls()
         {
@@ -132,16 +147,11 @@ impl RequestDispatcher {
                 response.map(|body| Body::new(http_body_util::Full::new(body)))
             })));
         }
-        let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
         if let Some(pages) = &self.pages
             && head.method == http::Method::GET
         {
             let _activity = connection.start_call();
-            let page = match check_page(peer, &head) {
-                Ok(()) => pages.find(path).unwrap_or_else(|| text_page(404, "not found")),
-                Err(error) => denial_page(peer, &error),
-            };
-            return respond(page);
+            return respond(self.page(pages, &connection, &head));
         }
         if peer.lacks_tls() && head.version < http::Version::HTTP_2 && rest.is_none() {
             return respond(text_page(400, TLS_REQUIRED));
@@ -151,20 +161,43 @@ impl RequestDispatcher {
             return respond(text_page(403, "a browser may not make gRPC calls"));
         }
         let target = self.target(path);
-        let (limits, is_audited, is_unary) = match &target {
-            Target::Route(route) => {
-                (route.limits, route.is_audited(), matches!(route.handler, Handler::Unary(_)))
-            }
-            Target::Tonic(_) | Target::Missing(_) => (limits_without_route(path), false, false),
+        let (limits, permissions, is_audited, is_unary) = match &target {
+            Target::Route(route) => (
+                route.limits,
+                route.permissions,
+                route.is_audited(),
+                matches!(route.handler, Handler::Unary(_)),
+            ),
+            Target::Tonic(_) | Target::Missing(_) => (limits_without_route(path), &[][..], false, false),
         };
-        let (body, responding) = RequestBody::new(body, self.lingering.clone());
+        let lingering = self.lingering.clone().map(|lingering| (lingering, connection.clone()));
+        let (body, responding) = RequestBody::new(body, lingering);
         let body = Exchange { target, body, responding, rest: rest.clone() };
-        let request = Request::new(head, is_unary, Arrival { connection, limits, is_audited, body });
+        let request =
+            Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
         let response = layers::stack(service_fn(call_target)).oneshot(request);
         Either::Right(response.unwrap_or_else(|error| match rest {
             Some(rest) => rest.error_response(&error),
             None => framing::error_response(error),
         }))
+    }
+
+    fn page(&self, pages: &Pages, connection: &Connection, head: &http::request::Parts) -> Page {
+        let path = head.uri.path();
+        let find =
+            |viewer: &Authentication| pages.find(path, viewer).unwrap_or_else(|| text_page(404, "not found"));
+        if path == HEALTH_PAGE {
+            return find(&Authentication::Anonymous);
+        }
+        let viewer = match check_page(connection, head) {
+            Ok(viewer) => viewer,
+            Err(error) => return denial_page(connection.peer(), &error),
+        };
+        let Some(slot) = self.page_slots.try_reserve(connection.owner(), 1) else {
+            return text_page(429, "too many pages of this client are unread; retry later");
+        };
+        let page = find(&viewer);
+        Page { body: counted(page.body, slot), ..page }
     }
 
     fn target(&self, path: &str) -> Target {
@@ -237,7 +270,7 @@ async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response,
             call.set_target(|| route.target(&request));
             let response = in_flight.run(handler(context, request)).await?;
             if let Some(rest) = rest {
-                return Ok(json_response(call.connection().count(rest.response(response)?)));
+                return Ok(json_response(call.meter().count(rest.response(response)?)));
             }
             futures::stream::iter([Ok(response)]).boxed()
         }
@@ -293,7 +326,7 @@ async fn call_tonic(
         Body::new(body.map_frame(move |frame| {
             // Naming the guard makes the closure own it.
             let _responding = &responding;
-            frame.map_data(|data| in_flight.call().connection().count(data))
+            frame.map_data(|data| in_flight.call().meter().count(data))
         }))
     }))
 }
@@ -325,6 +358,7 @@ fn denial_page(peer: &Peer, error: &Status) -> Page {
         _ if peer.lacks_tls() => 400,
         Code::Unauthenticated => 401,
         Code::PermissionDenied => 403,
+        Code::ResourceExhausted => 429,
         _ => 503,
     };
     text_page(status, error.message())

@@ -48,7 +48,7 @@ enum Source {
     Ended,
 }
 
-/// Reads the request messages of one call. Each is counted against the request budget before it is allocated.
+/// Reads the request messages of one call. Their bytes are counted against the request budget before they are allocated.
 pub(super) struct RequestReader {
     call: Call,
     path: Box<str>,
@@ -134,7 +134,8 @@ impl RequestReader {
         if !self.fill().await? {
             return Ok(None);
         }
-        let prefix = self.read(PREFIX_BYTES).await?;
+        let mut prefix = Vec::new();
+        self.read(&mut prefix, PREFIX_BYTES).await?;
         let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]) as usize;
         self.call.check_size(length)?;
         if self.call.is_anonymous() && (length > ANONYMOUS_REQUEST_BYTES_MAX || prefix[0] != 0) {
@@ -142,13 +143,12 @@ impl RequestReader {
                 format!("must be uncompressed and have at most {ANONYMOUS_REQUEST_BYTES_MAX} bytes");
             return Err(status::invalid("request", problem));
         }
-        let mut reservation = self.call.reserve_request(length, is_stream).await?;
-        let mut message = if is_stream && self.unread.len() < length {
+        let (mut message, mut reservation) = if is_stream && self.unread.len() < length {
             // A stream has no deadline that would free the reservation.
             let stalled = |_| Status::deadline_exceeded("a request message stayed incomplete for 60 s");
-            timeout(DEADLINE_MAX, self.read(length)).await.map_err(stalled)??
+            timeout(DEADLINE_MAX, self.read_counted(length, is_stream)).await.map_err(stalled)??
         } else {
-            self.read(length).await?
+            self.read_counted(length, is_stream).await?
         };
         if prefix[0] != 0 {
             message = self.decompress(&message, self.call.limits().message_bytes_max)?;
@@ -191,17 +191,45 @@ impl RequestReader {
         Ok(message)
     }
 
-    /// Copies the next `length` bytes, because a slice would keep the connection's whole read buffer allocated.
-    async fn read(&mut self, length: usize) -> Result<Vec<u8>, Status> {
-        let mut bytes = Vec::with_capacity(length);
+    /// Reads a message of `length` bytes. A client's message takes at most twice the memory of the part that has
+    /// arrived, so that announcing a size reserves nothing. Nodes and administrators get the whole size at once.
+    async fn read_counted(
+        &mut self,
+        length: usize,
+        may_wait: bool,
+    ) -> Result<(Vec<u8>, Reservation), Status> {
+        let mut capacity = if self.call.is_from_client() { length.min(self.unread.len()) } else { length };
+        let mut reservation = self.call.reserve_request(capacity, may_wait).await?;
+        let mut message = Vec::new();
+        self.read(&mut message, capacity).await?;
+        while capacity < length {
+            self.expect_more().await?;
+            let growth = capacity.max(self.unread.len()).min(length - capacity);
+            reservation.absorb(self.call.reserve_request(growth, may_wait).await?);
+            capacity += growth;
+            self.read(&mut message, capacity).await?;
+        }
+        Ok((message, reservation))
+    }
+
+    /// Extends `bytes` to `length`. It copies, because a slice would keep the connection's whole read buffer allocated.
+    async fn read(&mut self, bytes: &mut Vec<u8>, length: usize) -> Result<(), Status> {
+        bytes.reserve_exact(length - bytes.len());
         while bytes.len() < length {
-            if !self.fill().await? {
-                return Err(Status::cancelled("the request ended in the middle of a message"));
-            }
+            self.expect_more().await?;
             let count = self.unread.len().min(length - bytes.len());
             bytes.extend_from_slice(&self.unread.split_to(count));
         }
-        Ok(bytes)
+        Ok(())
+    }
+
+    /// Waits for unread bytes in the middle of a message.
+    async fn expect_more(&mut self) -> Result<(), Status> {
+        if self.fill().await? {
+            Ok(())
+        } else {
+            Err(Status::cancelled("the request ended in the middle of a message"))
+        }
     }
 
     /// Waits for unread bytes. Returns `false` if the caller has ended or reset its side of the call.
@@ -312,9 +340,7 @@ impl hyper::body::Body for ResponseBody {
             self.messages = None;
         }
         if !batch.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(
-                self.in_flight.call().connection().count(batch.into()),
-            ))));
+            return Poll::Ready(Some(Ok(Frame::data(self.in_flight.call().meter().count(batch.into())))));
         }
         if self.messages.is_some() {
             return Poll::Pending;

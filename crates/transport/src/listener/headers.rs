@@ -1,16 +1,21 @@
-//! The credential and the client address in the headers of an HTTP request.
+//! The credential, the client address and the host name in the headers of an HTTP request.
 
 use std::net::IpAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderValue;
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::request::Parts;
+use http::uri::Authority;
 use trunkline_api::{Status, status};
+use trunkline_rpc::Authentication;
 
 use super::health::is_health_method;
-use crate::admission::{Credential, METRICS_PAGE, Peer, Presented};
+use crate::admission::{Connection, Credential, METRICS_PAGE, Peer, Presented};
+
+/// The page that needs no credential, and is served by any host name.
+pub(super) const HEALTH_PAGE: &str = "/health";
 
 pub(super) fn has_grpc_type(head: &Parts) -> bool {
     head.headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
@@ -42,27 +47,56 @@ pub(super) fn authenticate_call(peer: &Peer, head: &Parts) -> Result<Credential,
     Ok(credential)
 }
 
-/// Checks that `peer` may see the page that `head` requests, and records a denial.
+/// Rejects a request for an unknown host name, unless the caller needs a credential.
+///
+/// A web site can point its own name at this server (DNS rebinding). Its scripts can then read the responses, and their
+/// GET requests have no `Origin` header. Browsers always name the host, so a request without one is accepted.
+pub(super) fn check_host(peer: &Peer, head: &Parts) -> Result<(), Status> {
+    let is_known = |authority: &Authority| peer.is_known_host(authority.host());
+    let is_allowed = match (head.uri.authority(), head.headers.get(HOST)) {
+        _ if peer.is_checked() => true,
+        (Some(authority), _) => is_known(authority),
+        (None, Some(host)) => {
+            Authority::try_from(host.as_bytes()).is_ok_and(|authority| is_known(&authority))
+        }
+        (None, None) => true,
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    Err(status::permission_denied(
+        "this host name is not in the setting `console.hosts`; add it there, or use an IP address or localhost",
+    ))
+}
+
+/// Returns the identity of the caller if it may request the page in `head`, and otherwise records a denial.
 ///
 /// Browsers cannot send a bearer token, so a page also accepts the token as the password of HTTP Basic
 /// authentication (RFC 7617).
-pub(super) fn check_page(peer: &Peer, head: &Parts) -> Result<(), Status> {
-    let path = head.uri.path();
-    if !peer.is_checked() || path == "/health" || (path == METRICS_PAGE && peer.has_anonymous_metrics()) {
-        return Ok(());
+pub(super) fn check_page(connection: &Connection, head: &Parts) -> Result<Authentication, Status> {
+    let (peer, path, header) = (connection.peer(), head.uri.path(), head.headers.get(AUTHORIZATION));
+    if !peer.is_checked() {
+        return Ok(Authentication::Disabled);
     }
-    let converted = head.headers.get(AUTHORIZATION).and_then(basic_to_bearer);
+    let converted = header.and_then(basic_to_bearer);
     let credential =
         peer.authenticate(converted.as_deref().map_or_else(|| presented(head), Presented::Header));
-    let outcome =
-        credential.as_ref().map_err(Status::clone).and_then(|credential| peer.authorize(credential, path));
-    outcome.inspect_err(|error| {
-        peer.record_denial(
-            &peer.caller(credential.as_ref().ok(), forwarded_for(head)),
-            &format!("GET {path}"),
-            error,
-        );
-    })
+    let caller = peer.caller(credential.as_ref().ok(), None);
+    match credential.and_then(|credential| peer.authorize(&credential, path, &[])) {
+        Ok(()) => {
+            if peer.has_grants(&caller) {
+                connection.claim(&caller)?;
+            }
+            Ok(caller.authentication)
+        }
+        Err(_) if path == METRICS_PAGE && header.is_none() && peer.has_anonymous_metrics() => {
+            Ok(Authentication::Anonymous)
+        }
+        Err(error) => {
+            peer.record_denial(&caller, &format!("GET {path}"), &error);
+            Err(error)
+        }
+    }
 }
 
 /// Returns an `authorization` header whose bearer token is the password in the Basic `header`.

@@ -6,10 +6,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
+use trunkline_rpc::Authentication;
 
-use super::headers::has_grpc_type;
+use super::headers::{HEALTH_PAGE, has_grpc_type};
 use super::visitor::Visitor;
-use crate::admission::ClientLimits;
+use crate::admission::{ClientLimits, METRICS_PAGE};
 
 /// The kind of traffic that a listener accepts: from other nodes, from clients or from operators. It determines
 /// whether the listener offers gRPC reflection, enforces client limits or serves HTTP pages.
@@ -34,7 +35,7 @@ pub struct Page {
     pub body: Bytes,
 }
 
-type FindPage = Arc<dyn Fn(&str) -> Option<Page> + Send + Sync>;
+type FindPage = Arc<dyn Fn(&str, &Authentication) -> Option<Page> + Send + Sync>;
 type SiteResponse = BoxFuture<'static, http::Response<Bytes>>;
 type Site = Arc<dyn Fn(Visitor, http::Request<Incoming>) -> SiteResponse + Send + Sync>;
 
@@ -47,9 +48,9 @@ pub struct Pages {
 }
 
 impl Pages {
-    /// Creates the pages from a lookup function. `find` takes a URL path and returns its page, or `None` for a 404
-    /// response.
-    pub fn new(find: impl Fn(&str) -> Option<Page> + Send + Sync + 'static) -> Self {
+    /// Creates the pages from a lookup function. `find` takes a URL path and the identity of the viewer. It returns
+    /// the page with only what that viewer may see, or `None` for a 404 response.
+    pub fn new(find: impl Fn(&str, &Authentication) -> Option<Page> + Send + Sync + 'static) -> Self {
         Self { find: Arc::new(find), site: None }
     }
 
@@ -67,11 +68,11 @@ impl Pages {
     pub(super) fn site_for(&self, head: &http::request::Parts) -> Option<&Site> {
         let path = head.uri.path();
         let is_grpc = path.starts_with("/trunkline.") || path.starts_with("/grpc.") || has_grpc_type(head);
-        self.site.as_ref().filter(|_| !is_grpc && !matches!(path, "/metrics" | "/health"))
+        self.site.as_ref().filter(|_| !is_grpc && !matches!(path, METRICS_PAGE | HEALTH_PAGE))
     }
 
-    pub(super) fn find(&self, path: &str) -> Option<Page> {
-        (self.find)(path)
+    pub(super) fn find(&self, path: &str, viewer: &Authentication) -> Option<Page> {
+        (self.find)(path, viewer)
     }
 }
 

@@ -6,9 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Frame, Incoming};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
-use trunkline_rpc::Process;
+use trunkline_rpc::Budget;
+
+use crate::admission::Connection;
 
 /// How long the request side of a finished call stays open.
 const LINGER: Duration = Duration::from_secs(5);
@@ -23,14 +25,12 @@ pub(super) type Responding = oneshot::Sender<()>;
 /// Dropping an unfinished body makes h2 send `RST_STREAM(NO_ERROR)` right after the trailers. HAProxy 2.6 then
 /// discards the response that it has not forwarded yet, and the client sees `CANCELLED` instead of the status. So
 /// the body is kept until the client ends it, or for [`LINGER`] after the call has finished.
-pub(super) struct Lingering {
-    permits: Arc<Semaphore>,
-    process: Process,
-}
+#[derive(Clone)]
+pub(super) struct Lingering(Budget);
 
 impl Lingering {
-    pub(super) fn new(process: Process) -> Arc<Self> {
-        Arc::new(Self { permits: Arc::new(Semaphore::new(LINGERING_MAX)), process })
+    pub(super) fn new() -> Self {
+        Self(Budget::new(LINGERING_MAX))
     }
 }
 
@@ -38,11 +38,11 @@ impl Lingering {
 pub(super) struct RequestBody {
     /// The frames, and the signal that the response has ended. `None` after the last frame.
     open: Option<(Incoming, oneshot::Receiver<()>)>,
-    lingering: Option<Arc<Lingering>>,
+    lingering: Option<(Lingering, Arc<Connection>)>,
 }
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming, lingering: Option<Arc<Lingering>>) -> (Self, Responding) {
+    pub(super) fn new(body: Incoming, lingering: Option<(Lingering, Arc<Connection>)>) -> (Self, Responding) {
         let (responding, finished) = oneshot::channel();
         (Self { open: Some((body, finished)), lingering }, responding)
     }
@@ -60,10 +60,11 @@ impl RequestBody {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let unfinished = self.open.take().filter(|(body, _)| !body.is_end_stream());
-        let (Some((mut body, finished)), Some(lingering)) = (unfinished, &self.lingering) else { return };
-        let Ok(permit) = lingering.permits.clone().try_acquire_owned() else { return };
-        lingering.process.spawn("linger", async move {
-            let _permit = permit;
+        let Some((mut body, finished)) = unfinished else { return };
+        let Some((Lingering(slots), connection)) = &self.lingering else { return };
+        let Some(slot) = slots.try_reserve(connection.owner(), 1) else { return };
+        connection.process().spawn("linger", async move {
+            let _slot = slot;
             let discard = async { while let Some(Ok(_)) = body.frame().await {} };
             let expired = async {
                 let _ = finished.await;

@@ -10,7 +10,7 @@ use tonic::body::Body;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{RestTarget, Transcoder};
 
-use super::headers::has_grpc_type;
+use super::headers::{check_host, has_grpc_type};
 use crate::admission::{Peer, TLS_REQUIRED};
 
 /// The REST form of one call.
@@ -49,6 +49,7 @@ impl RestCall {
 
     /// Replaces the URL in `head` by the path of the unary method.
     pub(super) fn route(&self, peer: &Peer, head: &mut Parts) -> Result<(), Status> {
+        check_host(peer, head)?;
         // Without authentication, any web page could otherwise make a browser call a cluster on its network.
         if !peer.is_checked() && head.headers.contains_key(ORIGIN) {
             return Err(status::permission_denied(

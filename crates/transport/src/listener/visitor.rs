@@ -13,7 +13,7 @@ use trunkline_rpc::{Handler, Limits, Route};
 use super::headers::presented;
 use super::layers::{self, Arrival};
 use super::request::Request;
-use crate::admission::{Connection, InFlight};
+use crate::admission::{CONSOLE_SIGN_IN, Connection, InFlight};
 use crate::routes::Routes;
 
 /// The connection of a browser to an admin listener.
@@ -35,11 +35,17 @@ impl Visitor {
     /// Verifies `token`, and returns the name of its principal.
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, which the audit log records, or `UNAVAILABLE` if the keys of the token's issuer have not been
-    /// fetched yet.
+    /// - `UNAUTHENTICATED`, or `PERMISSION_DENIED` for a principal without grants. The audit log records both.
+    /// - `UNAVAILABLE` if the keys of the token's issuer or the access policy have not arrived yet.
+    /// - `OVERLOADED` if the principal has too many connections.
     pub fn authenticate(&self, token: &str) -> Result<String, Status> {
-        let head = head("/", Some(token))?;
-        Ok(self.connection.peer().sign_in("console sign-in", presented(&head))?.authentication().to_string())
+        let (head, peer) = (head("/", Some(token))?, self.connection.peer());
+        let credential = peer.sign_in(CONSOLE_SIGN_IN, presented(&head))?;
+        let caller = peer.caller(Some(&credential), None);
+        let authorized = peer.authorize(&credential, CONSOLE_SIGN_IN, &[]);
+        authorized.inspect_err(|error| peer.record_denial(&caller, CONSOLE_SIGN_IN, error))?;
+        self.connection.claim(&caller)?;
+        Ok(caller.authentication.to_string())
     }
 
     /// Calls the unary method at `path` of this listener with an encoded request, and returns the encoded response.
@@ -50,8 +56,8 @@ impl Visitor {
         let route = self.routes.find(path);
         let (limits, is_audited) =
             route.as_ref().map_or((Limits::SHORT, false), |route| (route.limits, route.is_audited()));
-        let arrival =
-            Arrival { connection: self.connection.clone(), limits, is_audited, body: (route, message) };
+        let connection = self.connection.clone();
+        let arrival = Arrival { connection, limits, permissions: &[], is_audited, body: (route, message) };
         layers::stack(service_fn(call_handler)).oneshot(Request::new(head(path, token)?, true, arrival)).await
     }
 }

@@ -208,7 +208,7 @@ async fn incomplete_requests_are_counted() {
     let server = Server::new(ClientOptions { request_bytes_max: 16 * MIB, ..Default::default() });
     let (mut stalled, mut other) = (server.connect().await, server.connect().await);
     let request = frame_of(MIB);
-    let calls: Vec<_> = (0..12).map(|_| stalled.open(PUSH, request[..100].to_vec())).collect();
+    let calls: Vec<_> = (0..12).map(|_| stalled.open(PUSH, request[..request.len() - 1].to_vec())).collect();
     assert_eq!(server.metric("client_request_bytes").await, 12 * MIB);
     assert_overloaded(stalled.call(PUSH, request.clone()).await, "clients.request-bytes-max");
     other.call(PUSH, request).await.expect("another connection has room");
@@ -217,6 +217,19 @@ async fn incomplete_requests_are_counted() {
         assert_eq!(outcome(response.await).await.unwrap_err().code(), Code::DeadlineExceeded);
     }
     assert_eq!(server.metric("client_request_bytes").await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn announced_size_reserves_nothing() {
+    let server = Server::new(ClientOptions::default());
+    let (mut client, request) = (server.connect().await, frame_of(MIB));
+    let (mut sender, response) = client.open(ECHO.path(), request[..105].to_vec());
+    assert_eq!(server.metric("client_request_bytes").await, 100);
+    sender.try_send(Ok(BodyFrame::data(Bytes::copy_from_slice(&request[105..110])))).unwrap();
+    assert_eq!(server.metric("client_request_bytes").await, 200);
+    sender.try_send(Ok(BodyFrame::data(Bytes::copy_from_slice(&request[110..])))).unwrap();
+    drop(sender);
+    assert_eq!(outcome(response.await).await.unwrap(), request[5..]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -17,8 +17,8 @@ use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message as _, Status};
 use trunkline_rpc::{
-    Audit, CallContext, CallOptions, Declaration, Limits, Needs, Network, Peer, Process, Receiver, Responder,
-    Router, Sender, TrafficClass,
+    Audit, Authentication, CallContext, CallOptions, Declaration, Limits, Needs, Network, Peer, Process,
+    Receiver, Responder, Router, Sender, TrafficClass,
 };
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{

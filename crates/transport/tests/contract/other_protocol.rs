@@ -19,23 +19,31 @@ use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_rpc::declaration::target;
 use trunkline_transport::admission::{CallHead, Connection, Credential, InFlight, Presented};
-use trunkline_transport::{Audience, Socket};
+use trunkline_transport::{Audience, Policies, Socket};
 use trunkline_types::access::{Grant, Permission};
-use trunkline_types::{ClusterMap, Datacenter, TopicName};
+use trunkline_types::{ClusterMap, Datacenter, Role, TopicName};
 
 use super::protection::Authority;
 use super::*;
 
 type Lines = BufReader<Box<dyn Socket>>;
 
-/// Returns a public API in which `alice` may manage the topics under `a`. Each call uses up her quota for a long time.
-fn public() -> Router {
+type Map = watch::Receiver<Arc<ClusterMap>>;
+
+/// Returns a map in which `alice` may manage the topics under `a`, and `bob` may push to them.
+fn map() -> Map {
     let nyc = Datacenter { name: "nyc".into(), round_trip_ms: [].into(), lost: false, buckets: None };
     let mut map = ClusterMap { datacenters: vec![nyc], ..ClusterMap::default() };
-    let grant = Grant { permission: Permission::Manage, prefix: "a".parse().unwrap() };
-    map.policy.grants.insert("alice".parse().unwrap(), [grant].into());
+    for (name, permission) in [("alice", Permission::Manage), ("bob", Permission::Push)] {
+        let grant = Grant { permission, prefix: "a".parse().unwrap() };
+        map.policy.grants.insert(name.parse().unwrap(), [grant].into());
+    }
     map.policy.default_quota.messages_per_second = 1.try_into().ok();
-    let map = watch::channel(Arc::new(map)).1;
+    watch::channel(Arc::new(map)).1
+}
+
+/// Returns a public API in which each call uses up the caller's quota for a long time.
+fn public(map: Map) -> Router {
     let quotas = QuotaTracker::new(map.clone());
     let needs =
         Needs::Topic(Permission::Manage, |r: &DeleteTopicRequest| Ok(TopicName::new(&*r.topic).unwrap()));
@@ -69,7 +77,13 @@ async fn delete(
     socket: &mut Lines,
     bytes: usize,
 ) -> Result<(), Status> {
-    let head = CallHead { method: "Delete", limits: Limits::SHORT, is_audited: true, forwarded_for: None };
+    let head = CallHead {
+        method: "Delete",
+        limits: Limits::SHORT,
+        permissions: &[Permission::Manage],
+        is_audited: true,
+        forwarded_for: None,
+    };
     let in_flight = InFlight::admit(connection.clone(), head, Ok(credential))?;
     let call = in_flight.call();
     let handle = async {
@@ -112,11 +126,12 @@ impl<S: tracing::Subscriber> Layer<S> for Records {
 async fn line_protocol_has_every_protection() {
     let records = Records::default();
     tracing::subscriber::set_global_default(tracing_subscriber::registry().with(records.clone())).unwrap();
-    let (authority, public) = (Authority::new(), public());
+    let (authority, public, policies) = (Authority::new(), public(map()), Policies::default());
+    policies.follow(Role::Push, map());
     let bound = BoundSocket::bind("127.0.0.1:0").await.unwrap();
     let address = bound.address().unwrap().to_string();
     let limits = ClientLimits::new(ClientOptions { request_bytes_max: 1_000, ..Default::default() });
-    let protection = authority.protection(Audience::Principals, false);
+    let protection = authority.protection(Audience::Principals(policies), false);
     let _listener = Listener::serve_protocol(
         bound,
         Some(limits),
@@ -127,9 +142,14 @@ async fn line_protocol_has_every_protection() {
 
     let valid = authority.token("alice", Validity::starting_now(LEAF_TTL));
     let expired = authority.token("alice", Validity::expired());
+    let [bob, stranger] =
+        ["bob", "stranger"].map(|name| authority.token(name, Validity::starting_now(LEAF_TTL)));
     for (is_tls, token, request, expected, record) in [
         (false, &valid, "", "Unauthenticated", "(anonymous)|SignIn||Unauthenticated"),
         (true, &expired, "", "Unauthenticated", "(anonymous)|SignIn||Unauthenticated"),
+        // These two never send the request that they announce.
+        (true, &stranger, "9\n", "PermissionDenied", "stranger|Delete||PermissionDenied"),
+        (true, &bob, "9\n", "PermissionDenied", "bob|Delete||PermissionDenied"),
         (true, &valid, "1\nb", "PermissionDenied", "alice|Delete|topic=b|PermissionDenied"),
         (true, &valid, "99000000\n", "InvalidArgument", "alice|Delete||InvalidArgument"),
         (true, &valid, "1001\n", "ResourceExhausted", "alice|Delete||ResourceExhausted"),

@@ -5,6 +5,7 @@ use http_body_util::BodyExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use trunkline_transport::Protection;
 
 use super::*;
 
@@ -143,9 +144,9 @@ async fn draining_finishes_only_open_calls() {
     fixture.call(ECHO, "x").await.expect_err("nobody listens");
 }
 
-async fn get(address: &str, path: &str) -> String {
+async fn get(address: &str, host: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.expect("listening");
-    let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("open");
     let mut response = String::new();
     stream.read_to_string(&mut response).await.expect("text");
@@ -154,13 +155,37 @@ async fn get(address: &str, path: &str) -> String {
 
 #[tokio::test]
 async fn admin_port_serves_pages_and_grpc() {
-    let pages = |path: &str| {
+    let pages = |path: &str, _: &Authentication| {
         (path == "/metrics").then(|| Page { status: 200, content_type: "text/plain", body: "one 1\n".into() })
     };
     let fixture = Fixture::with(ListenerKind::Admin(Pages::new(pages))).await;
-    assert!(get(&fixture.address, "/metrics").await.ends_with("one 1\n"));
-    assert!(get(&fixture.address, "/other").await.starts_with("HTTP/1.1 404"));
+    assert!(get(&fixture.address, "localhost", "/metrics").await.ends_with("one 1\n"));
+    assert!(get(&fixture.address, "localhost", "/other").await.starts_with("HTTP/1.1 404"));
     assert_eq!(fixture.call(ECHO, "grpc").await.expect("an answer").map, "grpc");
+}
+
+#[tokio::test]
+async fn pages_without_authentication_need_a_known_host_name() {
+    let page = |_: &str, _: &Authentication| {
+        Some(Page { status: 200, content_type: "text/plain", body: "page".into() })
+    };
+    let bound = BoundSocket::bind("127.0.0.1:0").await.expect("a free port");
+    let address = bound.address().expect("bound").to_string();
+    let protection = Protection { hosts: Arc::from(["ops.example".to_owned()]), ..Protection::default() };
+    let kind = ListenerKind::Admin(Pages::new(page));
+    let _listener =
+        Listener::serve_protected(bound, kind, protection, Routes::default(), Arc::new(|| true), &process());
+    for (host, path, expected) in [
+        ("127.0.0.1:7120", "/metrics", 200),
+        ("[::1]:7120", "/metrics", 200),
+        ("OPS.example", "/metrics", 200),
+        ("attacker.example:7120", "/metrics", 403),
+        ("localhost.attacker.example", "/metrics", 403),
+        ("attacker.example", "/health", 200),
+    ] {
+        let response = get(&address, host, path).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {expected}")), "{host}: {response}");
+    }
 }
 
 #[tokio::test]

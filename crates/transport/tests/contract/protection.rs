@@ -12,7 +12,7 @@ use trunkline_auth::TokenVerifier;
 use trunkline_auth::issue::{Directory, LEAF_TTL, Step, Validity};
 use trunkline_channel::{Credentials, connect_tcp};
 use trunkline_tls::{ClientTls, KeyPairFiles, NodeFiles, NodeTls};
-use trunkline_transport::{Audience, AuditLog, Protection, Security};
+use trunkline_transport::{Audience, AuditLog, Policies, Protection, Security};
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{map_service, store_service};
 
@@ -95,9 +95,14 @@ impl Authority {
             audience,
             allows_plaintext,
             anonymous_metrics: false,
+            trusts_forwarded_for: false,
             plaintext_connections: Gauge::default(),
         };
-        Protection { audit: Some(AuditLog::default()), security: Some(Arc::new(security)) }
+        Protection {
+            audit: Some(AuditLog::default()),
+            security: Some(Arc::new(security)),
+            ..Protection::default()
+        }
     }
 
     pub(super) fn token(&self, subject: &str, validity: Validity) -> String {
@@ -128,10 +133,12 @@ impl Authority {
 impl Secured {
     async fn start(audience: Audience, allows_plaintext: bool) -> Self {
         let (authority, process) = (Authority::new(), process());
-        let page = |_: &str| Some(Page { status: 200, content_type: "text/plain", body: "page".into() });
+        let page = |_: &str, _: &Authentication| {
+            Some(Page { status: 200, content_type: "text/plain", body: "page".into() })
+        };
         let kind = match audience {
             Audience::Nodes(_) => ListenerKind::Internal,
-            Audience::Principals => {
+            Audience::Principals(_) => {
                 ListenerKind::Clients(ClientLimits::new(ClientOptions { polls_max: 4, ..Default::default() }))
             }
             Audience::Administrators(_) => ListenerKind::Admin(Pages::new(page)),
@@ -193,7 +200,7 @@ impl Secured {
 
 #[tokio::test]
 async fn client_listener_accepts_only_principals() {
-    let server = Secured::start(Audience::Principals, false).await;
+    let server = Secured::start(Audience::Principals(Policies::default()), false).await;
     let out = server.authority.files.path().join("bob");
     server.authority.certs.create_client(&"bob".parse().unwrap(), LEAF_TTL, &out).unwrap();
     let bob = server.anonymous().client_certificate(out.join("tls.crt"), out.join("tls.key"));
@@ -271,7 +278,7 @@ async fn certificate_does_not_authenticate_cross_site_requests() {
 
 #[tokio::test]
 async fn migration_allows_and_counts_plaintext_callers() {
-    let server = Secured::start(Audience::Principals, true).await;
+    let server = Secured::start(Audience::Principals(Policies::default()), true).await;
     let plaintext = server.client(&Credentials::default());
     plaintext.call(&server.peer, CHECK, &HealthCheckRequest::default(), options()).await.unwrap();
     assert_eq!(server.plaintext_connections.get(), 0);
@@ -292,7 +299,7 @@ async fn migration_allows_and_counts_plaintext_callers() {
 
 #[tokio::test]
 async fn calls_end_when_the_token_expires_even_if_the_client_does_not_read() {
-    let mut server = Secured::start(Audience::Principals, false).await;
+    let mut server = Secured::start(Audience::Principals(Policies::default()), false).await;
     let network = server.principal("alice", Duration::from_secs(3));
     let _unread = network.open(&server.peer, APPEND, CallOptions::default()).await.unwrap();
     let error = network.call(&server.peer, POP, &Frame::default(), options()).await.unwrap_err();
@@ -324,7 +331,7 @@ async fn node_connects_again_after_its_ca_is_withdrawn() {
 
 #[tokio::test]
 async fn anonymous_watches_are_limited_separately_from_polls() {
-    let server = Secured::start(Audience::Principals, false).await;
+    let server = Secured::start(Audience::Principals(Policies::default()), false).await;
     let (anonymous, mut watches) = (server.client(&server.anonymous()), Vec::new());
     let error = loop {
         let (requests, mut responses) = anonymous.open(&server.peer, WATCH, options()).await.unwrap();

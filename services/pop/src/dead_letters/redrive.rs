@@ -18,6 +18,7 @@ use trunkline_api::{status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
+use trunkline_rpc::declaration::dead_letter_target;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     PAGE_SIZE_MAX, PEER_NUMBER_MAX, PRODUCER_KEPT_MIN, READ_MESSAGES_MAX, RETENTION_AGE_DEFAULT,
@@ -130,6 +131,7 @@ impl RedriveHandler {
         }
         // A copy for an outdated instance of the subscription would use up the redrive, and reach no consumer.
         let (subscription, source) = self.find(names, true, deadline).await?;
+        caller.add_to_record(|| dead_letter_target(source.as_str()));
 
         let last = *ids.range(..first + READ_MESSAGES_MAX as u64).next_back().unwrap_or(&first);
         let max_messages = u32::try_from(last - first + 1).unwrap_or(u32::MAX);

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
+use trunkline_rpc::declaration::dead_letter_target;
 use trunkline_types::access::Permission;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
@@ -94,6 +95,9 @@ impl SubscriptionAdmin {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
+            if let Some(policy) = &options.dead_letter {
+                caller.add_to_record(|| dead_letter_target(&policy.topic));
+            }
             if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }

@@ -10,6 +10,7 @@ use pin_project_lite::pin_project;
 use tower::Service;
 use trunkline_api::Status;
 use trunkline_rpc::Limits;
+use trunkline_types::access::Permission;
 
 use crate::admission::{Call, CallHead, Connection, InFlight};
 use crate::listener::headers;
@@ -24,6 +25,7 @@ pub(crate) struct Admit<S>(pub(super) S);
 pub(crate) struct Arrival<B> {
     pub(crate) connection: Arc<Connection>,
     pub(crate) limits: Limits,
+    pub(crate) permissions: &'static [Permission],
     pub(crate) is_audited: bool,
     pub(crate) body: B,
 }
@@ -50,11 +52,12 @@ where
     }
 
     fn call(&mut self, request: Request<Arrival<B>>) -> Self::Future {
-        let Request { head, is_unary, body: Arrival { connection, limits, is_audited, body }, .. } = request;
+        let Request { head, is_unary, body: arrival, .. } = request;
+        let Arrival { connection, limits, permissions, is_audited, body } = arrival;
         let credential = headers::authenticate_call(connection.peer(), &head);
         let (method, forwarded_for) = (head.uri.path(), headers::forwarded_for(&head));
-        match InFlight::admit(connection, CallHead { method, limits, is_audited, forwarded_for }, credential)
-        {
+        let call_head = CallHead { method, limits, permissions, is_audited, forwarded_for };
+        match InFlight::admit(connection, call_head, credential) {
             Ok(in_flight) => {
                 let call = in_flight.call().clone();
                 Either::Left(Admitted {
