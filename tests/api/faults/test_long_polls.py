@@ -8,8 +8,8 @@ import pytest
 from client import MIB, ids, messages, seconds, tokens, wait_until
 
 POLLS = int(os.environ.get("TRUNKLINE_TEST_POLLS", 2000))
-# The default of 20,000 short calls, scaled like the polls.
-CALLS_MAX = POLLS * 2 // 5
+# The default of 24,000 short calls, scaled like the polls.
+CALLS_MAX = POLLS * 12 // 25
 BATCH = 500
 CONSUMERS_PER_TOPIC = 100
 

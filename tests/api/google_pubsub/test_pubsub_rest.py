@@ -8,7 +8,7 @@ import urllib.parse
 
 import aiohttp
 import pytest
-from client import MIB, TIMEOUT
+from client import MIB, TIMEOUT, fails
 from gcloud.aio import pubsub as aio
 from pubsub import Rest, unique
 
@@ -90,6 +90,18 @@ def test_web_pages_cannot_call_an_open_cluster(shared):
     rest, topic = Rest(shared.endpoints["nyc"]), f"topics/{unique('t')}"
     assert rest.call("PUT", topic, headers={"Origin": "https://example.com"})[0] == 403
     assert rest.call("GET", topic)[0] == 404
+    # After DNS rebinding, a page's GET requests have its own host name and no Origin.
+    assert [rest.call("GET", "topics", headers={"Host": host})[0] for host in ("example.com:7101", "localhost")] == [403, 200]
+
+
+def test_native_options_cannot_break_a_listing(shared, topic):
+    rest, client = Rest(shared.endpoints["nyc"]), shared.client(topic=topic)
+    with fails("INVALID_ARGUMENT", field="options.retention_age"):
+        client.CreateTopic(options={"retention_age": {"seconds": 86_400, "nanos": 10**9}})
+    for number, text in enumerate(["999999999999s", "-1s", "never"]):
+        client.using(consumer=f"@{topic}-{number}").subscribe(labels={"pubsub/message-retention-duration": text})
+        assert rest.ok("GET", f"subscriptions/{topic}-{number}")["messageRetentionDuration"] == "604800s"
+    assert rest.ok("GET", "topics") and rest.ok("GET", "subscriptions")
 
 
 def test_gcloud_aio_publishes_and_subscribes(shared, monkeypatch):

@@ -50,7 +50,23 @@ def test_key_file_works_through_the_edge(secured, tmp_path, topic):
     run_python(APPLICATION, secured.edge, topic, env=env)
     records = map(json.loads, (secured.directory / "data/audit.log").read_text().splitlines())
     audited = [(record["action"], record["resource"]) for record in records if record.get("principal") == topic]
-    assert audited == [("Publisher/CreateTopic", f"name=projects/trunkline/topics/{topic}"), ("Subscriber/CreateSubscription", f"name=projects/trunkline/subscriptions/{topic}")]
+    assert audited == [
+        ("Publisher/CreateTopic", f"name=projects/trunkline/topics/{topic} topic={topic}"),
+        ("Subscriber/CreateSubscription", f"name=projects/trunkline/subscriptions/{topic} topic={topic} consumer=@{topic}"),
+    ]
+
+
+def test_audit_records_name_the_topics_of_a_subscription(secured, topic):
+    rest, path, dead = Rest(secured.endpoints["nyc"], secured.admin()), f"subscriptions/{unique('s')}", unique("dead")
+    source, policy = rest.ok("PUT", f"topics/{topic}")["name"], {"deadLetterTopic": rest.ok("PUT", f"topics/{dead}")["name"]}
+    rest.ok("PUT", path, {"topic": source, "deadLetterPolicy": policy})
+    rest.ok("PATCH", path, {"subscription": {"ackDeadlineSeconds": 20}, "updateMask": "ackDeadlineSeconds"})
+    rest.ok("POST", f"{path}:seek", {"time": "2020-01-01T00:00:00Z"})
+    rest.ok("DELETE", path)
+    lines = (secured.directory / "data/audit.log").read_text().splitlines()
+    resources = [json.loads(line)["resource"].split() for line in lines if path in line]
+    assert [f"topic={topic}" in fields for fields in resources] == [True] * 4
+    assert [f"dead_letter_topic={dead}" in fields for fields in resources] == [True, True, False, False]
 
 
 def test_key_file_proves_only_its_own_principal(secured, topic):

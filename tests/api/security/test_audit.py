@@ -4,7 +4,7 @@ import json
 import time
 
 import pytest
-from client import messages, outcome, tokens, wait_until
+from client import api_errors, messages, outcome, tokens, wait_until
 from cluster import Processes, http_get
 from credentials import HOUR, Authority, Credential, TokenKey
 from rpcs import call
@@ -26,7 +26,7 @@ class Audited(Processes):
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory):
     with Audited(tmp_path_factory.mktemp("audited")) as cluster:
-        yield cluster.launch(["nyc"], secure=True)
+        yield cluster.launch(["nyc"], "[auth]\ntrust-forwarded-for = true\n", secure=True)
         cluster.assert_no_panic()
 
 
@@ -71,6 +71,48 @@ def test_automatic_creation_has_a_record(secured, tenant):
     assert user.topic in record["resource"] and record["outcome"] == "Ok"
 
 
+def test_records_name_the_dead_letter_topic(secured, tenant):
+    user, first, second = tenant.user("push,consume,manage"), f"{tenant.prefix}first", f"{tenant.prefix}second"
+    user.subscribe(dead_letter={"topic": first})
+    user.UpdateSubscription(options={"dead_letter": {"topic": second}})
+    # The mask leaves this policy out, so the record must not name it.
+    user.UpdateSubscription(options={"dead_letter": {"topic": first}}, update_mask={"paths": ["labels"]})
+    user.RedriveDeadLetters(ids=[1], force=True)
+
+    wait_until(lambda: secured.records(principal=user.name, action="PopService/RedriveDeadLetters"))
+    records = [one for one in secured.records(principal=user.name, outcome="Ok") if one["action"].startswith("PopService")]
+    rests = [record["resource"].removeprefix(f"topic={user.topic} consumer=c ") for record in records]
+    assert rests == [f"dead_letter_topic={first}", *[f"dead_letter_topic={second}"] * 2, f"force=true dead_letter_topic={second}"]
+
+
+def test_cancelled_push_cannot_hide_the_topic_that_it_creates(secured, tenant):
+    user = tenant.user("push,manage")
+    user.push(b"opens the connection")
+    for number in range(40):
+        call = user.begin("Push", topic=f"{tenant.prefix}{number}", messages=messages(b"x"))
+        time.sleep(number / 4_000)
+        call.cancel()
+    user.push(b"x")
+    created = {f"topic={tenant.prefix}{name}" for name in tenant.topics()}
+    wait_until(lambda: created <= {record["resource"] for record in secured.records(principal=user.name)})
+
+
+def test_routine_calls_of_the_probe_have_no_record(secured, tenant):
+    probe = tenant.client("system:probe").using(topic=f"trunkline-probe.{tenant.name}")
+    probe.CreateTopic(), probe.subscribe(), probe.Seek(to={"earliest": {}}), probe.DeleteSubscription(), probe.DeleteTopic()
+    outcome(lambda: probe.DeleteTopic(topic=tenant.topic))
+    wait_until(lambda: secured.records(principal="system:probe", outcome="PermissionDenied"))
+    assert [record["action"] for record in secured.records(principal="system:probe")] == ["PopService/Seek", "TopicService/DeleteTopic"]
+
+
+def test_client_of_the_edge_cannot_choose_its_address(secured, topic):
+    client = secured.client(topic=topic, address=secured.start_edge().edge)
+    with api_errors():
+        client.method("CreateTopic")[0](client.request("CreateTopic"), metadata=[("x-forwarded-for", "192.0.2.1")])
+    [record] = wait_until(lambda: secured.records(resource=f"topic={topic}"))
+    assert record["forwarded_for"] == "127.0.0.1"
+
+
 def test_policy_changes_have_records(secured, tenant):
     secured.change_policy(f"acl grant {tenant.name} admin")
     prefix = f"--prefix {tenant.prefix}"
@@ -88,10 +130,9 @@ def test_bootstrap_has_a_record(secured):
 
 
 def test_denials_have_records(secured, tenant, tmp_path):
-    outcome(lambda: tenant.client(tenant.name).Push(messages=messages(b"x")))
-    outcome(tenant.client(tenant.name).DeleteTopic)
-    outcome(tenant.client(tenant.name).Read)
-    outcome(tenant.client(tenant.name).Subscribe)
+    outsider = tenant.user("push,consume,manage", "elsewhere.")
+    for client in (outsider, tenant.client(tenant.name)):
+        outcome(lambda: client.Push(messages=messages(b"x"))), outcome(client.DeleteTopic), outcome(client.Read), outcome(client.Subscribe)
     outcome(tenant.client(tenant.name, ttl=-HOUR).Seek)
     untrusted = Credential(secured.ca, certificate=Authority.generate().issue(tmp_path, tenant.name))
     outcome(secured.client(credential=untrusted).GetTopic)
@@ -99,9 +140,11 @@ def test_denials_have_records(secured, tenant, tmp_path):
 
     [expired] = wait_until(lambda: secured.records(action="PopService/Seek", outcome="Unauthenticated"))
     assert "expired" in expired["error"]
-    records = secured.records(principal=tenant.name, outcome="PermissionDenied")
-    assert [record["action"] for record in records] == ["PushService/Push", "TopicService/DeleteTopic", "PopService/Read", "PopService/Subscribe"]
-    assert all(f"topic={tenant.topic}" in record["resource"] for record in records)
+    # The requests of a principal without grants are not read.
+    for name, is_read in ((outsider.name, True), (tenant.name, False)):
+        records = secured.records(principal=name, outcome="PermissionDenied")
+        assert [record["action"] for record in records] == ["PushService/Push", "TopicService/DeleteTopic", "PopService/Read", "PopService/Subscribe"]
+        assert [f"topic={tenant.topic}" in record["resource"] for record in records] == [is_read] * 4
     wait_until(lambda: secured.records(action="TLS handshake"))
     [vote] = wait_until(lambda: secured.records("nyc-id", action="RaftService/Exchange", outcome="PermissionDenied"))
     assert "push" in vote["principal"]
@@ -121,6 +164,10 @@ def test_denials_are_rate_limited(secured, tenant):
     written = len(secured.records(principal=tenant.name))
     assert 0 < written <= min(499, 51 + 5 * elapsed)
     wait_until(lambda: written + suppressed() - before == 500)
+    assert secured.records(action="suppressed denials", caller=tenant.name)
+    # Nor does it hide the flooder's own attempt to change something.
+    outcome(flooder.DeleteTopic)
+    wait_until(lambda: secured.records(principal=tenant.name, action="TopicService/DeleteTopic"))
 
 
 def test_no_log_contains_a_secret_or_a_payload(secured, tenant):

@@ -76,12 +76,12 @@ def test_cli_works_through_the_edge(secured, topic):
     assert payloads(secured.client(topic=topic).read(1)) == [b"hello"]
 
 
-def test_client_cannot_choose_its_audited_address(secured, topic):
-    client = secured.client(topic=topic, address=secured.edge)
+def test_forwarded_address_is_ignored_by_default(secured, topic):
+    client = secured.client(topic=topic)
     with api_errors():
         client.method("CreateTopic")[0](client.request("CreateTopic"), metadata=[("x-forwarded-for", "192.0.2.1")])
     [record] = wait_until(lambda: [line for line in (secured.directory / "data/audit.log").read_text().splitlines() if topic in line])
-    assert json.loads(record)["forwarded_for"] == "127.0.0.1"
+    assert "forwarded_for" not in json.loads(record)
 
 
 def test_edge_follows_a_ca_rotation(secured_dev):

@@ -202,9 +202,17 @@ def for_principal_without_permission(name, listener):
     return {DENIED} if is_served(name, listener) else {DENIED, "UNIMPLEMENTED"}
 
 
-@pytest.mark.parametrize("principal", ["stranger", "neighbor"])
-def test_principal_without_permission_is_rejected(matrix, principal):
-    matrix.assert_rejected(matrix.cluster.principal(principal), for_principal_without_permission)
+def for_principal_without_grants(name, listener):
+    return unless_health(DENIED, *[UNAUTHENTICATED] * (listener in ROLES))(name, listener)
+
+
+def test_principal_without_permission_is_rejected(matrix):
+    matrix.assert_rejected(matrix.cluster.principal("neighbor"), for_principal_without_permission)
+
+
+@pytest.mark.parametrize("principal", ["stranger", "system:metrics"])
+def test_principal_without_grants_is_rejected(matrix, principal):
+    matrix.assert_rejected(matrix.cluster.principal(principal), for_principal_without_grants)
 
 
 def test_probe_can_only_list_foreign_subscriptions(matrix):
@@ -219,7 +227,7 @@ def test_client_certificate_without_permission_is_rejected(matrix, tmp_path):
     certs = matrix.cluster.certs
     # A common name does not make a node.
     certs.authority().issue(tmp_path, f"{ID}.{certs.cluster}.trunkline.internal")
-    matrix.assert_rejected(Credential(certs.ca, certificate=tmp_path), for_principal_without_permission)
+    matrix.assert_rejected(Credential(certs.ca, certificate=tmp_path), for_principal_without_grants)
 
 
 @pytest.mark.parametrize("kind", ["token", "certificate"])
