@@ -543,6 +543,7 @@ async fn export_and_import_round_trip() {
         declared_lost_below: 7,
         restore: None,
         default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
+        retain_within_limits: true,
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;

@@ -188,6 +188,7 @@ pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
         age_ms: ms(&options.retention_age).unwrap_or(default_ms),
         bytes: options.retention_bytes,
         until_acknowledged_ms: ms(&options.retain_until_acknowledged).unwrap_or(0),
+        is_size_strict: options.retain_within_limits,
     }
 }
 

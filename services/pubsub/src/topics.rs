@@ -206,6 +206,8 @@ fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
         message_bytes_max: PUBSUB_DATA_BYTES_MAX,
         retention_age: topic.message_retention_duration,
         retain_until_acknowledged: short_age.map(backlog),
+        // The client has not asked for the backlog, so a quota must shorten it and not reject it.
+        retain_within_limits: short_age.is_some(),
         ..v1::TopicOptions::default()
     })
 }

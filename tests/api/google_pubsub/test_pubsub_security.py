@@ -150,6 +150,18 @@ def test_quotas_apply(secured, topic):
             limited.publish(name, *[b"m"] * 10)
 
 
+def test_topic_retention_stays_within_a_prefix_quota(secured, topic):
+    secured.change_policy(f"quota set --prefix {topic} --retention-age 7d --retention-bytes 10MiB")
+    admin, day = connect(secured, secured.admin()), 86_400
+    name = admin.topic(topic, message_retention_duration={"seconds": day})
+    admin.publisher.update_topic(topic={"name": name, "message_retention_duration": {"seconds": 2 * day}}, update_mask={"paths": ["message_retention_duration"]})
+    options = secured.client(topic=topic).GetTopic().topic.options
+    assert (options.retention_age.seconds, options.retain_until_acknowledged.seconds) == (2 * day, 7 * day)
+    assert options.retention_bytes == 10 << 20 and options.retain_within_limits
+    with pytest.raises(exceptions.ResourceExhausted):
+        admin.topic(f"{topic}-long", message_retention_duration={"seconds": 8 * day})
+
+
 def test_batch_above_the_rate_quota_is_stored_once(secured, topic):
     secured.change_policy(f"acl grant {topic} push,manage --prefix {topic}", f"quota set --principal {topic} --bytes-per-second 2MB")
     limited = connect(secured, secured.principal(topic))

@@ -48,6 +48,8 @@ struct Options {
     retention_age: Option<String>,
     retention_bytes: u64,
     retain_until_acknowledged: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    retain_within_limits: bool,
     declared_lost_below: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     default_ttl: Option<String>,
@@ -70,6 +72,7 @@ impl Header {
                 retention_age: options.retention_age.map(|age| age.to_string()),
                 retention_bytes: options.retention_bytes,
                 retain_until_acknowledged: options.retain_until_acknowledged.map(|age| age.to_string()),
+                retain_within_limits: options.retain_within_limits,
                 declared_lost_below: options.declared_lost_below,
                 default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
             },
@@ -90,6 +93,7 @@ impl Header {
             retention_age: parse("retention_age", options.retention_age)?,
             retention_bytes: options.retention_bytes,
             retain_until_acknowledged: parse("retain_until_acknowledged", options.retain_until_acknowledged)?,
+            retain_within_limits: options.retain_within_limits,
             declared_lost_below: options.declared_lost_below,
             restore: None,
             default_ttl: parse("default_ttl", options.default_ttl)?,

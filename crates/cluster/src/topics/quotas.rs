@@ -31,8 +31,8 @@ pub(super) enum PrefixQuotaError {
     )]
     Bytes { value: u64, prefix: TopicPrefix, limit: u64 },
     #[error(
-        "options.retain_until_acknowledged cannot be set, because it overrides retention_bytes, which the quota of \
-         prefix \"{prefix}\" limits to {limit}"
+        "options.retain_until_acknowledged cannot be set without retain_within_limits, because it overrides \
+         retention_bytes, which the quota of prefix \"{prefix}\" limits to {limit}"
     )]
     BytesOverridden { prefix: TopicPrefix, limit: u64 },
 }
@@ -68,7 +68,7 @@ impl TopicLimits {
     }
 
     /// Checks the retention options whose names `is_changed` accepts. If such an option is unset and its default
-    /// exceeds the limit, sets it to the limit.
+    /// exceeds the limit, sets it to the limit. With `retain_within_limits`, also lowers `retain_until_acknowledged`.
     pub(super) fn apply(
         &self,
         options: &mut TopicOptions,
@@ -78,6 +78,13 @@ impl TopicLimits {
             if is_changed("retention_age") && options.retention_age.is_none() && limit < RETENTION_AGE_DEFAULT
             {
                 options.retention_age = limit.try_into().ok();
+            }
+            let until = options.retain_until_acknowledged.and_then(to_std);
+            if options.retain_within_limits
+                && is_changed("retain_until_acknowledged")
+                && until.is_some_and(|until| until > limit)
+            {
+                options.retain_until_acknowledged = limit.try_into().ok();
             }
             for (field, age) in [
                 ("retention_age", options.retention_age),
@@ -98,7 +105,8 @@ impl TopicLimits {
                     _ => {}
                 }
             }
-            if is_changed("retain_until_acknowledged") && options.retain_until_acknowledged.is_some() {
+            let overrides = options.retain_until_acknowledged.is_some() && !options.retain_within_limits;
+            if is_changed("retain_until_acknowledged") && overrides {
                 return Err(PrefixQuotaError::BytesOverridden { prefix, limit });
             }
         }
@@ -122,7 +130,10 @@ pub(super) fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bo
     match field {
         "retention_age" => old.retention_age != new.retention_age,
         "retention_bytes" => old.retention_bytes != new.retention_bytes,
-        _ => old.retain_until_acknowledged != new.retain_until_acknowledged,
+        _ => {
+            old.retain_until_acknowledged != new.retain_until_acknowledged
+                || old.retain_within_limits != new.retain_within_limits
+        }
     }
 }
 

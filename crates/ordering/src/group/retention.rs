@@ -33,6 +33,8 @@ pub struct Retention {
     /// Unacknowledged messages are kept up to this age in milliseconds, even if they exceed the other two
     /// limits. 0 disables this.
     pub until_acknowledged_ms: u64,
+    /// Whether `bytes` also removes the messages that `until_acknowledged_ms` protects.
+    pub is_size_strict: bool,
 }
 
 impl Retention {
@@ -46,7 +48,7 @@ impl Retention {
 impl Default for Retention {
     /// Returns settings that keep messages forever.
     fn default() -> Self {
-        Self { age_ms: u64::MAX, bytes: 0, until_acknowledged_ms: 0 }
+        Self { age_ms: u64::MAX, bytes: 0, until_acknowledged_ms: 0, is_size_strict: false }
     }
 }
 

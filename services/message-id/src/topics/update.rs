@@ -27,6 +27,7 @@ pub(super) fn merge(
             "retention_bytes" => merged.retention_bytes = requested.retention_bytes,
             "retain_until_acknowledged" => {
                 merged.retain_until_acknowledged = requested.retain_until_acknowledged;
+                merged.retain_within_limits = requested.retain_within_limits;
             }
             "declared_lost_below" => merged.declared_lost_below = requested.declared_lost_below,
             "default_ttl" => merged.default_ttl = requested.default_ttl,

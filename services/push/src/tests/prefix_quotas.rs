@@ -134,6 +134,9 @@ async fn new_topics_get_the_lowest_retention_quota() {
     ] {
         assert_exceeded(create(&session, "a.3", options).await.err(), expected);
     }
+    let yielding = |seconds| TopicOptions { retain_within_limits: true, ..retain(seconds) };
+    let created = create(&session, "a.3", yielding(600)).await.expect("lowered");
+    assert_eq!(created, TopicOptions { retention_bytes: 2 * MIB, ..yielding(60) });
 }
 
 #[tokio::test(start_paused = true)]

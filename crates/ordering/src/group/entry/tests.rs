@@ -5,7 +5,8 @@ use super::*;
 use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
 use crate::group::predecessor::Predecessor;
 
-const RETENTION: Retention = Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0 };
+const RETENTION: Retention =
+    Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0, is_size_strict: true };
 const PRODUCER: ProducerId = ProducerId([7; 16]);
 
 fn run(topic_counter: u64, count: u64) -> PartRun {
@@ -59,7 +60,7 @@ fn golden_bytes() {
     let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
     let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 11] = [
-        (create, &[5, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0]),
+        (create, &[5, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0, 1]),
         (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[5, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
@@ -80,7 +81,7 @@ fn golden_bytes() {
                 options: vec![9],
                 retention: RETENTION,
             },
-            &[5, 6, 7, 8, 1, 9, 0xac, 2, 5, 0],
+            &[5, 6, 7, 8, 1, 9, 0xac, 2, 5, 0, 1],
         ),
         (
             Entry::Trim(Trim {

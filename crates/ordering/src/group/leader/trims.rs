@@ -133,8 +133,10 @@ impl TrimPlanner {
     ) -> MessageId {
         let acknowledged = self.acknowledged.get(&topic.id).map(|(below, _)| *below);
         let by_age = topic.expired_below(now_ms, acknowledged);
-        let by_bytes =
-            topic.retain_unacknowledged(excess_below(topic, replicas, sessions), now_ms, acknowledged);
+        let mut by_bytes = excess_below(topic, replicas, sessions);
+        if !topic.retention.is_size_strict {
+            by_bytes = topic.retain_unacknowledged(by_bytes, now_ms, acknowledged);
+        }
         let below = by_age.max(by_bytes);
         if below <= topic.earliest_id {
             return below;

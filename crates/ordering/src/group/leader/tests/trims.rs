@@ -127,6 +127,18 @@ fn size_trim_requires_every_datacenter() {
 }
 
 #[test]
+fn only_strict_size_limit_trims_unacknowledged_messages() {
+    for (is_size_strict, earliest) in [(false, 15), (true, 40)] {
+        let kept =
+            Retention { age_ms: HOUR, bytes: 1 << 20, until_acknowledged_ms: 24 * HOUR, is_size_strict };
+        let (mut group, topic) = group_with_retention(kept, 9);
+        STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 91, 40));
+        group.leader.record_acknowledged([(topic, MessageId(15))].into());
+        assert_eq!(trimmed(&mut group, START + 9 * HOUR), Some(earliest));
+    }
+}
+
+#[test]
 fn stale_size_limit_is_ignored() {
     let kept = Retention { bytes: 1 << 20, ..Retention::default() };
     let (mut group, topic) = group_with_retention(kept, 9);
@@ -151,7 +163,7 @@ fn late_push_does_not_extend_retention() {
 
 #[test]
 fn position_queries_rotate() {
-    let kept = Retention { age_ms: HOUR, bytes: 0, until_acknowledged_ms: 6 * HOUR };
+    let kept = Retention { age_ms: HOUR, until_acknowledged_ms: 6 * HOUR, ..Retention::default() };
     let (mut group, first) = group_with_retention(kept, 1);
     let last = POSITION_QUERIES_MAX as u64 + 11;
     for counter in 3..=last {
@@ -178,7 +190,7 @@ fn position_queries_rotate() {
 
 #[test]
 fn unacknowledged_messages_are_retained() {
-    let kept = Retention { age_ms: HOUR, bytes: 0, until_acknowledged_ms: 6 * HOUR };
+    let kept = Retention { age_ms: HOUR, until_acknowledged_ms: 6 * HOUR, ..Retention::default() };
     let (mut group, topic) = group_with_retention(kept, 9);
     STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 91, 1));
     let now = START + 8 * HOUR;
