@@ -337,6 +337,15 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has not verified its data in time"
           runbook: docs/operations/alerts.md#trunklinescruboverdue
+      # A store rejects new generated producer IDs from half of its limit.
+      - alert: TrunklineProducersFull
+        expr: >-
+          trunkline_message_store_producers >= 524288 or trunkline_message_store_principals_at_producer_quota > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} rejects new producer IDs"
+          runbook: docs/operations/alerts.md#trunklineproducersfull
       # A voter that is cut off reports an outdated backup, so the lowest age counts. The limit is 0 without backups.
       - alert: TrunklineBackupOverdue
         expr: >-

@@ -4,6 +4,7 @@ use clap::ArgGroup;
 use serde_json::json;
 use trunkline_types::ByteSize;
 use trunkline_types::access::PrincipalName;
+use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
 use trunkline_wire::internal::{
     LimitUpdate, ListQuotasRequest, ListQuotasResponse, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
     access_service,
@@ -26,7 +27,7 @@ pub enum Command {
     #[command(after_help = "Examples:
   trunkline quota set --default --bytes-per-second 1MiB --streams 100
   trunkline quota set --principal shop --messages-per-second unlimited
-  trunkline quota set --prefix orders. --topics 100 --retention-bytes 10GiB")]
+  trunkline quota set --prefix orders. --topics 100 --retention-bytes 10GiB --stored-bytes 100GiB")]
     Set {
         #[command(flatten)]
         target: Target,
@@ -45,7 +46,7 @@ pub enum Command {
         #[command(flatten)]
         connection: AdminConnection,
     },
-    /// List all quotas
+    /// List all quotas, and the bytes that each prefix stores
     #[command(after_help = "Examples:\n  trunkline quota list\n  trunkline quota list --json")]
     List {
         #[command(flatten)]
@@ -80,6 +81,9 @@ pub struct Limits {
     /// For a principal: open streams on each server
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["prefix", "all_topics"])]
     streams: Option<LimitUpdate>,
+    /// For a principal: producer IDs that each store remembers, at most 250000. `default` is 50000
+    #[arg(long, value_name = "COUNT", value_parser = producer_limit, conflicts_with_all = ["prefix", "all_topics"])]
+    producers: Option<LimitUpdate>,
     /// For a prefix: the number of topics
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["principal", "default"])]
     topics: Option<LimitUpdate>,
@@ -89,9 +93,13 @@ pub struct Limits {
     /// For a prefix: the highest retention age that each topic may be given
     #[arg(long, value_name = "TIME", value_parser = age_limit, conflicts_with_all = ["principal", "default"])]
     retention_age: Option<LimitUpdate>,
-    /// For a prefix: the highest retention size that each topic may be given, at least 1MiB
+    /// For a prefix: the highest retention size that each topic may be given, at least 1MiB. It also limits
+    /// each topic's waiting delayed messages
     #[arg(long, value_name = "SIZE", value_parser = size_limit, conflicts_with_all = ["principal", "default"])]
     retention_bytes: Option<LimitUpdate>,
+    /// For a prefix: the size of all messages of all its topics, including delayed ones, at least 1MiB
+    #[arg(long, value_name = "SIZE", value_parser = size_limit, conflicts_with_all = ["principal", "default"])]
+    stored_bytes: Option<LimitUpdate>,
 }
 
 fn limit(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<LimitUpdate, String> {
@@ -100,6 +108,11 @@ fn limit(text: &str, parse: impl FnOnce(&str) -> Result<u64, String>) -> Result<
 
 fn count_limit(text: &str) -> Result<LimitUpdate, String> {
     limit(text, |text| text.parse().map_err(|_| format!("must be a whole number, or `{UNLIMITED}`")))
+}
+
+fn producer_limit(text: &str) -> Result<LimitUpdate, String> {
+    let value = (text != "default").then(|| text.parse::<u64>()).transpose();
+    value.map(|value| LimitUpdate { value }).map_err(|_| "must be a whole number, or `default`".to_owned())
 }
 
 fn size_limit(text: &str) -> Result<LimitUpdate, String> {
@@ -140,6 +153,7 @@ async fn change(
             subscriptions: limits.subscriptions,
             retention_age_ms: limits.retention_age,
             retention_bytes: limits.retention_bytes,
+            stored_bytes: limits.stored_bytes,
             delete,
         };
         let response = call(context, connection, access_service::SET_PREFIX_QUOTA, &request).await?;
@@ -150,6 +164,7 @@ async fn change(
             bytes_per_second: limits.bytes_per_second,
             messages_per_second: limits.messages_per_second,
             streams: limits.streams,
+            producers: limits.producers,
             delete,
         };
         let response = call(context, connection, access_service::SET_PRINCIPAL_QUOTA, &request).await?;
@@ -178,6 +193,7 @@ fn print_json(context: &mut Context, response: &ListQuotasResponse) -> Result<()
             "bytes_per_second": quota.bytes_per_second,
             "messages_per_second": quota.messages_per_second,
             "streams": quota.streams,
+            "producers": quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT),
         });
         output::json(context, &line)?;
     }
@@ -189,6 +205,8 @@ fn print_json(context: &mut Context, response: &ListQuotasResponse) -> Result<()
             "subscriptions": quota.subscriptions,
             "retention_age_seconds": quota.retention_age_ms.map(|ms| ms / 1_000),
             "retention_bytes": quota.retention_bytes,
+            "stored_bytes": quota.stored_bytes,
+            "used_bytes": quota.used_bytes,
         });
         output::json(context, &line)?;
     }
@@ -200,17 +218,27 @@ fn print_tables(context: &mut Context, response: &ListQuotasResponse) -> Result<
         limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
     }
     let name = |name: &str, if_empty: &str| if name.is_empty() { if_empty } else { name }.to_owned();
-    let mut principals = output::table(&["principal", "bytes/s", "messages/s", "streams"], &[1, 2, 3]);
+    let mut principals =
+        output::table(&["principal", "bytes/s", "messages/s", "streams", "producers"], &[1, 2, 3, 4]);
     for quota in &response.principals {
         principals.add_row([
             name(&quota.principal, "(default)"),
             cell(quota.bytes_per_second.map(ByteSize::b)),
             cell(quota.messages_per_second),
             cell(quota.streams),
+            quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT).to_string(),
         ]);
     }
-    let headings = ["topic prefix", "topics", "subscriptions", "retention age", "retention bytes"];
-    let mut prefixes = output::table(&headings, &[1, 2, 3, 4]);
+    let headings = [
+        "topic prefix",
+        "topics",
+        "subscriptions",
+        "retention age",
+        "retention bytes",
+        "stored bytes",
+        "used",
+    ];
+    let mut prefixes = output::table(&headings, &[1, 2, 3, 4, 5, 6]);
     for quota in &response.prefixes {
         prefixes.add_row([
             name(&quota.prefix, "(all topics)"),
@@ -218,6 +246,8 @@ fn print_tables(context: &mut Context, response: &ListQuotasResponse) -> Result<
             cell(quota.subscriptions),
             cell(quota.retention_age_ms.map(|ms| output::age(ms / 1_000))),
             cell(quota.retention_bytes.map(ByteSize::b)),
+            cell(quota.stored_bytes.map(ByteSize::b)),
+            quota.used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize::b(bytes).to_string()),
         ]);
     }
     output::print(context, &principals)?;

@@ -42,7 +42,7 @@ impl Producers {
     pub(crate) fn forget_idle(&mut self) {
         let latest_ms = self.0.values().map(|producer| producer.last_commit_ms).max().unwrap_or(0);
         self.0.retain(|id, producer| {
-            let is_generated = id.starts_with(&ProducerId::GENERATED_PREFIX);
+            let is_generated = <[u8; 16]>::try_from(&id[..]).is_ok_and(|id| ProducerId(id).is_generated());
             let kept = if is_generated { GENERATED_PRODUCER_KEPT_MIN } else { PRODUCER_KEPT_MIN };
             u128::from(latest_ms - producer.last_commit_ms) <= kept.as_millis()
         });

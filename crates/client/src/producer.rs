@@ -55,7 +55,12 @@ impl Producer {
 
     /// Stops assigning keys for `topic`, because it has reached its producer limit.
     pub(crate) fn disable_for_topic(&mut self, topic: &str) {
-        self.topics.insert(topic.to_owned(), None);
+        if self.topics.insert(topic.to_owned(), None) != Some(None) {
+            tracing::warn!(
+                topic,
+                "the limit on producers is reached; pushes to this topic are not deduplicated"
+            );
+        }
     }
 }
 

@@ -1,28 +1,61 @@
 //! The checks that precede every call of a public method, whichever protocol the client uses.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::future::BoxFuture;
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Caller, Guard};
+use trunkline_rpc::{Caller, Cost, Guard};
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, TopicName};
 
-use crate::access::Authorizer;
+use crate::access::{Authorizer, QuotaTracker};
+
+/// The longest time for which a call waits for its principal's rate quota. If that is not enough, it fails at once.
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The [`Guard`] of a push or pop server.
+///
+/// Lookups, changes and messages each have the principal's whole rate. With a common one, a busy consumer would block
+/// the management of its subscription, and a gateway's lookup could use up the rate that its next call needs.
 #[derive(Debug)]
 pub struct ClientGuard {
     map: watch::Receiver<Arc<ClusterMap>>,
     datacenter: DatacenterName,
     authorizer: Authorizer,
+    lookups: QuotaTracker,
+    changes: QuotaTracker,
+    quota_rejections: Counter,
 }
 
 impl ClientGuard {
-    /// Creates the guard of a server in `datacenter`. It follows the placement and the policy in `map`.
-    pub fn new(map: watch::Receiver<Arc<ClusterMap>>, datacenter: DatacenterName) -> Arc<Self> {
-        Arc::new(Self { authorizer: Authorizer::new(map.clone()), map, datacenter })
+    /// Creates the guard of a server in `datacenter`. It follows the placement and the policy in `map`, and counts
+    /// the calls that a quota rejects in `quota_rejections`.
+    pub fn new(
+        map: watch::Receiver<Arc<ClusterMap>>,
+        datacenter: DatacenterName,
+        quota_rejections: Counter,
+    ) -> Arc<Self> {
+        let (lookups, changes) = (QuotaTracker::new(map.clone()), QuotaTracker::new(map.clone()));
+        Arc::new(Self {
+            authorizer: Authorizer::new(map.clone()),
+            map,
+            datacenter,
+            lookups,
+            changes,
+            quota_rejections,
+        })
+    }
+
+    fn quotas(&self, cost: Cost) -> &QuotaTracker {
+        match cost {
+            Cost::Lookup => &self.lookups,
+            Cost::Change => &self.changes,
+        }
     }
 }
 
@@ -46,5 +79,31 @@ impl Guard for ClientGuard {
 
     fn check_topic(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> Result<(), Status> {
         Ok(self.authorizer.check(caller, permission, topic)?)
+    }
+
+    /// Counts the call as one message. It waits for at most half of its remaining time, so that the handler has the rest.
+    fn admit<'a>(
+        &'a self,
+        caller: &'a Caller,
+        cost: Cost,
+        bytes: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            let now = Instant::now();
+            let until = now + (deadline.saturating_duration_since(now) / 2).min(QUOTA_WAIT_MAX);
+            while let Err(exceeded) = self.quotas(cost).admit(caller, [bytes]) {
+                if exceeded.retry_after > until.saturating_duration_since(Instant::now()) {
+                    self.quota_rejections.inc();
+                    return Err(Status::from(exceeded));
+                }
+                sleep(exceeded.retry_after).await;
+            }
+            Ok(())
+        })
+    }
+
+    fn charge(&self, caller: &Caller, cost: Cost, bytes: u64) {
+        self.quotas(cost).charge_bytes(caller, bytes);
     }
 }

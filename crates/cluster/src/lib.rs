@@ -6,6 +6,7 @@
 //! - [`metadata`]: the change feed that keeps cached topics and subscriptions up to date.
 //! - [`topics`]: topic lookups and the topic cache.
 //! - [`access`]: permissions and quotas of clients.
+//! - [`storage_quotas`]: the limits on the bytes that the topics of a prefix store.
 //! - [`datacenter`]: whether a datacenter is part of the cluster.
 //! - [`guard`]: the checks that precede every call of a client.
 
@@ -15,5 +16,6 @@ pub mod datacenter;
 pub mod guard;
 pub mod metadata;
 pub mod peers;
+pub mod storage_quotas;
 pub mod stream;
 pub mod topics;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trunkline_placement::{ImbalanceCause, replicas_in};
+use trunkline_types::limits::PRODUCERS_PER_STORE_MAX;
 use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Phase, Role};
 use trunkline_wire::internal::ProblemSeverity::{self, Critical, Notice, Warning};
 use trunkline_wire::internal::{
@@ -42,6 +43,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
+    problems.extend([cluster.producer_tables(), cluster.producer_quotas()].into_iter().flatten());
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
         problems
@@ -376,6 +378,29 @@ impl<'a> Cluster<'a> {
         });
         let summary = format!("{} measured a violated SLO in the last five minutes", list(&names));
         (!names.is_empty()).then(|| problem(Notice, "slo_violated", summary, "Run `trunkline slo`."))
+    }
+
+    fn producer_tables(&self) -> Option<Problem> {
+        let names = self.names_where(|status| {
+            status.store.is_some_and(|store| store.producers >= PRODUCERS_PER_STORE_MAX / 2)
+        });
+        let summary =
+            format!("the table of producers is full for generated producer IDs on {}", list(&names));
+        let next_step = "New clients push without deduplication. Restart producers less often, delete unused topics, \
+                         or add stores. See docs/operations/limits.md.";
+        (!names.is_empty()).then(|| problem(Warning, "producers_full", summary, next_step))
+    }
+
+    /// This is only a notice, because one tenant must not be able to make the cluster unhealthy.
+    fn producer_quotas(&self) -> Option<Problem> {
+        let names =
+            self.running().flat_map(|status| &status.principals_at_producer_quota).map(String::as_str);
+        let names = Vec::from_iter(names.collect::<BTreeSet<_>>());
+        let summary =
+            format!("the quota of producers is full for generated producer IDs of {}", list(&names));
+        let next_step = "Their new clients push without deduplication. Restart producers less often, or raise the \
+                         quota with `trunkline quota set --principal NAME --producers COUNT`.";
+        (!names.is_empty()).then(|| problem(Notice, "producer_quota_full", summary, next_step))
     }
 
     fn versions(&self) -> Option<Problem> {

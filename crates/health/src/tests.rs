@@ -379,6 +379,19 @@ fn stranded_buckets_are_reported() {
 }
 
 #[test]
+fn full_producer_tables_and_quotas_are_reported() {
+    let store = Some(StoreStatus { producers: 600_000, ..StoreStatus::default() });
+    Fixture::seen_from("nyc")
+        .edit("sea-message-store-1", |status| status.store = store)
+        .edit("sea-message-store-1", |status| status.principals_at_producer_quota = vec!["shop".to_owned()])
+        .edit("nyc-message-store-1", |status| status.principals_at_producer_quota = vec!["shop".to_owned()])
+        .assert_problems(&[
+            "Warning: the table of producers is full for generated producer IDs on sea-message-store-1",
+            "Notice: the quota of producers is full for generated producer IDs of shop",
+        ]);
+}
+
+#[test]
 fn imbalance_is_reported_with_its_cause() {
     let map = (0..4).fold(adding_store().map, |map, _| map.advance().unwrap());
     assert_eq!(stores_to_poll(&map).count(), 3, "only nyc has more stores than replicas");

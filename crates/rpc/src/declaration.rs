@@ -1,11 +1,13 @@
 //! The properties that a method declares where it is registered: its limits, its permission and its audit record.
 //!
-//! A listener applies the [`Limits`] and the [`Audit`] rule. The [`Router`](crate::Router) checks [`Needs`], so that
-//! the check also applies to the calls of gateways.
+//! A listener applies the [`Limits`] and the [`Audit`] rule. The [`Router`](crate::Router) checks [`Needs`] and counts the
+//! [`Cost`], so that both also apply to the calls of gateways.
 
 use std::fmt::Debug;
 
+use futures::future::BoxFuture;
 use prost::Message;
+use tokio::time::Instant;
 use trunkline_api::{Status, entries};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -22,6 +24,7 @@ pub struct Declaration<Q> {
     pub(crate) limits: Limits,
     pub(crate) needs: Needs<Q>,
     pub(crate) audit: Audit<Q>,
+    pub(crate) cost: Option<Cost>,
 }
 
 impl<Q> Declaration<Q> {
@@ -29,9 +32,32 @@ impl<Q> Declaration<Q> {
     pub const BETWEEN_NODES: Self = Self::new(Limits::SHORT, Needs::Listener, Audit::Denials);
 
     /// Creates a declaration.
+    ///
+    /// A unary method of [`CallClass::Other`] that tenants can call has a [`Cost`]: it is a change if every call is
+    /// audited, and otherwise a lookup. The handlers of the other classes count their messages instead.
     pub const fn new(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
-        Self { limits, needs, audit }
+        let cost = match (&needs, limits.class, &audit) {
+            (Needs::Listener | Needs::Admin, _, _) => None,
+            (_, CallClass::Other, Audit::Denials) => Some(Cost::Lookup),
+            (_, CallClass::Other, _) => Some(Cost::Change),
+            _ => None,
+        };
+        Self { limits, needs, audit, cost }
     }
+
+    /// Creates a declaration without a [`Cost`], for a method that completes work which has already been counted.
+    pub const fn without_cost(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
+        Self { limits, needs, audit, cost: None }
+    }
+}
+
+/// The kind of work for which a call that transfers no messages counts toward its principal's rate quota.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cost {
+    /// The call reads metadata.
+    Lookup,
+    /// The call changes metadata, which takes a Raft entry.
+    Change,
 }
 
 /// The limits that a listener applies to the calls of one method.
@@ -115,7 +141,7 @@ pub enum Needs<Q> {
     Handler,
 }
 
-/// Decides whether a server accepts the calls of clients, and checks their permissions.
+/// Decides whether a server accepts the calls of clients, and checks their permissions and quotas.
 pub trait Guard: Debug + Send + Sync {
     /// Runs first in every call.
     ///
@@ -134,6 +160,24 @@ pub trait Guard: Debug + Send + Sync {
     /// # Errors
     /// `PERMISSION_DENIED`.
     fn check_topic(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> Result<(), Status>;
+
+    /// Counts a call and the bytes of its request toward the quota of its caller. May wait for that quota, but not until
+    /// the deadline. By default, there are no quotas.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` with a retry delay.
+    fn admit<'a>(
+        &'a self,
+        _caller: &'a Caller,
+        _cost: Cost,
+        _bytes: u64,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Counts further bytes of a call that was admitted.
+    fn charge(&self, _caller: &Caller, _cost: Cost, _bytes: u64) {}
 }
 
 /// The calls of a method that the audit log records.

@@ -25,7 +25,7 @@ pub mod transcoder;
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
 pub use caller::{Authentication, Caller};
-pub use declaration::{Audit, Backpressure, CallClass, Declaration, Guard, Limits, Needs};
+pub use declaration::{Audit, Backpressure, CallClass, Cost, Declaration, Guard, Limits, Needs};
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
 };

@@ -19,7 +19,7 @@ use trunkline_api::{Status, status};
 
 use crate::budget::{Reservation, ResponseMeter};
 use crate::caller::Caller;
-use crate::declaration::{Audit, Backpressure, Declaration, Guard, Limits, Needs};
+use crate::declaration::{Audit, Backpressure, Cost, Declaration, Guard, Limits, Needs};
 use crate::network::{CallOptions, Receiver};
 use crate::process::Process;
 use crate::responder::{Responder, Sink};
@@ -157,13 +157,17 @@ impl Router {
         F: Fn(CallContext, Q) -> R + Send + Sync + 'static,
         R: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let Declaration { limits, needs, audit } = declaration;
+        let Declaration { limits, needs, audit, cost } = declaration;
         let check = self.checker(method.path(), needs);
         let typed: TypedUnary<Q, A> =
             Arc::new(move |context, request| match check(&context, Some(&request)) {
                 Ok(()) => Box::pin(trace::scope(context.trace.clone(), handler(context, request))),
                 Err(error) => Box::pin(ready(Err(error))),
             });
+        let typed = match self.guard.clone().zip(cost) {
+            Some((guard, cost)) => counted(guard, cost, typed),
+            None => typed,
+        };
         let handler = typed.clone();
         let handler = Handler::Unary(Arc::new(move |context, bytes| {
             let handler = handler.clone();
@@ -207,7 +211,7 @@ impl Router {
         F: Fn(CallContext, Receiver<Q>, Responder<A>) -> R + Send + Sync + 'static,
         R: Future<Output = Result<(), Status>> + Send + 'static,
     {
-        let Declaration { limits, needs, audit } = declaration;
+        let Declaration { limits, needs, audit, .. } = declaration;
         let needs_request = matches!(needs, Needs::Topic(..)) || !matches!(audit, Audit::Denials);
         assert!(!needs_request && limits.backpressure != Backpressure::Discard, "{method:?} is not unary");
         let check = self.checker(method.path(), needs);
@@ -373,6 +377,28 @@ impl Router {
         let typed = self.route(path).and_then(|route| route.typed.as_ref()?.downcast_ref());
         typed.ok_or_else(|| Status::unimplemented(format!("{path} is not served here")))
     }
+}
+
+/// Returns a method that counts each call toward its caller's quota, with the size of its request or of its response,
+/// whichever is larger. `method` checks the permission afterward, so a revocation also applies to a call that waits.
+fn counted<Q: Message + 'static, A: Message + 'static>(
+    guard: Arc<dyn Guard>,
+    cost: Cost,
+    method: TypedUnary<Q, A>,
+) -> TypedUnary<Q, A> {
+    Arc::new(move |context: CallContext, request: Q| -> BoxFuture<'static, Result<A, Status>> {
+        if context.caller.principal().is_none() {
+            return method(context, request);
+        }
+        let (guard, method) = (guard.clone(), method.clone());
+        Box::pin(async move {
+            let (caller, bytes) = (context.caller.clone(), request.encoded_len() as u64);
+            guard.admit(&caller, cost, bytes, context.deadline).await?;
+            let response = method(context, request).await?;
+            guard.charge(&caller, cost, (response.encoded_len() as u64).saturating_sub(bytes));
+            Ok::<A, Status>(response)
+        })
+    })
 }
 
 fn decode<Q: Message + Default>(bytes: Bytes) -> Result<Q, Status> {

@@ -39,6 +39,7 @@ const RULES: &[Rule] = &[
     (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
     (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
+    (store::MEASURE_STORAGE.path(), &[PUSH, POP, ID], &[STORE]),
     (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
     (store::START_SCRUB.path(), &[ID], &[STORE]),
     (store::READ_PAYLOAD.path(), &[POP, STORE], &[STORE]),

@@ -5,6 +5,7 @@
 
 mod change;
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU64;
@@ -14,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
-use crate::ids::ProducerId;
-use crate::limits::NAME_BYTES_MAX;
+use crate::ids::{ProducerId, ProducerOwner};
+use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName};
 
 pub use change::{InvalidPolicy, LimitChange, PolicyChange};
@@ -81,6 +82,12 @@ impl TopicPrefix {
     /// Returns whether the name `topic` starts with this prefix.
     pub fn matches(&self, topic: &str) -> bool {
         topic.starts_with(&self.0)
+    }
+}
+
+impl Borrow<str> for TopicPrefix {
+    fn borrow(&self) -> &str {
+        &self.0
     }
 }
 
@@ -153,16 +160,16 @@ impl Principal {
     /// Returns the ID under which the cluster deduplicates this principal's pushes with the producer ID `id`.
     ///
     /// Another principal cannot choose an ID with the same result, so it cannot make this principal's messages look
-    /// like duplicates. The result is a [generated](ProducerId::is_generated) ID only if `id` is one.
+    /// like duplicates. The result is a [generated](ProducerId::is_generated) ID only if `id` is one, and has this
+    /// principal as its [owner](ProducerId::owner).
     pub fn scope_producer(&self, id: ProducerId) -> ProducerId {
         let digest = Sha256::new().chain_update(self.digest).chain_update(id.0).finalize();
-        let mut scoped = *digest.first_chunk::<16>().expect("a digest has 32 bytes");
-        if id.is_generated() {
-            scoped[..ProducerId::GENERATED_PREFIX.len()].copy_from_slice(&ProducerId::GENERATED_PREFIX);
-        } else {
-            scoped[0] &= 0x7f;
-        }
-        ProducerId(scoped)
+        let hash = *digest.first_chunk::<8>().expect("a digest has 32 bytes");
+        id.scoped(self.producer_owner(), hash)
+    }
+
+    fn producer_owner(&self) -> ProducerOwner {
+        ProducerOwner(*self.digest.first_chunk::<4>().expect("a digest has 32 bytes"))
     }
 }
 
@@ -215,6 +222,10 @@ pub struct PrincipalQuota {
     /// Streaming calls that are open at the same time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub streams: Option<u64>,
+    /// Producer IDs that each store remembers, summed over its topics. There is always a limit: `None` means
+    /// [`PRODUCERS_PER_PRINCIPAL_DEFAULT`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub producers: Option<u64>,
 }
 
 impl PrincipalQuota {
@@ -235,9 +246,19 @@ pub struct PrefixQuota {
     /// The highest `retention_age` and `retain_until_acknowledged` of each topic.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_age: Option<Duration>,
-    /// The highest `retention_bytes` of each topic.
+    /// The highest `retention_bytes` of each topic. It also limits the bytes of each topic's waiting delayed messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<u64>,
+    /// The bytes of one copy of the messages of all these topics together, including waiting delayed messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stored_bytes: Option<u64>,
+}
+
+impl PrefixQuota {
+    /// Returns whether the size of the topics decides if they accept a message.
+    pub fn limits_storage(&self) -> bool {
+        self.retention_bytes.is_some() || self.stored_bytes.is_some()
+    }
 }
 
 /// All grants and quotas of a cluster. A call that no grant allows is denied.
@@ -302,12 +323,30 @@ impl AccessPolicy {
         self.principal_quotas.get(&principal.name).copied().unwrap_or(default)
     }
 
-    /// Returns the quotas toward which the topic named `topic` counts.
+    /// Returns the name and the limit on producer IDs of each principal that has a grant or a quota of its own. Any other
+    /// principal that can push is a superuser or a probe.
+    pub fn producer_quotas(&self) -> BTreeMap<ProducerOwner, (PrincipalName, u64)> {
+        let entry = |name: &PrincipalName| {
+            let principal = Principal::new(name.clone(), false);
+            let limit = self.quota_of(&principal).producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT);
+            (principal.producer_owner(), (principal.name, limit))
+        };
+        self.grants.keys().chain(self.principal_quotas.keys()).map(entry).collect()
+    }
+
+    /// Returns whether any quota [limits storage](PrefixQuota::limits_storage).
+    pub fn limits_storage(&self) -> bool {
+        self.prefix_quotas.values().any(PrefixQuota::limits_storage)
+    }
+
+    /// Returns the quotas toward which the topic named `topic` counts, shortest prefix first.
     pub fn quotas_of_topic<'a>(
         &'a self,
         topic: &'a str,
     ) -> impl Iterator<Item = (&'a TopicPrefix, &'a PrefixQuota)> {
-        self.prefix_quotas.iter().filter(move |(prefix, _)| prefix.matches(topic))
+        // Every push calls this, so its time must not grow with the number of quotas.
+        let lengths = if self.prefix_quotas.is_empty() { 0 } else { topic.len() + 1 };
+        (0..lengths).filter_map(move |length| self.prefix_quotas.get_key_value(topic.get(..length)?))
     }
 
     /// Returns the granted and the built-in permissions of `principal`, each with its prefix.
@@ -387,7 +426,19 @@ mod tests {
             assert_eq!(alice.scope_producer(id), principal("alice").scope_producer(id));
             assert_ne!(alice.scope_producer(id), bob.scope_producer(id));
             assert_eq!(alice.scope_producer(id).is_generated(), id.is_generated());
+            assert_eq!((id.owner(), alice.scope_producer(id).owner()), (None, Some(alice.producer_owner())));
         }
+        assert_ne!(alice.producer_owner(), bob.producer_owner());
+    }
+
+    #[test]
+    fn topic_counts_toward_every_matching_prefix() {
+        let mut policy = AccessPolicy::default();
+        for prefix in ["", "a", "a.b", "a.bc", "a.a", "b"] {
+            policy.prefix_quotas.insert(prefix.parse().unwrap(), PrefixQuota::default());
+        }
+        let found: Vec<_> = policy.quotas_of_topic("a.b").map(|(prefix, _)| prefix.as_str()).collect();
+        assert_eq!(found, ["", "a", "a.b"]);
     }
 
     #[test]

@@ -382,6 +382,11 @@ impl ProducerId {
     /// chooses.
     pub const GENERATED_PREFIX: [u8; 4] = [0xff; 4];
 
+    /// The first bytes of a [scoped](Self::scoped) ID that an application has chosen.
+    const SCOPED_PREFIX: [u8; 4] = *b"\x00own";
+    /// The first bytes of a scoped ID that a client library has generated.
+    const SCOPED_GENERATED_PREFIX: [u8; 4] = *b"\xffown";
+
     /// The reserved producer of the records that a restore appends. Their sequence number is their original message
     /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
     pub const RESTORE: Self = Self(*b"trunkline-import");
@@ -399,9 +404,31 @@ impl ProducerId {
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the
     /// deduplication state of such a producer for a shorter time.
     pub fn is_generated(&self) -> bool {
-        self.0.starts_with(&Self::GENERATED_PREFIX)
+        self.0.starts_with(&Self::GENERATED_PREFIX) || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX)
+    }
+
+    /// Returns the form in which the cluster keeps this ID if a principal uses it: a prefix, the owner, and `hash`.
+    pub(crate) fn scoped(self, owner: ProducerOwner, hash: [u8; 8]) -> Self {
+        let prefix = if self.is_generated() { Self::SCOPED_GENERATED_PREFIX } else { Self::SCOPED_PREFIX };
+        let mut bytes = [0; 16];
+        bytes[..4].copy_from_slice(&prefix);
+        bytes[4..8].copy_from_slice(&owner.0);
+        bytes[8..].copy_from_slice(&hash);
+        Self(bytes)
+    }
+
+    /// Returns the principal toward whose quota this ID counts, or `None` if the ID is not the result of
+    /// [`Principal::scope_producer`](crate::access::Principal::scope_producer).
+    pub fn owner(&self) -> Option<ProducerOwner> {
+        let is_scoped =
+            self.0.starts_with(&Self::SCOPED_PREFIX) || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX);
+        is_scoped.then(|| ProducerOwner([self.0[4], self.0[5], self.0[6], self.0[7]]))
     }
 }
+
+/// A short hash of a principal's name, which is part of each of its producer IDs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProducerOwner(pub(crate) [u8; 4]);
 
 impl fmt::Display for ProducerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

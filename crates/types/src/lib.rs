@@ -28,7 +28,7 @@ pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;
 pub use ids::{
     Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId,
-    MessageId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence, TopicId,
+    MessageId, NodeId, Ordinal, ProducerId, ProducerOwner, ProducerSeq, Sequence, TopicId,
 };
 pub use interval_set::IntervalSet;
 pub use map::{

@@ -359,14 +359,24 @@ pub const PROGRESS_TOPICS_REPEATED: usize = 16;
 /// A store rejects a push that would exceed the limit. The ordering group does not check the limit again, because
 /// it cannot reject a record that is already stored.
 pub const PRODUCER_RANGES_MAX: usize = 1_024;
-/// Maximum number of producer IDs in one topic. At the limit, stores reject pushes with a new producer ID.
+/// Maximum number of producer IDs that one principal has in one topic. At the limit, stores reject its pushes with a new
+/// producer ID. Without authentication, all clients share the limit.
 ///
 /// IDs that a client library generates automatically are already rejected at half the limit. They thus cannot crowd
 /// out the IDs that applications choose themselves.
 pub const PRODUCERS_PER_TOPIC_MAX: usize = 10_000;
 /// Maximum number of producers whose deduplication state one store keeps, across all topics. At the limit, the
 /// store rejects pushes with a new producer ID. Automatically generated IDs are already rejected at half the limit.
-pub const PRODUCERS_PER_STORE_MAX: usize = 1 << 20;
+pub const PRODUCERS_PER_STORE_MAX: u64 = 1 << 20;
+/// Like [`PRODUCERS_PER_STORE_MAX`], for the producers of one principal, unless its quota sets another limit.
+pub const PRODUCERS_PER_PRINCIPAL_DEFAULT: u64 = 50_000;
+/// The highest limit on producers that a quota can set. One principal cannot bring a store to half of its limit.
+pub const PRODUCERS_PER_PRINCIPAL_MAX: u64 = 250_000;
+/// The number of producers that a store accepts from each principal, even if others have filled its table.
+pub const PRODUCERS_PER_PRINCIPAL_RESERVED: u64 = 100;
+/// This many ranges of sequence numbers need about as much memory as a producer, and count as one toward the limits
+/// per store and per principal.
+pub const RANGES_PER_PRODUCER: usize = 16;
 /// Maximum number of ranges of sequence numbers in one `RestoreProducers` request, summed over its producers.
 pub const RESTORE_RANGES_MAX: usize = 10_000;
 /// How long a producer's deduplication state is kept, at least, after its last push: 14 days, plus an hour for
@@ -577,6 +587,7 @@ const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= REA
 // A slow reader must reach this limit before the HTTP/2 window, so that its responses do not block those of
 // other streams.
 const _: () = assert!(READS_IN_FLIGHT_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
+const _: () = assert!(PRODUCERS_PER_PRINCIPAL_MAX < PRODUCERS_PER_STORE_MAX / 2);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < CACHED_BYTES_MAX);
 const _: () = assert!(UNCOMMITTED_DELIVERIES_MIN < UNCOMMITTED_DELIVERIES_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());

@@ -151,6 +151,11 @@ impl Blobs {
         Ok(number)
     }
 
+    /// Returns the topic and the announced size of each upload that no record has claimed.
+    pub(crate) fn uploading(&self) -> impl Iterator<Item = (TopicId, u64)> + '_ {
+        self.uploads.values().map(|upload| (upload.header.topic, upload.header.bytes))
+    }
+
     fn next_payload_number(&mut self) -> PayloadNo {
         self.last_counter += 1;
         PayloadNo::new(self.ctx.identity.incarnation, self.last_counter)
@@ -185,6 +190,7 @@ impl Blobs {
     ) {
         store.batcher.link_payload(log, seq, &payload_ref);
         store.received.add(run.topic.bucket(), payload_ref.descriptor.bytes);
+        store.uncounted.add(run.topic, log, seq, payload_ref.descriptor.bytes);
         store.add_record(log, seq, record, run, store.now());
         // A `LOCAL` push may wait for this record. Its payload has cost several fsyncs, so batching saves little.
         store.batcher.expedite();

@@ -108,6 +108,8 @@ pub(crate) enum StoreError {
     /// The request needs messages that only the finished copy of the index will contain.
     #[error("this store is copying its index after falling behind; use another replica")]
     Behind,
+    #[error("this store is loading the sizes of its topics; use another replica")]
+    LoadingSizes,
     #[error("the payload's transfer to this store has stalled")]
     PayloadStalled,
 
@@ -162,7 +164,9 @@ impl From<StoreError> for Status {
             E::DiskFull => status::disk_full(message),
             E::Draining => status::unavailable(reason::DRAINING, message),
             E::Diverged(group) => status::diverged(group),
-            E::CopyingIndex | E::NotIndexed(_) => status::unavailable(reason::STALE, message),
+            E::CopyingIndex | E::LoadingSizes | E::NotIndexed(_) => {
+                status::unavailable(reason::STALE, message)
+            }
             E::Behind | E::PayloadStalled | E::Repair(_, RepairError::Deleted | RepairError::Unreachable) => {
                 status::unavailable(reason::UNREACHABLE, message)
             }

@@ -13,7 +13,7 @@ use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
 use crate::delay::input::IndexWrite;
 use crate::error::WorkerStopped;
-use crate::read::input::{DescribeInput, ReadInput};
+use crate::read::input::{DescribeInput, MeasureInput, ReadInput};
 use crate::repair::input::RepairInput;
 
 use crate::replication::input::ReplicationInput;
@@ -38,6 +38,7 @@ pub(crate) enum Input {
     Change(ChangeInput),
     Delay(IndexWrite),
     Describe(DescribeInput),
+    Measure(MeasureInput),
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),
@@ -61,6 +62,7 @@ impl_from!(
     Change(ChangeInput),
     Delay(IndexWrite),
     Describe(DescribeInput),
+    Measure(MeasureInput),
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),

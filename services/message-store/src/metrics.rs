@@ -46,6 +46,8 @@ pub(crate) struct Metrics {
     pub(crate) recent_seconds: Gauge,
     pub(crate) unknown_topics: Gauge,
     pub(crate) groups_diverged: Gauge,
+    pub(crate) producers: Gauge,
+    pub(crate) principals_at_producer_quota: Gauge,
     lag: Family<OriginLabels, Gauge<f64, AtomicU64>>,
 }
 
@@ -128,7 +130,15 @@ impl Metrics {
             "Time since this store was last caught up with all stores of the datacenter `from`",
             metrics.lag.clone(),
         );
+        metrics.register_producers(registry);
         metrics
+    }
+
+    fn register_producers(&self, registry: &mut Registry) {
+        let help = "Producers whose deduplication state this store keeps. The limit is 1,048,576";
+        registry.register("producers", help, self.producers.clone());
+        let help = "Principals that have used at least half of their quota of producer IDs on this store";
+        registry.register("principals_at_producer_quota", help, self.principals_at_producer_quota.clone());
     }
 
     /// Sets the replication lag of each datacenter to the largest lag among its stores.

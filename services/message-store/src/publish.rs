@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trunkline_ordering::store::BucketState;
-use trunkline_wire::internal::StoreStatus;
+use trunkline_wire::internal::{GetStatusResponse, StoreStatus};
 
 use crate::catchup::CatchUp;
 use crate::catchup::progress::{CatchUpLog, Sample};
@@ -33,6 +33,13 @@ pub(crate) fn publish(
     metrics.recent_seconds.set(i64::try_from(recent.as_secs()).unwrap_or(i64::MAX));
     metrics.pushes_waiting.set(i64::try_from(stats.waiting()).unwrap_or(i64::MAX));
     metrics.set_replication_lag(&replication);
+    let producers = store.catalog.producers();
+    let principals_at_producer_quota =
+        Vec::from_iter(producers.principals_at_quota().map(ToString::to_string));
+    metrics.producers.set(i64::try_from(producers.count()).unwrap_or(i64::MAX));
+    metrics
+        .principals_at_producer_quota
+        .set(i64::try_from(principals_at_producer_quota.len()).unwrap_or(i64::MAX));
 
     let count = |state| store.catalog.buckets().in_state(state).count();
     for (gauge, state) in [
@@ -58,6 +65,7 @@ pub(crate) fn publish(
         records_missing: store.catalog.logs().missing_record_count(is_replica),
         buckets_stranded: count(BucketState::Stranded) as u64,
         index_entries_missing,
+        producers: producers.count(),
         ..StoreStatus::default()
     };
     let connected = replication.iter().filter(|source| source.connected);
@@ -76,6 +84,11 @@ pub(crate) fn publish(
     // A store that has restarted learns only from its first connections whether it is behind.
     let is_unsure = is_first && status.topics > 0;
     let is_ready = !status.catching_up && !is_unsure;
-    stats.publish(replication, status);
+    stats.publish(GetStatusResponse {
+        replication,
+        store: Some(status),
+        principals_at_producer_quota,
+        ..GetStatusResponse::default()
+    });
     stats.set_ready(is_ready);
 }

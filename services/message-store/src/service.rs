@@ -1,24 +1,26 @@
 //! The store's RPC handlers. They validate requests and serve them through the worker or from disk.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use trunkline_ports::services::{ReplicationService, StoreChangeService, StoreService};
 use trunkline_rpc::{CallContext, Receiver, Responder, Router};
-use trunkline_types::{Role, Sequence, TopicId};
+use trunkline_types::{Bucket, Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
-    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, PollStoreRequest,
-    PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest,
-    ReadsResponse, ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest,
-    StartScrubResponse, StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest,
-    StoreFindTopicResponse, UploadRequest, UploadResponse,
+    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
+    MeasureStorageRequest, MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest,
+    ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest,
+    ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest, StartScrubResponse,
+    StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse,
+    UploadRequest, UploadResponse,
 };
 
 use crate::change::input::ChangeInput;
 use crate::disk::rows;
 use crate::error::StoreError;
-use crate::read::input::ReadInput;
+use crate::read::input::{MeasureInput, ReadInput};
 use crate::read::{self, cold, describe, times};
 use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
@@ -133,6 +135,20 @@ impl StoreService for Server {
     ) -> Result<DescribeTopicsResponse, StoreError> {
         self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         describe::serve(&self.rpc, &request.queries).await
+    }
+
+    async fn measure_storage(
+        &self,
+        _: CallContext,
+        request: MeasureStorageRequest,
+    ) -> Result<MeasureStorageResponse, StoreError> {
+        if request.cluster != self.rpc.ctx.map().cluster.0 {
+            return Err(StoreError::Invalid("cluster", "is not the cluster of this store"));
+        }
+        let buckets: Result<BTreeSet<Bucket>, _> =
+            request.buckets.iter().map(|&bucket| u16::try_from(bucket).map(Bucket)).collect();
+        let buckets = buckets.map_err(|_| StoreError::Invalid("buckets", "must be below 65536"))?;
+        self.rpc.handle.request(|reply| MeasureInput { buckets, reply }).await?
     }
 
     async fn start_scrub(

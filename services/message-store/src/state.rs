@@ -17,6 +17,7 @@ use crate::disk::loader::Loader;
 use crate::disk::recent::RecentRecords;
 use crate::disk::write_batcher::WriteBatcher;
 use crate::layout::Layout;
+use crate::retention::uncounted::UncountedBytes;
 
 /// A consequence of one component's step that concerns another component. The worker routes all effects, in
 /// order, before it takes the next step.
@@ -66,6 +67,7 @@ pub(crate) struct StoreState {
     /// The disk is too full to copy the buckets of which this store is a learner.
     pub(crate) is_copy_paused: bool,
     pub(crate) received: ReceivedBytes,
+    pub(crate) uncounted: UncountedBytes,
     /// Logs that have received records since the last flush.
     grown: BTreeSet<LogNo>,
     /// Catalog effects to run at the next flush.
@@ -90,6 +92,7 @@ impl StoreState {
             batcher: WriteBatcher::new(storage.clone()),
             loader: Loader::new(storage.clone()),
             received: ReceivedBytes::default(),
+            uncounted: UncountedBytes::default(),
             is_copy_paused: false,
             grown: BTreeSet::new(),
             catalog_effects,
@@ -152,8 +155,18 @@ impl StoreState {
     pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run, now: Duration) {
         let value = self.recent.push(log, seq, record, now);
         self.batcher.add_record(log, seq, value, run);
+        self.uncounted.add(run.topic, log, seq, record.body.len() as u64);
         self.received.add(run.topic.bucket(), record.body.len() as u64);
         self.mark_grown(log);
+    }
+
+    /// Removes the ordered and durable records of `topic` from [`Self::uncounted`]. Call it when the topic's size
+    /// includes all readable messages.
+    pub(crate) fn forget_counted(&mut self, topic: TopicId) {
+        let logs = self.catalog.logs();
+        self.uncounted.remove_below(topic, |log| {
+            logs.get(log).map_or(Sequence::MAX, |state| state.ordered_end().min(state.durable_end()))
+        });
     }
 
     /// Notes that `log` has records that can be sent to followers at the next flush.

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use trunkline_wire::internal::{GetStatusResponse, ReplicationStatus, StoreStatus};
+use trunkline_wire::internal::GetStatusResponse;
 
 /// The latest status, shared between the worker and the status endpoint.
 #[derive(Debug, Default)]
@@ -15,9 +15,8 @@ pub(crate) struct StoreStats {
 
 impl StoreStats {
     /// Replaces the published status.
-    pub(crate) fn publish(&self, replication: Vec<ReplicationStatus>, store: StoreStatus) {
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) =
-            GetStatusResponse { replication, store: Some(store), ..GetStatusResponse::default() };
+    pub(crate) fn publish(&self, status: GetStatusResponse) {
+        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = status;
     }
 
     pub(crate) fn set_ready(&self, is_ready: bool) {

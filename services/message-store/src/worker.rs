@@ -45,6 +45,7 @@ use crate::read::{Readers, describe};
 use crate::repair::{self, Repairer};
 use crate::replication::Replication;
 use crate::retention::deleter::BucketDeleter;
+use crate::retention::measure::measure;
 use crate::retention::purge::Purger;
 use crate::retention::sizes::TopicSizes;
 use crate::sequencing::Sequencer;
@@ -252,6 +253,13 @@ impl Worker {
                     |group| self.catch_up.is_copying(group),
                     input,
                 );
+            }
+            Input::Measure(input) => {
+                let (map, is_copying) = (self.ctx.map(), |group: u16| self.catch_up.is_copying(group));
+                let measured =
+                    measure(store, &mut self.sizes, blobs, is_copying, &map.policy, &input.buckets);
+                // The caller may be gone.
+                let _ = input.reply.send(measured);
             }
             Input::Read(input) => {
                 self.readers.on_input(store, &|group| self.catch_up.is_copying(group), input)

@@ -19,7 +19,7 @@ mod content;
 mod dedup_keys;
 mod redrive;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::time::Instant;
@@ -101,10 +101,14 @@ impl DeadLetterPublisher {
         subscription_bytes_max(self.memory.used())
     }
 
-    /// Allocates a unique deduplication key for a dead letter to topic `to`.
-    pub(crate) fn next_dedup_key(&self, to: &TopicName) -> ProducerSeq {
+    /// Allocates a unique deduplication key for a dead letter to topic `to`. A new producer ID counts toward the quota of
+    /// `owner`.
+    pub(crate) fn next_dedup_key(&self, to: &TopicName, owner: &Caller) -> ProducerSeq {
         let half = || u128::from(self.peers.ctx().process.random());
-        let generate_id = || ProducerId((half() << 64 | half()).to_be_bytes());
+        let generate_id = || {
+            let id = ProducerId((half() << 64 | half()).to_be_bytes());
+            owner.principal().map_or(id, |principal| principal.scope_producer(id))
+        };
         self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
@@ -122,7 +126,8 @@ impl DeadLetterPublisher {
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
         let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
-        let at_producer_limit = push.run(outcome.failed.clone(), &mut outcome).await;
+        let admitted = self.admit(batch, topic, &mut outcome);
+        let at_producer_limit = push.run(admitted, &mut outcome).await;
         Push { deduplicate: false, ..push }.run(at_producer_limit, &mut outcome).await;
         if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
@@ -133,6 +138,24 @@ impl DeadLetterPublisher {
             self.access.charge_bytes(&batch.owner, usize::try_from(bytes).unwrap_or(usize::MAX));
         }
         outcome
+    }
+
+    /// Returns the first messages of `batch` for which the storage quotas have room. The others stay in their subscription.
+    fn admit(
+        &self,
+        batch: &DeadLetterBatch,
+        topic: TopicId,
+        outcome: &mut PushOutcome,
+    ) -> BTreeSet<MessageId> {
+        let mut admitted = BTreeSet::new();
+        for (&id, dead) in &batch.messages {
+            if let Err(error) = self.access.admit_copies(&batch.to, topic, [dead.message.received()]) {
+                outcome.error = error;
+                break;
+            }
+            admitted.insert(id);
+        }
+        admitted
     }
 
     /// Checks the owner's permission, and returns the ID of the dead letter topic.

@@ -204,7 +204,11 @@ fn into_service(
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
-    let guard = ClientGuard::new(ctx.map.clone(), ctx.identity.datacenter.clone());
+    let guard = ClientGuard::new(
+        ctx.map.clone(),
+        ctx.identity.datacenter.clone(),
+        public.metrics.quota_rejections.clone(),
+    );
     Service {
         internal: Arc::new(internal).into_router(),
         public: Arc::new(public).into_router(guard.clone()).merge(Arc::new(backup).into_router(guard)),

@@ -95,7 +95,7 @@ impl Metrics {
         );
         to.register(
             "quota_rejections",
-            "Calls rejected by a principal's quota or by a quota on subscriptions",
+            "Calls and dead letters rejected by the quota of a principal or a topic prefix",
             self.quota_rejections.clone(),
         );
         to.register(

@@ -70,10 +70,11 @@ fn subscriber(
     Ok(Subscriber::new(validate::names_and_tokens(topic, consumer, tokens)?, &context.caller))
 }
 
-/// Returns the declaration of an Ack, Nack, Release or ExtendDeadline.
+/// Returns the declaration of an Ack, Nack, Release or ExtendDeadline. A quota must not delay them, because their messages
+/// would be delivered again.
 macro_rules! on_deliveries {
     () => {
-        Declaration::new(
+        Declaration::without_cost(
             Limits::SHORT,
             Needs::Topic(Permission::Consume, |r| {
                 Ok(validate::names_and_tokens(&r.topic, &r.consumer, &r.tokens)?.0)

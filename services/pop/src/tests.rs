@@ -24,6 +24,7 @@ mod replicas;
 mod resizing;
 mod response_sizes;
 mod slow_readers;
+mod storage_quotas;
 mod stuck;
 mod subscriptions;
 mod takeovers;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
+use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_types::{NodeId, TopicId, TopicName};
@@ -24,6 +25,7 @@ pub(crate) struct PushContext {
     pub(crate) admission: Admission,
     pub(crate) authorizer: Authorizer,
     pub(crate) quotas: QuotaTracker,
+    pub(crate) storage: StorageQuotas,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) coordinators: Coordinators,
     pub(crate) lanes: LaneBarriers,

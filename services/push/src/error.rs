@@ -8,6 +8,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
+use trunkline_cluster::storage_quotas::StorageFull;
 use trunkline_cluster::topics::LookupError;
 use trunkline_types::Bucket;
 
@@ -25,6 +26,8 @@ pub(crate) enum PushError {
     Denied(#[from] PermissionDenied),
     #[error(transparent)]
     OverQuota(#[from] QuotaExceeded),
+    #[error(transparent)]
+    StorageFull(#[from] StorageFull),
     #[error("this push server is shutting down")]
     Draining,
     #[error("too many messages at ack level {} are in flight at this push server", level_name(*.0))]
@@ -103,6 +106,7 @@ impl PushError {
             Self::Invalid(_)
             | Self::Denied(_)
             | Self::OverQuota(_)
+            | Self::StorageFull(_)
             | Self::Draining
             | Self::Overloaded(_)
             | Self::Topic(_)
@@ -127,6 +131,7 @@ impl PushError {
             self,
             Self::Denied(_)
                 | Self::OverQuota(_)
+                | Self::StorageFull(_)
                 | Self::Topic(LookupError::CreationDenied { .. } | LookupError::OverQuota(_))
         )
     }
@@ -150,6 +155,7 @@ impl From<PushError> for Status {
             PushError::Denied(PermissionDenied { topic, .. })
             | PushError::Topic(LookupError::CreationDenied { topic, .. }) => topic_denial(&topic, message),
             PushError::OverQuota(exceeded) => exceeded.into(),
+            PushError::StorageFull(full) => full.into(),
             PushError::StreamStopped { cause, accepted } => status::with_metadata(
                 &status::maybe_stored(&(*cause).into()),
                 "accepted",

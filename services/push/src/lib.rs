@@ -13,7 +13,7 @@
 //! - `replicas` and `receipt` look up a record's status by its receipt.
 //!
 //! Topic names are resolved by [`trunkline_cluster::topics`]. Permissions and the quotas of principals are checked
-//! with [`trunkline_cluster::access`].
+//! with [`trunkline_cluster::access`], and stored bytes with [`trunkline_cluster::storage_quotas`].
 
 mod admission;
 mod append;
@@ -46,6 +46,7 @@ use trunkline_cluster::datacenter::is_in_service;
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PushService as _, TopicService as _};
@@ -90,20 +91,26 @@ pub async fn start(
     let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
     let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
     let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
+    let storage = StorageQuotas::start(&ctx);
     let context = Arc::new(PushContext {
         lanes: LaneBarriers::new(coordinators.clone()),
         replicas: Replicas::new(&ctx),
-        metrics: Metrics::new(metrics),
+        metrics: Metrics::new(metrics, storage.clone()),
         authorizer: Authorizer::new(ctx.map.clone()),
         quotas: QuotaTracker::new(ctx.map.clone()),
         node: ctx,
         options,
+        storage,
         admission,
         topics,
         coordinators,
     });
     let (ready, drained) = (context.clone(), context.admission.clone());
-    let guard = ClientGuard::new(context.node.map.clone(), context.node.identity.datacenter.clone());
+    let guard = ClientGuard::new(
+        context.node.map.clone(),
+        context.node.identity.datacenter.clone(),
+        context.metrics.quota_rejections(),
+    );
     let topic_methods = Arc::new(TopicHandlers(context.clone())).into_router(guard.clone());
     Ok(Service {
         internal: Router::new(),

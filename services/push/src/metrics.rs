@@ -10,6 +10,8 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::AckLevel;
+use trunkline_cluster::storage_quotas::StorageQuotas;
+use trunkline_runtime::metrics::collector;
 
 use crate::error::level_name;
 use crate::progress::MessageResult;
@@ -39,7 +41,7 @@ pub(crate) struct Metrics {
 }
 
 impl Metrics {
-    pub(crate) fn new(registry: &mut Registry) -> Self {
+    pub(crate) fn new(registry: &mut Registry, storage: StorageQuotas) -> Self {
         let metrics = Self {
             messages: Family::default(),
             seconds: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
@@ -76,7 +78,20 @@ impl Metrics {
             "Calls and streams that failed because of the quota of a principal or a topic prefix",
             metrics.quota_rejections.clone(),
         );
+        registry.register_collector(collector(move |out| {
+            let usage = storage.usage();
+            let used = usage.iter().map(|(prefix, used, _)| ([("prefix", prefix.as_str())], *used));
+            let help = "Size of one copy of the messages of a prefix whose stored bytes a quota limits";
+            out.gauges("push_prefix_stored_bytes", help, used)?;
+            let limits = usage.iter().map(|(prefix, _, limit)| ([("prefix", prefix.as_str())], *limit));
+            out.gauges("push_prefix_quota_bytes", "The quota of stored bytes of a prefix", limits)
+        }));
         metrics
+    }
+
+    /// Returns the counter of the calls that a quota has rejected.
+    pub(crate) fn quota_rejections(&self) -> Counter {
+        self.quota_rejections.clone()
     }
 
     /// Records the results of messages that arrived at `since`.

@@ -2,12 +2,14 @@
 
 mod backlogs;
 mod large;
+mod metadata_quotas;
 mod permissions;
 mod prefix_quotas;
 mod principal_quotas;
 mod producers;
 mod pushing;
 mod resizing;
+mod storage_quotas;
 mod streaming;
 mod topic_calls;
 mod traces;

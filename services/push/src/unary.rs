@@ -82,6 +82,7 @@ async fn push_messages(
             .map_err(PushError::Invalid)?;
     }
     let permit = ctx.admission.try_acquire(topic.id, level, &messages)?;
+    ctx.storage.admit(name, topic.id, messages.iter().map(|message| validate::to_store(message, 0)))?;
     ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
     let largest = largest(&messages);
     let mut producers = ProducerScope::new(caller);

@@ -7,6 +7,7 @@ pub(crate) use trunkline_api::check::{batch, large, message, messages, size, top
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, Message};
 use trunkline_api::{Status, check};
+use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
@@ -59,6 +60,11 @@ pub(crate) fn delay_of_topic(
     let field = if message.delay.is_some() { "delay" } else { "deliver_at" };
     let problem = format!("is {} from now, {limit}", duration::format(delay));
     Err(invalid(format!("{path}.{field}"), problem))
+}
+
+/// Describes a message for the storage quotas. `large_bytes` is the size of its large payload, or 0.
+pub(crate) fn to_store(message: &Message, large_bytes: u64) -> NewMessage {
+    NewMessage { bytes: size(message) as u64 + large_bytes, is_delayed: message.is_delayed() }
 }
 
 /// Checks a page size. 0 selects the maximum.

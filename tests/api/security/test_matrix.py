@@ -56,6 +56,7 @@ INTERNAL = {
         "StoreService",
         {STORE},
         ("Append Upload FindTopic DescribeTopics Read", {PUSH, POP}),
+        ("MeasureStorage", {PUSH, POP, ID}),
         ("Resolve", {PUSH}),
         ("Reads FindTime", {POP}),
         ("ReadPayload", {POP, STORE}),

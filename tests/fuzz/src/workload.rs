@@ -353,8 +353,8 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
 }
 
 /// Returns samples of the other calls that the workload does not make: those that create the cluster map or change its
-/// policy, and an index copy.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 11] {
+/// policy, an index copy, and a measurement of stored bytes.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
     let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
     let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
     let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
@@ -391,5 +391,10 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 11] {
         call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),
         call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
         call(&admin, admin_service::SCRUB, &internal::ScrubRequest::default()),
+        call(
+            store,
+            internal::store_service::MEASURE_STORAGE,
+            &internal::MeasureStorageRequest { cluster, buckets: vec![0] },
+        ),
     ]
 }

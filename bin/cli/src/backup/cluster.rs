@@ -125,6 +125,7 @@ impl Cluster for RemoteCluster {
                 bytes_per_second: set(quota.bytes_per_second.map(NonZeroU64::get)),
                 messages_per_second: set(quota.messages_per_second.map(NonZeroU64::get)),
                 streams: set(quota.streams),
+                producers: set(quota.producers),
                 delete: false,
             };
             self.call_admin(access_service::SET_PRINCIPAL_QUOTA, &request).await?;
@@ -137,6 +138,7 @@ impl Cluster for RemoteCluster {
                 subscriptions: set(quota.subscriptions),
                 retention_age_ms: set(age_ms),
                 retention_bytes: set(quota.retention_bytes),
+                stored_bytes: set(quota.stored_bytes),
                 delete: false,
             };
             self.call_admin(access_service::SET_PREFIX_QUOTA, &request).await?;
@@ -244,6 +246,7 @@ fn decode_policy(grants: &ListGrantsResponse, quotas: &ListQuotasResponse) -> Op
             bytes_per_second: listed.bytes_per_second.and_then(NonZeroU64::new),
             messages_per_second: listed.messages_per_second.and_then(NonZeroU64::new),
             streams: listed.streams,
+            producers: listed.producers,
         };
         if listed.principal.is_empty() {
             policy.default_quota = quota;
@@ -257,6 +260,7 @@ fn decode_policy(grants: &ListGrantsResponse, quotas: &ListQuotasResponse) -> Op
             subscriptions: listed.subscriptions,
             retention_age: listed.retention_age_ms.map(Duration::from_millis),
             retention_bytes: listed.retention_bytes,
+            stored_bytes: listed.stored_bytes,
         };
         policy.prefix_quotas.insert(listed.prefix.parse().ok()?, quota);
     }

@@ -99,6 +99,9 @@ async fn quota_set_sends_only_the_given_limits() {
         request,
         SetPrincipalQuotaRequest { bytes_per_second: set(1 << 20), streams: unlimited, ..Default::default() }
     );
+    let args = "quota set --default --producers default";
+    let (request, ..) = exchange(args, access_service::SET_PRINCIPAL_QUOTA, changed()).await;
+    assert_eq!(request, SetPrincipalQuotaRequest { producers: unlimited, ..Default::default() });
     let args = "quota set --all-topics --topics 0 --retention-age 2m";
     let (request, ..) = exchange(args, access_service::SET_PREFIX_QUOTA, changed()).await;
     assert_eq!(
@@ -125,12 +128,15 @@ async fn lists_are_tables() {
         prefixes: vec![PrefixQuota {
             prefix: "a.".to_owned(),
             retention_age_ms: Some(7 * 86_400_000),
+            used_bytes: Some(12),
             ..Default::default()
         }],
         ..Default::default()
     };
     let (_, out, _) = exchange("quota list", access_service::LIST_QUOTAS, quotas).await;
-    for row in ["(default) unlimited unlimited 5", "a. unlimited unlimited 7days unlimited"] {
+    for row in
+        ["(default) unlimited unlimited 5 50000", "a. unlimited unlimited 7days unlimited unlimited 12 B"]
+    {
         assert!(words(&out).contains(row), "{out}");
     }
 }

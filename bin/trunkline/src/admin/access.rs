@@ -8,9 +8,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use trunkline_api::retry::is_retryable_elsewhere;
 use trunkline_api::{Status, status};
+use trunkline_cluster::storage_quotas::measure;
 use trunkline_ports::services::AccessService;
 use trunkline_rpc::declaration::{all_fields, target};
 use trunkline_rpc::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
@@ -25,7 +26,8 @@ use trunkline_wire::internal::node_service::AWAIT_POLICY;
 use trunkline_wire::internal::{
     AccessChangeResponse, AccessGrant, AwaitPolicyRequest, ChangePolicyRequest, GetPolicyRequest,
     GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
-    PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
+    MeasureStorageResponse, PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest,
+    SetPrincipalQuotaRequest,
 };
 
 use super::state::{AdminState, administrative};
@@ -36,6 +38,8 @@ use crate::node_query::NodeInfo;
 const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a list call waits for each voter, before it tries the next one or returns the last known policy.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a list of quotas waits for the stored bytes of the prefixes.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the target of an audit record, such as `principal=alice permissions=manage,push prefix=a.`.
 fn grant_target(principal: &str, permissions: impl Iterator<Item: Debug>, prefix: &str) -> String {
@@ -112,6 +116,12 @@ impl AccessService for AdminState {
         _: ListQuotasRequest,
     ) -> Result<ListQuotasResponse, Status> {
         let (policy, stale) = read(self, &context).await;
+        let mut used: Option<MeasureStorageResponse> = None;
+        if !policy.prefix_quotas.is_empty() {
+            let map = self.map.borrow().clone();
+            let until = respond_by(context.deadline).min(Instant::now() + MEASURE_TIMEOUT);
+            used = timeout_at(until, measure(&self.network, &map, &self.datacenter)).await.ok().flatten();
+        }
         let default = (policy.default_quota != access::PrincipalQuota::default())
             .then_some(("", &policy.default_quota));
         let own = policy.principal_quotas.iter().map(|(name, quota)| (name.as_str(), quota));
@@ -120,6 +130,7 @@ impl AccessService for AdminState {
             bytes_per_second: quota.bytes_per_second.map(NonZeroU64::get),
             messages_per_second: quota.messages_per_second.map(NonZeroU64::get),
             streams: quota.streams,
+            producers: quota.producers,
         });
         let prefixes = policy.prefix_quotas.iter().map(|(prefix, quota)| PrefixQuota {
             prefix: prefix.to_string(),
@@ -129,6 +140,8 @@ impl AccessService for AdminState {
                 .retention_age
                 .map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
             retention_bytes: quota.retention_bytes,
+            stored_bytes: quota.stored_bytes,
+            used_bytes: used.as_ref().map(|used| used.prefixes.get(prefix.as_str()).copied().unwrap_or(0)),
         });
         let (principals, prefixes) = (principals.collect(), prefixes.collect());
         Ok(ListQuotasResponse { principals, prefixes, policy_version: policy.version, stale })
@@ -229,7 +242,7 @@ fn principal_quota_change(request: &SetPrincipalQuotaRequest) -> Result<PolicyCh
     let principal = optional_principal(&request.principal)?;
     check_deletion(
         request.delete,
-        &[request.bytes_per_second, request.messages_per_second, request.streams],
+        &[request.bytes_per_second, request.messages_per_second, request.streams, request.producers],
     )?;
     if request.delete {
         return Ok(PolicyChange::DeletePrincipalQuota(principal));
@@ -239,12 +252,19 @@ fn principal_quota_change(request: &SetPrincipalQuotaRequest) -> Result<PolicyCh
         bytes_per_second: rate("bytes_per_second", request.bytes_per_second)?,
         messages_per_second: rate("messages_per_second", request.messages_per_second)?,
         streams: limit(request.streams, u64::from),
+        producers: limit(request.producers, u64::from),
     })
 }
 
 fn prefix_quota_change(request: &SetPrefixQuotaRequest) -> Result<PolicyChange, Status> {
     let prefix = parse("prefix", &request.prefix)?;
-    let limits = [request.topics, request.subscriptions, request.retention_age_ms, request.retention_bytes];
+    let limits = [
+        request.topics,
+        request.subscriptions,
+        request.retention_age_ms,
+        request.retention_bytes,
+        request.stored_bytes,
+    ];
     check_deletion(request.delete, &limits)?;
     if request.delete {
         return Ok(PolicyChange::DeletePrefixQuota(prefix));
@@ -255,6 +275,7 @@ fn prefix_quota_change(request: &SetPrefixQuotaRequest) -> Result<PolicyChange, 
         subscriptions: limit(request.subscriptions, u64::from),
         retention_age: limit(request.retention_age_ms, Duration::from_millis),
         retention_bytes: limit(request.retention_bytes, u64::from),
+        stored_bytes: limit(request.stored_bytes, u64::from),
     })
 }
 
@@ -333,6 +354,7 @@ mod tests {
             subscriptions: LimitChange::Keep,
             retention_age: LimitChange::Set(Duration::from_secs(2)),
             retention_bytes: LimitChange::Keep,
+            stored_bytes: LimitChange::Keep,
         };
         assert_eq!(prefix_quota_change(&request).unwrap(), expected);
     }

@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import xxhash
 
-from ._connection import Attempt, Connection
+from ._connection import Attempt, Connection, log
 from ._errors import MaybeStoredError, NotStoredError, TrunklineError, from_status
 from ._message import SLOW_BYTES_PER_SECOND
 from ._proto import message_class
@@ -37,7 +37,7 @@ class PushResult:
 
 class Producer:
     def __init__(self, connection: Connection) -> None:
-        self._connection, self._lock = connection, threading.Lock()
+        self._connection, self._lock, self._has_warned = connection, threading.Lock(), False
         self._replace_id()
 
     def _replace_id(self) -> None:
@@ -62,6 +62,9 @@ class Producer:
                 with self._lock:
                     self._failures += 1
                 raise
+            if not self._has_warned:
+                self._has_warned = True
+                log.warning("pushing to %s without deduplication: %s", request.topic, error.message)
         message.producer_id, message.producer_sequence = b"", 0
         return self._push(request, payload)
 

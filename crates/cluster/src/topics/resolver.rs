@@ -28,7 +28,7 @@ use trunkline_wire::internal::{
 };
 
 use super::client::{Reach, TopicClient};
-use crate::access::{Authorizer, topic_denial};
+use crate::access::{Authorizer, QuotaTracker, topic_denial};
 use crate::metadata::ChangeLog;
 use crate::peers::local;
 
@@ -104,7 +104,7 @@ pub enum LookupError {
         /// The missing topic.
         topic: TopicName,
     },
-    /// The topic does not exist, and a prefix quota does not allow its creation.
+    /// The topic does not exist, and a quota does not allow its creation.
     #[error(transparent)]
     OverQuota(Status),
     /// The deadline has passed. The lookup continues in the background.
@@ -191,6 +191,8 @@ pub struct TopicResolver {
     client: TopicClient,
     authorizer: Authorizer,
     auto_create: bool,
+    /// Counts each automatic creation as a message. The push that causes it may have none, or get them refunded.
+    creations: QuotaTracker,
     state: Mutex<State>,
     /// Limits the shared lookups in this datacenter.
     local_lookups: Arc<Semaphore>,
@@ -206,6 +208,7 @@ impl TopicResolver {
         let state = State { cache, lookups: BTreeMap::new(), tombstones: LruCache::sparse(TOMBSTONES_MAX) };
         Arc::new(Self {
             authorizer: Authorizer::new(client.peers().ctx().map.clone()),
+            creations: QuotaTracker::new(client.peers().ctx().map.clone()),
             client,
             auto_create,
             state: Mutex::new(state),
@@ -272,7 +275,7 @@ impl TopicResolver {
     /// If the topic is missing:
     /// - `NOT_FOUND` if automatic creation is off.
     /// - `PERMISSION_DENIED` if `caller` does not have the manage permission on it.
-    /// - `RESOURCE_EXHAUSTED` if a prefix quota does not allow it.
+    /// - `RESOURCE_EXHAUSTED` if a quota does not allow it.
     pub async fn find_or_create(
         &self,
         name: &TopicName,
@@ -528,6 +531,7 @@ impl TopicResolver {
         caller: &Caller,
         deadline: Instant,
     ) -> Result<(TopicInfo, bool), Status> {
+        self.creations.admit(caller, [0])?;
         let result = self.client.create(name, None, deadline).await;
         let may_be_new =
             result.as_ref().map_or_else(|error| !status::is_not_stored(error), |response| response.created);

@@ -4,11 +4,16 @@
 //! The ordering group decides which records are duplicates. The store uses this view to enforce the producer
 //! limits and to flag known duplicates early.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use thiserror::Error;
-use trunkline_types::limits::{PRODUCER_RANGES_MAX, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX};
-use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::access::{AccessPolicy, PrincipalName};
+use trunkline_types::limits::{
+    PRODUCER_RANGES_MAX, PRODUCERS_PER_PRINCIPAL_RESERVED, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX,
+    RANGES_PER_PRODUCER,
+};
+use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
 /// The producer sequence numbers of one producer in one topic.
 #[derive(Clone, Debug, Default)]
@@ -17,6 +22,51 @@ struct ProducerSequences {
     sequenced: IntervalSet,
     /// The producer sequence numbers that this process has appended and that have no message ID yet.
     appended: IntervalSet,
+}
+
+impl ProducerSequences {
+    fn range_count(&self) -> usize {
+        self.sequenced.range_count() + self.appended.range_count()
+    }
+
+    /// Returns the number of producers that this one counts as. It is at least 1.
+    fn weight(&self) -> u64 {
+        1 + (self.range_count() / RANGES_PER_PRODUCER) as u64
+    }
+
+    /// Returns whether `sequence` is in a range or next to one, so that it opens no gap.
+    fn touches(&self, sequence: u64) -> bool {
+        let touches = |set: &IntervalSet| (sequence - 1..=sequence + 1).any(|near| set.contains(near));
+        touches(&self.sequenced) || touches(&self.appended)
+    }
+}
+
+/// The sums to which the limits apply. The owner `None` stands for all producers without a principal.
+#[derive(Clone, Debug, Default)]
+struct Counts {
+    /// The [weight](ProducerSequences::weight) of all producers.
+    total: u64,
+    /// The weight of each owner's producers.
+    by_owner: BTreeMap<Option<ProducerOwner>, u64>,
+    /// The number of each owner's producers in each topic.
+    by_topic: BTreeMap<(TopicId, Option<ProducerOwner>), u64>,
+}
+
+impl Counts {
+    /// Records that the weight of a producer has changed. A producer that is not tracked has the weight 0.
+    fn update(&mut self, topic: TopicId, producer: &ProducerId, before: u64, after: u64) {
+        fn adjust<K: Ord>(sums: &mut BTreeMap<K, u64>, key: K, before: u64, after: u64) {
+            let sum = sums.remove(&key).unwrap_or(0) + after - before;
+            if sum > 0 {
+                sums.insert(key, sum);
+            }
+        }
+        if before != after {
+            self.total = self.total + after - before;
+            adjust(&mut self.by_owner, producer.owner(), before, after);
+            adjust(&mut self.by_topic, (topic, producer.owner()), before.min(1), after.min(1));
+        }
+    }
 }
 
 /// A store's view of the producer sequence numbers that each producer has used in each topic. The store uses it to
@@ -28,7 +78,11 @@ struct ProducerSequences {
 #[derive(Clone, Debug, Default)]
 pub struct ProducerTracker {
     topics: BTreeMap<TopicId, BTreeMap<ProducerId, ProducerSequences>>,
-    count: usize,
+    counts: Counts,
+    /// See [`AccessPolicy::producer_quotas`].
+    quotas: BTreeMap<ProducerOwner, (PrincipalName, u64)>,
+    /// The version of the policy from which `quotas` comes.
+    policy_version: u64,
 }
 
 /// The limit on deduplication state that a push would exceed. The store rejects such a push. It cannot make room by
@@ -41,12 +95,18 @@ pub enum ProducerLimitError {
          gap between them, or use a new producer ID"
     )]
     Ranges,
-    /// The topic has reached this limit of producers.
+    /// The producer's principal has reached this limit of producers in the topic.
     #[error("the topic has reached its limit of {0} producers")]
-    Topic(usize),
+    Topic(u64),
+    /// The producer's principal has reached this limit of producers on the store.
+    #[error(
+        "this principal has reached its limit of {0} producers on a store: use a producer ID that has already pushed to \
+         the topic, or see `trunkline quota set --producers`"
+    )]
+    Principal(u64),
     /// The store has reached this limit of producers.
     #[error("the store has reached its limit of {0} producers")]
-    Store(usize),
+    Store(u64),
 }
 
 impl ProducerTracker {
@@ -54,54 +114,90 @@ impl ProducerTracker {
         self.topics.get(&topic.base())?.get(producer)
     }
 
-    fn get_or_insert(&mut self, topic: TopicId, producer: ProducerId) -> &mut ProducerSequences {
-        let producers = self.topics.entry(topic.base()).or_default();
-        let before = producers.len();
-        producers.entry(producer).or_default();
-        self.count += producers.len() - before;
-        producers.get_mut(&producer).expect("the entry was just inserted")
+    /// Calls `edit` with the state of a producer, which it adds if necessary, and updates the counts.
+    fn edit<R>(
+        &mut self,
+        topic: TopicId,
+        producer: ProducerId,
+        edit: impl FnOnce(&mut ProducerSequences) -> R,
+    ) -> R {
+        let (before, state) = match self.topics.entry(topic.base()).or_default().entry(producer) {
+            Entry::Occupied(entry) => (entry.get().weight(), entry.into_mut()),
+            Entry::Vacant(entry) => (0, entry.insert(ProducerSequences::default())),
+        };
+        let result = edit(state);
+        self.counts.update(topic.base(), &producer, before, state.weight());
+        result
     }
 
-    /// Returns the number of producers whose sequence numbers the store tracks. A producer counts once for each topic.
-    pub fn count(&self) -> usize {
-        self.count
+    /// Returns the number of producers whose sequence numbers the store tracks. A producer counts once for each topic,
+    /// and once more for every [`RANGES_PER_PRODUCER`] ranges of its sequence numbers.
+    pub fn count(&self) -> u64 {
+        self.counts.total
+    }
+
+    /// Adopts the limits on the producers of principals. A lower limit forgets no producer.
+    pub fn apply_policy(&mut self, policy: &AccessPolicy) {
+        if policy.version != self.policy_version {
+            (self.quotas, self.policy_version) = (policy.producer_quotas(), policy.version);
+        }
+    }
+
+    /// Returns the principals that have used half of their quota, so that their new generated IDs are rejected.
+    pub fn principals_at_quota(&self) -> impl Iterator<Item = &PrincipalName> + '_ {
+        self.counts.by_owner.iter().filter_map(|(owner, count)| {
+            let (name, limit) = self.quotas.get(owner.as_ref()?)?;
+            (*count >= limit / 2).then_some(name)
+        })
     }
 
     /// Checks that a push stays within the limits on deduplication state. `key` holds its producer ID and producer
-    /// sequence number. The limits are on producers per topic, producers per store, and gaps between the numbers that
-    /// one producer has used.
+    /// sequence number. The limits are on producers per topic, per principal and per store, and on gaps between the
+    /// numbers that one producer has used. A push that adds nothing to [`Self::count`] passes the first three.
     ///
     /// # Errors
     /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
     pub fn check(&self, topic: TopicId, key: &ProducerSeq) -> Result<(), ProducerLimitError> {
-        let Some(state) = self.get(topic, &key.producer) else {
-            let topic_count = self.topics.get(&topic.base()).map_or(0, BTreeMap::len);
-            // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly
-            // configured producers.
-            let divisor = if key.producer.is_generated() { 2 } else { 1 };
-            let (in_topic, in_store) = (PRODUCERS_PER_TOPIC_MAX / divisor, PRODUCERS_PER_STORE_MAX / divisor);
-            return match () {
-                () if topic_count >= in_topic => Err(ProducerLimitError::Topic(in_topic)),
-                () if self.count >= in_store => Err(ProducerLimitError::Store(in_store)),
-                () => Ok(()),
-            };
-        };
-        let ranges = state.sequenced.range_count() + state.appended.range_count();
-        let touches_a_range = [&state.sequenced, &state.appended].iter().any(|set| {
-            set.contains(key.sequence) || set.contains(key.sequence - 1) || set.contains(key.sequence + 1)
-        });
-        if ranges < PRODUCER_RANGES_MAX || touches_a_range { Ok(()) } else { Err(ProducerLimitError::Ranges) }
+        let owner = key.producer.owner();
+        // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly configured producers.
+        let divisor: u64 = if key.producer.is_generated() { 2 } else { 1 };
+        if let Some(state) = self.get(topic, &key.producer) {
+            let ranges = state.range_count();
+            let has_room = ranges < PRODUCER_RANGES_MAX && !(ranges + 1).is_multiple_of(RANGES_PER_PRODUCER);
+            if has_room || state.touches(key.sequence) {
+                return Ok(());
+            }
+            if ranges >= PRODUCER_RANGES_MAX {
+                return Err(ProducerLimitError::Ranges);
+            }
+        } else {
+            let limit = PRODUCERS_PER_TOPIC_MAX as u64 / divisor;
+            if self.counts.by_topic.get(&(topic.base(), owner)).is_some_and(|count| *count >= limit) {
+                return Err(ProducerLimitError::Topic(limit));
+            }
+        }
+        let owned = self.counts.by_owner.get(&owner).copied().unwrap_or(0);
+        let quota = owner.and_then(|owner| self.quotas.get(&owner)).map(|(_, limit)| limit / divisor);
+        if let Some(limit) = quota.filter(|limit| owned >= *limit) {
+            return Err(ProducerLimitError::Principal(limit));
+        }
+        let limit = PRODUCERS_PER_STORE_MAX / divisor;
+        if self.counts.total >= limit && owned >= PRODUCERS_PER_PRINCIPAL_RESERVED {
+            return Err(ProducerLimitError::Store(limit));
+        }
+        Ok(())
     }
 
     /// Notes that this store has accepted a push with the producer ID and producer sequence number in `key`. Returns
     /// `true` if the push is known to be a duplicate, because a message with that key already has an ID.
     pub fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
-        let state = self.get_or_insert(topic, key.producer);
-        let is_sequenced = state.sequenced.contains(key.sequence);
-        if !is_sequenced {
-            state.appended.insert(key.sequence..key.sequence + 1);
-        }
-        is_sequenced
+        self.edit(topic, key.producer, |state| {
+            let is_sequenced = state.sequenced.contains(key.sequence);
+            if !is_sequenced {
+                state.appended.insert(key.sequence..key.sequence + 1);
+            }
+            is_sequenced
+        })
     }
 
     /// Returns `true` if this store has accepted pushes from `producer` that have neither got a message ID nor been
@@ -113,10 +209,11 @@ impl ProducerTracker {
     /// Notes that the group has ordered `count` producer sequence numbers, starting at `first`, as new messages
     /// or as duplicates. Returns `true` if any of them was not known to be sequenced.
     pub(super) fn record_sequenced(&mut self, topic: TopicId, first: ProducerSeq, count: u64) -> bool {
-        let state = self.get_or_insert(topic, first.producer);
         let range = first.sequence..first.sequence + count;
-        state.appended.remove(range.clone());
-        state.sequenced.insert(range) > 0
+        self.edit(topic, first.producer, |state| {
+            state.appended.remove(range.clone());
+            state.sequenced.insert(range) > 0
+        })
     }
 
     /// Returns the producer sequence numbers of `producer` that have message IDs in `topic`, or `None` if the
@@ -135,10 +232,12 @@ impl ProducerTracker {
     pub(super) fn forget(&mut self, topic: TopicId, producer: &ProducerId) {
         let Some(producers) = self.topics.get_mut(&topic) else { return };
         let Some(state) = producers.get_mut(producer) else { return };
+        let before = state.weight();
         state.sequenced = IntervalSet::new();
-        if state.appended.is_empty() {
+        let after = if state.appended.is_empty() { 0 } else { state.weight() };
+        self.counts.update(topic, producer, before, after);
+        if after == 0 {
             producers.remove(producer);
-            self.count -= 1;
         }
         if producers.is_empty() {
             self.topics.remove(&topic);
@@ -155,13 +254,17 @@ impl ProducerTracker {
 
     /// Removes all producers of a deleted topic.
     pub(super) fn delete(&mut self, topic: TopicId) {
-        self.count -= self.topics.remove(&topic).map_or(0, |producers| producers.len());
+        for (producer, state) in self.topics.remove(&topic).unwrap_or_default() {
+            self.counts.update(topic, &producer, state.weight(), 0);
+        }
     }
 
     /// Removes all producers of the topics in `buckets`.
     pub(super) fn drop_buckets(&mut self, buckets: &BTreeSet<Bucket>) {
-        self.topics.retain(|topic, _| !buckets.contains(&topic.bucket()));
-        self.count = self.topics.values().map(BTreeMap::len).sum();
+        let dropped = self.topics.keys().copied().filter(|topic| buckets.contains(&topic.bucket()));
+        for topic in Vec::from_iter(dropped) {
+            self.delete(topic);
+        }
     }
 
     /// Restores the set of producer sequence numbers of `producer` that already have message IDs in `topic`.
@@ -169,14 +272,18 @@ impl ProducerTracker {
     ///
     /// Any of these numbers that this store was tracking as appended and waiting for an ID stop counting as waiting.
     pub fn recover(&mut self, topic: TopicId, producer: ProducerId, sequences: IntervalSet) {
-        let state = self.get_or_insert(topic, producer);
-        sequences.iter().for_each(|range| state.appended.remove(range));
-        state.sequenced = sequences;
+        self.edit(topic, producer, |state| {
+            sequences.iter().for_each(|range| state.appended.remove(range));
+            state.sequenced = sequences;
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use trunkline_types::access::{Principal, PrincipalQuota};
+    use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
+
     use super::*;
 
     const TOPIC: TopicId = TopicId(1 << 16);
@@ -184,6 +291,78 @@ mod tests {
 
     fn key(producer: u64, sequence: u64) -> ProducerSeq {
         ProducerSeq { producer: ProducerId(u128::from(producer).to_be_bytes()), sequence }
+    }
+
+    fn principal(name: &str) -> Principal {
+        Principal::new(name.parse().unwrap(), false)
+    }
+
+    fn key_of(principal: &Principal, producer: u64, sequence: u64) -> ProducerSeq {
+        ProducerSeq { producer: principal.scope_producer(key(producer, 1).producer), sequence }
+    }
+
+    /// Returns a tracker in which Alice and Bob each have this limit on producers.
+    fn with_quota(producers: Option<u64>) -> ProducerTracker {
+        let quota = PrincipalQuota { producers, ..PrincipalQuota::default() };
+        let principal_quotas = ["alice", "bob"].map(|name| (principal(name).name().clone(), quota)).into();
+        let mut tracker = ProducerTracker::default();
+        tracker.apply_policy(&AccessPolicy { version: 1, principal_quotas, ..AccessPolicy::default() });
+        tracker
+    }
+
+    /// Records the push if it passes the check.
+    fn push(
+        producers: &mut ProducerTracker,
+        topic: TopicId,
+        key: ProducerSeq,
+    ) -> Result<(), ProducerLimitError> {
+        producers.check(topic, &key)?;
+        producers.record_appended(topic, &key);
+        producers.record_sequenced(topic, key, 1);
+        Ok(())
+    }
+
+    #[test]
+    fn default_quota_spans_topics_and_spares_other_principals() {
+        let (mut producers, alice, bob) = (with_quota(None), principal("alice"), principal("bob"));
+        for nth in 0..PRODUCERS_PER_PRINCIPAL_DEFAULT {
+            let topic = TopicId((1 + nth / PRODUCERS_PER_TOPIC_MAX as u64) << 16);
+            push(&mut producers, topic, key_of(&alice, nth, 1)).unwrap();
+        }
+        let (empty, new) = (TopicId(99 << 16), key_of(&alice, u64::MAX, 1));
+        let expected = Err(ProducerLimitError::Principal(PRODUCERS_PER_PRINCIPAL_DEFAULT));
+        assert_eq!(producers.check(empty.delay_log(), &new), expected);
+        assert_eq!(producers.check(TOPIC, &key_of(&alice, 0, 2)), Ok(()), "a known producer continues");
+        assert_eq!(push(&mut producers, TOPIC, key_of(&bob, 0, 1)), Ok(()), "Alice has filled this topic");
+        assert_eq!(Vec::from_iter(producers.principals_at_quota()), [alice.name()]);
+        producers.delete(OTHER);
+        assert_eq!(producers.check(empty, &new), Ok(()));
+    }
+
+    #[test]
+    fn gaps_and_generated_ids_count_toward_the_quota() {
+        let (mut producers, alice) = (with_quota(Some(4)), principal("alice"));
+        let generated = ProducerSeq { producer: alice.scope_producer(ProducerId([0xff; 16])), sequence: 1 };
+        assert_eq!(producers.check(TOPIC, &generated), Ok(()));
+        let odd = (0..1_000).map(|nth| key_of(&alice, 1, 2 * nth + 1));
+        let accepted = odd.take_while(|key| push(&mut producers, TOPIC, *key).is_ok()).count();
+        assert_eq!((accepted, producers.count()), (4 * RANGES_PER_PRODUCER - 1, 4));
+        assert_eq!(producers.check(TOPIC, &generated), Err(ProducerLimitError::Principal(2)));
+        assert_eq!(producers.check(TOPIC, &key_of(&alice, 1, 2)), Ok(()), "it closes a gap");
+        producers.forget(TOPIC, &key_of(&alice, 1, 1).producer);
+        assert_eq!((producers.count(), producers.principals_at_quota().count()), (0, 0));
+    }
+
+    #[test]
+    fn full_store_has_a_reserve_for_each_principal() {
+        let (mut producers, alice) = (with_quota(None), principal("alice"));
+        producers.counts.update(OTHER, &key(1, 1).producer, 0, PRODUCERS_PER_STORE_MAX);
+        for nth in 0..PRODUCERS_PER_PRINCIPAL_RESERVED {
+            push(&mut producers, TOPIC, key_of(&alice, nth, 1)).unwrap();
+        }
+        for key in [key_of(&alice, u64::MAX, 1), key(2, 1)] {
+            assert_eq!(producers.check(TOPIC, &key), Err(ProducerLimitError::Store(PRODUCERS_PER_STORE_MAX)));
+        }
     }
 
     #[test]
@@ -243,10 +422,16 @@ mod tests {
             producers.record_sequenced(TOPIC, first, 1);
         }
         let next = key(u64::MAX, 1);
-        assert_eq!(producers.check(TOPIC, &next), Err(ProducerLimitError::Topic(PRODUCERS_PER_TOPIC_MAX)));
+        assert_eq!(
+            producers.check(TOPIC, &next),
+            Err(ProducerLimitError::Topic(PRODUCERS_PER_TOPIC_MAX as u64))
+        );
         assert_eq!((producers.check(TOPIC, &key(7, 2)), producers.check(OTHER, &next)), (Ok(()), Ok(())));
         producers.forget(TOPIC, &key(7, 1).producer);
-        assert_eq!((producers.check(TOPIC, &next), producers.count()), (Ok(()), PRODUCERS_PER_TOPIC_MAX - 1));
+        assert_eq!(
+            (producers.check(TOPIC, &next), producers.count()),
+            (Ok(()), PRODUCERS_PER_TOPIC_MAX as u64 - 1)
+        );
         producers.delete(TOPIC);
         assert_eq!(producers.count(), 0);
     }
@@ -264,10 +449,7 @@ mod tests {
             assert_eq!(producers.check(TOPIC, &generated(nth)), Ok(()));
             producers.record_appended(TOPIC, &generated(nth));
         }
-        assert_eq!(
-            producers.check(TOPIC, &generated(half)),
-            Err(ProducerLimitError::Topic(PRODUCERS_PER_TOPIC_MAX / 2))
-        );
+        assert_eq!(producers.check(TOPIC, &generated(half)), Err(ProducerLimitError::Topic(half)));
         assert_eq!(producers.check(TOPIC, &key(7, 1)), Ok(()));
     }
 

@@ -163,7 +163,7 @@ impl FakeStore {
     }
 
     fn router(&self) -> Router {
-        let [append, upload, reads, payload, read, resolve, time, find, describe] =
+        let [append, upload, reads, payload, read, resolve, time, find, describe, measure] =
             std::array::from_fn(|_| self.clone());
         Router::new()
             .streaming(store_service::APPEND, move |_, requests, responses| {
@@ -188,6 +188,9 @@ impl FakeStore {
             .unary(store_service::DESCRIBE_TOPICS, move |_, request| {
                 let watermark_max = describe.state().watermark_max.unwrap_or(u64::MAX);
                 ready(Ok(describe.topics.describe_topics(&request.queries, watermark_max)))
+            })
+            .unary(store_service::MEASURE_STORAGE, move |_, request| {
+                ready(Ok(measure.topics.measure_storage(&request.buckets)))
             })
     }
 

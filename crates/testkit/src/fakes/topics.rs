@@ -16,11 +16,11 @@ use trunkline_rpc::Router;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
-    ChunkedPayload, CommitTimeRow, DescribeTopicsResponse, MetadataChange, OrderCreateTopicRequest,
-    OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse,
-    TopicDescription, TopicQuery, order_service,
+    ChunkedPayload, CommitTimeRow, DescribeTopicsResponse, MeasureStorageResponse, MetadataChange,
+    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest,
+    OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest,
+    StoreFindTimeResponse, TopicDescription, TopicQuery, order_service,
 };
 
 /// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
@@ -401,6 +401,31 @@ impl FakeTopics {
                 .map(|(first_id, &commit_time_ms)| CommitTimeRow { first_id, commit_time_ms })
                 .collect(),
         }
+    }
+
+    /// Returns the bytes of the unexpired messages in `buckets`. A fake knows no quotas, so it reports every prefix of
+    /// every topic.
+    pub(super) fn measure_storage(&self, buckets: &[u32]) -> MeasureStorageResponse {
+        let (state, mut response) = (self.state(), MeasureStorageResponse::default());
+        let bytes_of = |topic: TopicId| {
+            let Some(messages) = state.messages.get(&topic) else { return 0 };
+            let retained = (1_u64..).zip(&messages.records).filter(|(id, _)| *id >= messages.earliest);
+            retained
+                .map(|(id, record)| {
+                    (record.body.len() + messages.payloads.get(&id).map_or(0, Vec::len)) as u64
+                })
+                .sum::<u64>()
+        };
+        for (name, &topic) in
+            state.ids.iter().filter(|(_, topic)| buckets.contains(&u32::from(topic.bucket().0)))
+        {
+            let delayed = bytes_of(topic.delay_log());
+            response.delay_logs.insert(topic.0, delayed);
+            for length in 0..=name.len() {
+                *response.prefixes.entry(name[..length].to_owned()).or_default() += bytes_of(topic) + delayed;
+            }
+        }
+        response
     }
 
     /// Describes topics at a store that has the messages up to ID `watermark_max`. Reports no bytes and no rates.

@@ -40,7 +40,7 @@ fn public() -> Router {
     let needs =
         Needs::Topic(Permission::Manage, |r: &DeleteTopicRequest| Ok(TopicName::new(&*r.topic).unwrap()));
     let declaration = Declaration::new(Limits::SHORT, needs, Audit::Denials);
-    Router::guarded(ClientGuard::new(map, "nyc".into())).declare_unary(
+    Router::guarded(ClientGuard::new(map, "nyc".into(), Default::default())).declare_unary(
         DELETE_TOPIC,
         declaration,
         move |context, _| {

@@ -9,8 +9,8 @@ use thiserror::Error;
 
 use super::{AccessPolicy, Grant, Permission, PrefixQuota, PrincipalName, PrincipalQuota, TopicPrefix};
 use crate::limits::{
-    GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, QUOTAS_MAX, RETENTION_AGE_MAX, RETENTION_AGE_MIN,
-    RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
+    GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
+    RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
 };
 
 /// The change of one limit of a quota.
@@ -56,6 +56,8 @@ pub enum PolicyChange {
         messages_per_second: LimitChange<NonZeroU64>,
         /// See [`PrincipalQuota::streams`].
         streams: LimitChange<u64>,
+        /// See [`PrincipalQuota::producers`]. `Unlimited` restores the default.
+        producers: LimitChange<u64>,
     },
     /// Deletes a principal's quota, so that the default quota applies. `None` clears the default quota.
     DeletePrincipalQuota(Option<PrincipalName>),
@@ -71,6 +73,8 @@ pub enum PolicyChange {
         retention_age: LimitChange<Duration>,
         /// See [`PrefixQuota::retention_bytes`].
         retention_bytes: LimitChange<u64>,
+        /// See [`PrefixQuota::stored_bytes`].
+        stored_bytes: LimitChange<u64>,
     },
     /// Deletes the quota of a prefix.
     DeletePrefixQuota(TopicPrefix),
@@ -114,13 +118,20 @@ impl AccessPolicy {
                 self.edit_grants(principal, |held| held.retain(|grant| !grants.contains(grant)))
             }
             PolicyChange::RevokeAll(principal) => self.edit_grants(principal, BTreeSet::clear),
-            PolicyChange::SetPrincipalQuota { principal, bytes_per_second, messages_per_second, streams } => {
+            PolicyChange::SetPrincipalQuota {
+                principal,
+                bytes_per_second,
+                messages_per_second,
+                streams,
+                producers,
+            } => {
                 let own = principal.as_ref().and_then(|principal| self.principal_quotas.get(principal));
                 let old = own.copied().unwrap_or(self.default_quota);
                 let new = PrincipalQuota {
                     bytes_per_second: bytes_per_second.applied_to(old.bytes_per_second),
                     messages_per_second: messages_per_second.applied_to(old.messages_per_second),
                     streams: streams.applied_to(old.streams),
+                    producers: producers.applied_to(old.producers),
                 };
                 match principal {
                     Some(principal) => self.principal_quotas.insert(principal.clone(), new) != Some(new),
@@ -139,6 +150,7 @@ impl AccessPolicy {
                 subscriptions,
                 retention_age,
                 retention_bytes,
+                stored_bytes,
             } => {
                 let old = self.prefix_quotas.remove(prefix).unwrap_or_default();
                 let new = PrefixQuota {
@@ -146,6 +158,7 @@ impl AccessPolicy {
                     subscriptions: subscriptions.applied_to(old.subscriptions),
                     retention_age: retention_age.applied_to(old.retention_age),
                     retention_bytes: retention_bytes.applied_to(old.retention_bytes),
+                    stored_bytes: stored_bytes.applied_to(old.stored_bytes),
                 };
                 if new != PrefixQuota::default() {
                     self.prefix_quotas.insert(prefix.clone(), new);
@@ -196,14 +209,23 @@ impl AccessPolicy {
             let is_valid =
                 quota.bytes_per_second.is_none_or(|rate| rate.get() >= PrincipalQuota::BYTES_PER_SECOND_MIN);
             require(is_valid, "bytes_per_second", "must be at least 1024")?;
+            let is_valid = quota.producers.is_none_or(|count| count <= PRODUCERS_PER_PRINCIPAL_MAX);
+            require(is_valid, "producers", "must be at most 250000")?;
         }
         for quota in self.prefix_quotas.values() {
             let (ages, sizes) =
                 (RETENTION_AGE_MIN..=RETENTION_AGE_MAX, RETENTION_BYTES_MIN..=RETENTION_BYTES_MAX);
             let is_valid = quota.retention_age.is_none_or(|age| ages.contains(&age));
             require(is_valid, "retention_age", "must be from 1 s to 3650 days")?;
-            let is_valid = quota.retention_bytes.is_none_or(|bytes| sizes.contains(&bytes));
-            require(is_valid, "retention_bytes", "must be from 1 MiB to 1 PiB")?;
+            for (field, bytes) in
+                [("retention_bytes", quota.retention_bytes), ("stored_bytes", quota.stored_bytes)]
+            {
+                require(
+                    bytes.is_none_or(|bytes| sizes.contains(&bytes)),
+                    field,
+                    "must be from 1 MiB to 1 PiB",
+                )?;
+            }
         }
         let sizes = [
             (self.grants.values().map(BTreeSet::len).sum(), GRANTS_MAX, "grants"),
@@ -250,7 +272,13 @@ mod tests {
         bytes_per_second: LimitChange<NonZeroU64>,
         streams: LimitChange<u64>,
     ) -> PolicyChange {
-        PolicyChange::SetPrincipalQuota { principal, bytes_per_second, messages_per_second: Keep, streams }
+        PolicyChange::SetPrincipalQuota {
+            principal,
+            bytes_per_second,
+            messages_per_second: Keep,
+            streams,
+            producers: Keep,
+        }
     }
 
     fn retention(retention_age: LimitChange<Duration>, retention_bytes: LimitChange<u64>) -> PolicyChange {
@@ -261,6 +289,7 @@ mod tests {
             subscriptions: Keep,
             retention_age,
             retention_bytes,
+            stored_bytes: Keep,
         }
     }
 

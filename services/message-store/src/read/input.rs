@@ -1,12 +1,14 @@
 //! The inputs of the read component, and its replies.
 
+use std::collections::BTreeSet;
+
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
-use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, LogId, MessageId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{
-    ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse, TaggedRead, TopicDescription,
-    TopicQuery,
+    MeasureStorageResponse, ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse,
+    TaggedRead, TopicDescription, TopicQuery,
 };
 
 use crate::error::StoreError;
@@ -41,6 +43,13 @@ pub(crate) enum ReadInput {
         id: MessageId,
         reply: oneshot::Sender<Result<Option<Vec<IndexRun>>, StoreError>>,
     },
+}
+
+/// A request to measure the topics of some buckets for the storage quotas.
+#[derive(Debug)]
+pub(crate) struct MeasureInput {
+    pub(crate) buckets: BTreeSet<Bucket>,
+    pub(crate) reply: oneshot::Sender<Result<MeasureStorageResponse, StoreError>>,
 }
 
 /// A request to describe topics.

@@ -154,6 +154,18 @@ impl TopicSizes {
         self.usage.stats(id)
     }
 
+    /// Returns the current size of the topic's readable messages and of its records that have no ID yet, or `None` if its
+    /// saved sizes are still being loaded.
+    pub(crate) fn stored_bytes(&mut self, store: &mut StoreState, id: TopicId) -> Option<u64> {
+        let ids = store.catalog.topic(id).map(readable_ids);
+        if ids.as_ref() != self.topics.get(&id).map(|state| &state.ids) {
+            self.update(store, id);
+        }
+        let retained =
+            self.topics.get(&id).map_or(Some(0), |state| state.is_loaded.then_some(state.retained_bytes));
+        Some(retained? + store.uncounted.bytes(id))
+    }
+
     /// Returns the size of the readable messages and the largest topic of each bucket that has topics.
     pub(crate) fn by_bucket(&self, store: &StoreState) -> BTreeMap<Bucket, BucketSize> {
         let mut buckets = BTreeMap::new();
@@ -178,7 +190,8 @@ impl TopicSizes {
     /// Tracks changed limits and counts newly readable messages. Called once a second.
     pub(crate) fn each_second(&mut self, store: &mut StoreState) {
         let changed = store.catalog.topics().iter().filter(|(id, topic)| self.needs_update(*id, topic));
-        for id in Vec::from_iter(changed.map(|(id, _)| id)) {
+        // A discarded record leaves the uncounted bytes without changing its topic.
+        for id in BTreeSet::from_iter(changed.map(|(id, _)| id).chain(store.uncounted.topics())) {
             self.update(store, id);
         }
         self.seconds += 1;
@@ -232,6 +245,7 @@ impl TopicSizes {
     /// cached. Publishes the result.
     fn update(&mut self, store: &mut StoreState, id: TopicId) {
         let Some(topic) = store.catalog.topic(id).filter(|topic| !topic.deleted) else {
+            store.forget_counted(id);
             return self.forget(id);
         };
         // A topic that was not recovered has no saved sizes.
@@ -249,6 +263,9 @@ impl TopicSizes {
             state.retained_bytes = retained.bytes;
             self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
             self.unsaved.insert(id);
+        }
+        if state.is_loaded && state.sizes.next() >= state.ids.end {
+            store.forget_counted(id);
         }
         if state.excess != excess_before {
             store.emit(Effect::TopicSizeChanged(id));

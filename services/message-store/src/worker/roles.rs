@@ -22,7 +22,10 @@ impl Worker {
 
     /// Applies the node's current map.
     pub(super) fn on_map(&mut self) {
-        self.adopt(self.ctx.map());
+        let map = self.ctx.map();
+        self.store.catalog.producers_mut().apply_policy(&map.policy);
+        self.store.uncounted.set_enabled(map.policy.limits_storage());
+        self.adopt(map);
     }
 
     /// Applies the switch that a peer has reported, if this store has the map that precedes it.

@@ -16,6 +16,7 @@ use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     MapBuilder, MemoryStorage, Random, RecordedTraces, SimulatedNetwork, SimulatedNode, eventually,
 };
+use trunkline_types::access::AccessPolicy;
 use trunkline_types::{
     Bucket, BucketTable, ClusterMap, LogId, Node, NodeId, Phase, Placement, ProducerSeq, Role, TopicId,
     checksum,
@@ -270,6 +271,11 @@ impl Cluster {
         for (name, running) in &self.running {
             assert_eq!(running.node.process.exit_reason(), None, "{name}");
         }
+    }
+
+    /// Replaces the access policy of all running stores.
+    pub(crate) fn set_policy(&self, policy: &AccessPolicy) {
+        self.running.values().for_each(|running| running.node.set_policy(policy.clone()));
     }
 
     pub(crate) fn cut_off(&self, datacenter: &str) {

@@ -27,6 +27,7 @@ mod retention;
 mod roles;
 mod routes;
 mod scrub;
+mod storage_quotas;
 mod three_datacenters;
 mod times;
 mod timing;

@@ -5,32 +5,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
-use trunkline_api::v1;
+use trunkline_api::{Status, v1};
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
+use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::TopicName;
 use trunkline_types::access::{Permission, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
+use trunkline_types::{TopicId, TopicName};
 
 use crate::error::{AccessError, PopError};
-use crate::stores::memory::content_bytes;
+use crate::stores::memory::{content_bytes, response_bytes};
 
 /// How often a paused stream checks whether its quota has been raised.
 const QUOTA_POLL: Duration = Duration::from_secs(1);
 
-/// The permission checks and principal quotas of one pop server.
+/// The permission checks and quotas of one pop server.
 pub(crate) struct AccessControl {
     ctx: NodeContext,
     authorizer: Authorizer,
     quotas: QuotaTracker,
+    storage: StorageQuotas,
     quota_rejections: Counter,
 }
 
 impl AccessControl {
     pub(crate) fn new(ctx: NodeContext, quota_rejections: Counter) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
-        Arc::new(Self { ctx, authorizer, quotas, quota_rejections })
+        Arc::new(Self { storage: StorageQuotas::start(&ctx), ctx, authorizer, quotas, quota_rejections })
     }
 
     /// Checks that `caller` has `permission` on `topic`.
@@ -142,6 +144,24 @@ impl AccessControl {
     /// Like [`Self::charge`], for a part of a large payload.
     pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
         self.quotas.charge_bytes(caller, bytes as u64);
+    }
+
+    /// Checks that the storage quotas of the topic `name`, whose ID is `topic`, have room for copies of `messages`, and
+    /// counts them.
+    pub(crate) fn admit_copies<'a>(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        messages: impl IntoIterator<Item = &'a v1::ReceivedMessage>,
+    ) -> Result<(), PopError> {
+        let copies = messages.into_iter().map(|received| NewMessage {
+            bytes: response_bytes(received) + received.large.map_or(0, |large| large.bytes),
+            is_delayed: false,
+        });
+        self.storage.admit(name, topic, copies).map_err(|full| {
+            self.quota_rejections.inc();
+            PopError::from(Status::from(full))
+        })
     }
 
     fn reject(&self, exceeded: QuotaExceeded) -> AccessError {

@@ -232,6 +232,8 @@ impl RedriveHandler {
         batch: &BTreeMap<MessageId, v1::DeadLetter>,
         deadline: Instant,
     ) -> Result<BTreeSet<MessageId>, PopError> {
+        let messages = batch.values().filter_map(|dead_letter| dead_letter.message.as_ref());
+        self.access.admit_copies(&subscription.topic, subscription.key.topic, messages)?;
         let mut large = None;
         if let Some((id, first)) = batch.first_key_value()
             && let Some(bytes) = large_bytes(first)

@@ -89,7 +89,9 @@ impl DeadLetters {
         self.keys.retain(|id, _| !dispatcher.is_acknowledged(*id) || waiting.contains(id));
         if let Some(to) = &self.to {
             for &id in &waiting {
-                self.keys.entry(id).or_insert_with(|| of.context.dead_letters.next_dedup_key(to));
+                self.keys
+                    .entry(id)
+                    .or_insert_with(|| of.context.dead_letters.next_dedup_key(to, &self.owner));
             }
         }
         waiting.into_iter().filter_map(|id| Some((id, *self.keys.get(&id)?))).collect()

@@ -219,7 +219,8 @@ impl<'a> Reader<'a> {
 
     /// Sends consecutive valid messages as one batch. An invalid message ends the batch and is rejected individually.
     ///
-    /// Stops before the first message that exceeds the caller's quota, and returns that quota.
+    /// Stops before the first message that exceeds the caller's quota, and returns that quota. Fails before the first one
+    /// that a storage quota has no room for.
     async fn on_small_messages(
         &mut self,
         messages: Vec<Message>,
@@ -239,6 +240,12 @@ impl<'a> Reader<'a> {
             {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
+            }
+            if let Err(full) =
+                self.ctx.storage.admit(&batch.name, batch.topic.id, [validate::to_store(&message, 0)])
+            {
+                self.submitter.send_small(batch).await?;
+                return Err(full.into());
             }
             exceeded = self.ctx.quotas.admit(self.access.caller(), [bytes as u64]).err();
             if exceeded.is_some() {
@@ -270,11 +277,17 @@ impl<'a> Reader<'a> {
             .map_err(PushError::Invalid)?;
         let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
         quotas.admit(caller, [charged_bytes])?;
+        let admitted = self.ctx.storage.admit(
+            &batch.name,
+            batch.topic.id,
+            [validate::to_store(&message, large.payload_bytes)],
+        );
+        admitted.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
         batch.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
         batch.charged_bytes.push(charged_bytes);
         batch.permit = Some(self.window.acquire(1, batch.bytes).await);
-        let opened = self.submitter.open_upload(&batch, large.payload_bytes).await;
+        let opened = self.submitter.open_upload(&batch, large.payload_bytes, message.is_delayed()).await;
         let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         self.next += 1;
         let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;

@@ -119,6 +119,7 @@ impl<'a> Submitter<'a> {
         &self,
         batch: &StreamBatch<'a>,
         bytes: u64,
+        is_delayed: bool,
     ) -> Result<(Coordinator, ClientUpload), PushError> {
         let (ctx, topic, bucket) = (self.ctx, batch.topic.id, batch.topic.id.bucket());
         let mut coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
@@ -128,7 +129,7 @@ impl<'a> Submitter<'a> {
             let opening = ClientUpload::begin(
                 &ctx.node,
                 coordinator.link.address(),
-                topic,
+                if is_delayed { topic.delay_log() } else { topic },
                 bytes,
                 ctx.options.chunk_bytes(),
             );

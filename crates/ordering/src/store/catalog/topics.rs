@@ -1,6 +1,7 @@
 //! The catalog's topics: their metadata, their indexes and the advance of their watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
@@ -42,6 +43,12 @@ impl TopicCatalog {
     /// Returns the ID of the existing topic with this name.
     pub fn find(&self, name: &str) -> Option<TopicId> {
         self.topic_names.get(name).copied()
+    }
+
+    /// Returns the IDs of the existing topics whose names start with `prefix`.
+    pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = TopicId> + 'a {
+        let names = self.topic_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        names.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, id)| *id)
     }
 
     /// Returns all topics in ID order, including deleted ones whose records are still on disk.

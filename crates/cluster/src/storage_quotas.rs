@@ -1,0 +1,252 @@
+//! Enforces the quotas on the bytes that topics store: the total of a prefix, and the delayed messages of one topic.
+//!
+//! Every push and pop server asks the nearest stores for the sizes once a second, and adds what it has admitted since. A
+//! message therefore waits for no other node (I7), and a server notices the messages of other servers only with its next
+//! measurement. Until the first one, it counts only its own messages.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::future::join_all;
+use thiserror::Error;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use trunkline_api::{Status, status};
+use trunkline_placement::replicas;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
+use trunkline_types::access::TopicPrefix;
+use trunkline_types::limits::BATCH_BYTES_MAX;
+use trunkline_types::{Bucket, ClusterMap, DatacenterName, Node, NodeId, TopicId, TopicName};
+use trunkline_wire::internal::store_service::MEASURE_STORAGE;
+use trunkline_wire::internal::{MeasureStorageRequest, MeasureStorageResponse};
+
+/// The pause between two measurements.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time to wait for one store, in addition to the round trip.
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The suggested retry delay. It includes a new measurement.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+/// About the bytes that a store adds to each message.
+const ENCODING_BYTES: u64 = 16;
+/// The request that reaches a limit may exceed it by this much, so that a batch of any size can use the last free bytes.
+const EXCESS_BYTES_MAX: u64 = BATCH_BYTES_MAX as u64 + (1 << 20);
+
+/// The error for messages that a storage quota has no room for. They are not stored.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum StorageFull {
+    /// The topics with the prefix are too large.
+    #[error(
+        "the topics with the prefix \"{prefix}\" store {used} bytes, and their quota of {limit} stored bytes has no room \
+         for {added} more; retry after messages have expired, shorten their retention, or see `trunkline quota set`"
+    )]
+    Prefix {
+        /// The prefix whose quota is reached.
+        prefix: TopicPrefix,
+        /// The value of `stored_bytes`.
+        limit: u64,
+        /// The bytes that the topics store.
+        used: u64,
+        /// The bytes of the rejected messages.
+        added: u64,
+    },
+    /// The topic's delay log is too large.
+    #[error(
+        "the topic's delayed messages take {used} bytes, and the quota of {limit} retention bytes of prefix \"{prefix}\" \
+         has no room for {added} more; retry after they are due, or see `trunkline quota set`"
+    )]
+    Delayed {
+        /// The prefix whose quota is reached.
+        prefix: TopicPrefix,
+        /// The value of `retention_bytes`.
+        limit: u64,
+        /// The size of the delay log, in bytes.
+        used: u64,
+        /// The bytes of the rejected delayed messages.
+        added: u64,
+    },
+}
+
+impl From<StorageFull> for Status {
+    fn from(full: StorageFull) -> Self {
+        status::quota_exceeded(full.to_string(), RETRY_AFTER)
+    }
+}
+
+/// A message that is about to be appended.
+#[derive(Clone, Copy, Debug)]
+pub struct NewMessage {
+    /// The size of its payload, key and attributes.
+    pub bytes: u64,
+    /// Whether it goes to the topic's delay log.
+    pub is_delayed: bool,
+}
+
+/// Decides on one server whether topics have room for new messages. Clones share the counts.
+#[derive(Clone, Debug)]
+pub struct StorageQuotas {
+    map: watch::Receiver<Arc<ClusterMap>>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The last measurement, plus the bytes that were admitted after it began.
+    used: MeasureStorageResponse,
+    /// The bytes that were admitted after the latest measurement began.
+    admitted: MeasureStorageResponse,
+}
+
+impl StorageQuotas {
+    /// Starts the task that measures the topics. It is idle while no quota limits storage.
+    pub fn start(ctx: &NodeContext) -> Self {
+        let quotas = Self { map: ctx.map.clone(), state: Arc::default() };
+        ctx.process.spawn("storage-quotas", quotas.clone().run(ctx.clone()));
+        quotas
+    }
+
+    /// Counts `messages` as stored in the topic `name`, whose ID is `topic`. If their push fails, the next measurement
+    /// corrects that.
+    ///
+    /// # Errors
+    /// [`StorageFull`] if a quota is reached, or if the messages would exceed it by more than 5 MiB. Nothing is counted
+    /// then.
+    pub fn admit(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        messages: impl IntoIterator<Item = NewMessage>,
+    ) -> Result<(), StorageFull> {
+        let map = self.map.borrow();
+        let quotas = || map.policy.quotas_of_topic(name.as_str()).filter(|(_, quota)| quota.limits_storage());
+        if quotas().next().is_none() {
+            return Ok(());
+        }
+        let (mut total, mut delayed) = (0_u64, 0_u64);
+        for message in messages {
+            total += message.bytes + ENCODING_BYTES;
+            delayed += if message.is_delayed { message.bytes + ENCODING_BYTES } else { 0 };
+        }
+        let (mut state, mut new) = (self.state(), MeasureStorageResponse::default());
+        for (prefix, quota) in quotas() {
+            if let Some(limit) = quota.stored_bytes.filter(|_| total > 0) {
+                let used = state.used.prefixes.get(prefix.as_str()).copied().unwrap_or(0);
+                if !has_room(limit, used, total) {
+                    return Err(StorageFull::Prefix { prefix: prefix.clone(), limit, used, added: total });
+                }
+                new.prefixes.insert(prefix.to_string(), total);
+            }
+            if let Some(limit) = quota.retention_bytes.filter(|_| delayed > 0) {
+                let used = state.used.delay_logs.get(&topic.0).copied().unwrap_or(0);
+                if !has_room(limit, used, delayed) {
+                    return Err(StorageFull::Delayed { prefix: prefix.clone(), limit, used, added: delayed });
+                }
+                new.delay_logs.insert(topic.0, delayed);
+            }
+        }
+        add(&mut state.used, new.clone());
+        add(&mut state.admitted, new);
+        Ok(())
+    }
+
+    /// Returns each prefix whose stored bytes are limited, with the bytes that it stores and its limit.
+    pub fn usage(&self) -> Vec<(TopicPrefix, u64, u64)> {
+        let (map, state) = (self.map.borrow(), self.state());
+        let mut usage = Vec::new();
+        for (prefix, quota) in &map.policy.prefix_quotas {
+            let used = state.used.prefixes.get(prefix.as_str()).copied().unwrap_or(0);
+            usage.extend(quota.stored_bytes.map(|limit| (prefix.clone(), used, limit)));
+        }
+        usage
+    }
+
+    async fn run(self, ctx: NodeContext) {
+        let mut changes = ctx.map.clone();
+        loop {
+            let map = ctx.map();
+            if !map.policy.limits_storage() {
+                *self.state() = State::default();
+                if changes.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            }
+            self.state().admitted = MeasureStorageResponse::default();
+            if let Some(mut used) = measure(&ctx.network, &map, &ctx.identity.datacenter).await {
+                let mut state = self.state();
+                add(&mut used, std::mem::take(&mut state.admitted));
+                state.used = used;
+            }
+            sleep(MEASURE_INTERVAL).await;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn has_room(limit: u64, used: u64, added: u64) -> bool {
+    used < limit && added <= limit - used + EXCESS_BYTES_MAX
+}
+
+fn add(sum: &mut MeasureStorageResponse, other: MeasureStorageResponse) {
+    fn add_all<K: Ord>(sums: &mut BTreeMap<K, u64>, other: BTreeMap<K, u64>) {
+        for (key, bytes) in other {
+            let sum = sums.entry(key).or_default();
+            *sum = sum.saturating_add(bytes);
+        }
+    }
+    add_all(&mut sum.prefixes, other.prefixes);
+    add_all(&mut sum.delay_logs, other.delay_logs);
+}
+
+/// Returns the stored bytes of all topics to which a prefix quota applies. Each bucket is measured by the replica nearest
+/// to `datacenter` that responds. Returns `None` if a bucket has no such replica.
+pub async fn measure(
+    network: &Network,
+    map: &ClusterMap,
+    datacenter: &DatacenterName,
+) -> Option<MeasureStorageResponse> {
+    let mut unmeasured: Vec<u32> = (0..map.buckets).collect();
+    let (mut sum, mut failed) = (MeasureStorageResponse::default(), BTreeSet::<NodeId>::new());
+    while !unmeasured.is_empty() {
+        let mut by_store: BTreeMap<NodeId, (&Node, Vec<u32>)> = BTreeMap::new();
+        for bucket in std::mem::take(&mut unmeasured) {
+            let mut stores = replicas(map, Bucket(u16::try_from(bucket).ok()?));
+            stores.retain(|store| !failed.contains(&store.id));
+            // The first local replica is the coordinator, which also has the unfinished uploads.
+            let store = stores.into_iter().min_by_key(|store| {
+                (store.datacenter != *datacenter, map.round_trip(datacenter, &store.datacenter))
+            })?;
+            by_store.entry(store.id).or_insert((store, Vec::new())).1.push(bucket);
+        }
+        let mut calls = Vec::new();
+        for (store, buckets) in by_store.values() {
+            let request = MeasureStorageRequest { cluster: map.cluster.0, buckets: buckets.clone() };
+            calls.push(ask(network, store, request, map.round_trip(datacenter, &store.datacenter)));
+        }
+        let responses = join_all(calls).await;
+        for (response, (store, (_, buckets))) in responses.into_iter().zip(by_store) {
+            if let Ok(response) = response {
+                add(&mut sum, response);
+            } else {
+                failed.insert(store);
+                unmeasured.extend(buckets);
+            }
+        }
+    }
+    Some(sum)
+}
+
+async fn ask(
+    network: &Network,
+    store: &Node,
+    request: MeasureStorageRequest,
+    round_trip: Duration,
+) -> Result<MeasureStorageResponse, Status> {
+    let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
+    let options = CallOptions::until(Instant::now() + STORE_TIMEOUT + round_trip);
+    network.call(&peer, MEASURE_STORAGE, &request, options).await
+}

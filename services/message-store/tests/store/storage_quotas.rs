@@ -1,0 +1,69 @@
+//! The measurement of stored bytes for the quotas of topic prefixes.
+
+use std::time::Duration;
+
+use trunkline_cluster::append::Upload;
+use trunkline_cluster::storage_quotas::measure;
+use trunkline_placement::replicas_in;
+use trunkline_testkit::{MapBuilder, eventually};
+use trunkline_types::TopicId;
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
+
+use crate::cluster::{Cluster, LONG};
+
+/// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's coordinator in nyc.
+async fn start() -> (Cluster, TopicId, String) {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let quota = PrefixQuota { stored_bytes: Some(1 << 20), ..PrefixQuota::default() };
+    let prefix_quotas = [("a.".parse().unwrap(), quota)].into();
+    cluster.set_policy(&AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    let topic = cluster.orderer.create_topic("a.1");
+    let coordinator = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[0].name.clone();
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    (cluster, topic, coordinator)
+}
+
+/// Waits until the stores of nyc report `expected` bytes for the prefix.
+async fn wait_for_bytes(cluster: &Cluster, expected: u64) {
+    let (ctx, _) = cluster.client_context("nyc-message-store-1");
+    let is_reported = async || {
+        let measured = measure(&ctx.network, &cluster.map, &ctx.identity.datacenter).await?;
+        (measured.prefixes.get("a.").copied().unwrap_or(0) == expected).then_some(())
+    };
+    eventually(LONG, &format!("{expected} stored bytes"), is_reported).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_counts_once_from_its_append_until_it_expires() {
+    let (cluster, topic, coordinator) = start().await;
+    let other = cluster.orderer.create_topic_beside("b", topic);
+    let (mut pusher, bodies) = (cluster.pusher(&coordinator).await, vec!["x".repeat(100); 200]);
+    cluster.orderer.set_paused(true);
+    pusher.push(topic, &bodies).await;
+    pusher.push(other, &bodies).await;
+    wait_for_bytes(&cluster, 20_000).await;
+    cluster.orderer.set_paused(false);
+    cluster.read_all(&coordinator, topic, 200).await;
+    wait_for_bytes(&cluster, 20_000).await;
+    cluster.orderer.trim(topic, 201);
+    wait_for_bytes(&cluster, 0).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
+    let (mut cluster, topic, coordinator) = start().await;
+    cluster.cut_off("nyc");
+    cluster.pusher(&coordinator).await.push(topic, &vec!["x".repeat(100); 30]).await;
+    cluster.crash(&coordinator);
+    wait_for_bytes(&cluster, 3_000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_counts_until_it_is_abandoned() {
+    let (cluster, topic, coordinator) = start().await;
+    let (ctx, address) = cluster.client_context(&coordinator);
+    let upload = Upload::open(&ctx, &address, topic, 1_000, 100).await.unwrap();
+    wait_for_bytes(&cluster, 1_000).await;
+    drop(upload);
+    wait_for_bytes(&cluster, 0).await;
+}

@@ -1,0 +1,96 @@
+//! Tests of the rate quota on calls that read or change topics.
+
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use prost_types::FieldMask;
+use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_api::status::{is_not_stored, reason, reason_of, retry_after};
+use trunkline_api::v1::{
+    AckLevel, DeleteTopicRequest, ListTopicsRequest, TopicOptions, UpdateTopicRequest, topic_service,
+};
+use trunkline_testkit::fixture::policy;
+use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
+
+use super::streaming::{end, request};
+use super::{Cluster, Session};
+
+/// Starts a cluster with the topic `a`, in which these rates apply to Alice and to Bob. 0 means no limit.
+async fn cluster(bytes: u64, messages: u64) -> Cluster {
+    let cluster = Cluster::start().await;
+    let grants = policy(&[
+        ("alice", Permission::Manage, ""),
+        ("alice", Permission::Push, ""),
+        ("bob", Permission::Manage, ""),
+    ]);
+    let default_quota = PrincipalQuota {
+        bytes_per_second: NonZeroU64::new(bytes),
+        messages_per_second: NonZeroU64::new(messages),
+        ..PrincipalQuota::default()
+    };
+    cluster.server.set_policy(AccessPolicy { default_quota, ..grants });
+    cluster.topics.create("a");
+    cluster
+}
+
+async fn set_large_label(session: &Session) -> Result<(), Status> {
+    let labels = [("note".to_owned(), "x".repeat(16_000))].into();
+    let request = UpdateTopicRequest {
+        topic: "a".to_owned(),
+        options: Some(TopicOptions { labels, ..TopicOptions::default() }),
+        update_mask: Some(FieldMask { paths: vec!["labels".to_owned()] }),
+    };
+    session.call(topic_service::UPDATE_TOPIC, request).await.map(drop)
+}
+
+fn quota_delay(error: &Status) -> Duration {
+    assert_eq!(
+        (reason_of(error).as_deref(), is_not_stored(error)),
+        (Some(reason::QUOTA_EXCEEDED), true),
+        "{error:?}"
+    );
+    retry_after(error).expect("a retry delay")
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_and_lookups_each_have_the_byte_rate() {
+    let cluster = cluster(1_024, 0).await;
+    let alice = cluster.login("alice");
+    set_large_label(&alice).await.expect("the first change is served in full");
+    let delay = quota_delay(&set_large_label(&alice).await.expect_err("over the quota"));
+    assert!((12..16).contains(&delay.as_secs()), "{delay:?}");
+    set_large_label(&cluster.login("bob")).await.expect("Bob has his own quota");
+
+    let list = async || alice.call(topic_service::LIST_TOPICS, ListTopicsRequest::default()).await;
+    list().await.expect("changes do not block lookups");
+    quota_delay(&list().await.expect_err("the response had the label"));
+    alice.push("a", &[1]).await.expect("neither blocks messages");
+    assert_eq!(cluster.quota_rejections(), 2);
+
+    sleep(delay).await;
+    set_large_label(&alice).await.expect("the excess is paid off");
+}
+
+#[tokio::test(start_paused = true)]
+async fn small_changes_wait_for_the_message_rate() {
+    let cluster = cluster(0, 1).await;
+    let (alice, started) = (cluster.login("alice"), Instant::now());
+    for _ in 0..10 {
+        let request = DeleteTopicRequest { topic: "a".to_owned() };
+        alice.call(topic_service::DELETE_TOPIC, request).await.expect("slowed down");
+    }
+    assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_without_messages_cannot_create_topics_at_any_rate() {
+    let cluster = cluster(0, 1).await;
+    let mut stream = cluster.login("alice").open().await;
+    for number in 0..20 {
+        // The stream may have ended.
+        let _ = stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await;
+    }
+    quota_delay(&end(&mut stream).await.1.expect_err("over the quota"));
+    assert!(cluster.topics.created() < 10, "{}", cluster.topics.created());
+}

@@ -1,0 +1,103 @@
+//! Tests of the quotas on the bytes that topics store. They apply without authentication.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+use trunkline_api::Status;
+use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
+use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
+use trunkline_wire::internal::RecordBody;
+
+use super::Cluster;
+use super::streaming::{end, open, request};
+
+const MIB: u64 = 1 << 20;
+const HOUR: Duration = Duration::from_secs(3_600);
+/// Enough for a new measurement.
+const MEASURED: Duration = Duration::from_millis(2_500);
+
+/// Starts a cluster with the topics `a.1`, `a.2` and `b`, and with `quota` on the prefix `a.`.
+async fn cluster(quota: PrefixQuota) -> Cluster {
+    let cluster = Cluster::start().await;
+    let prefix_quotas = [("a.".parse().expect("a prefix"), quota)].into();
+    cluster.server.set_policy(AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    for topic in ["a.1", "a.2", "b"] {
+        cluster.topics.create(topic);
+    }
+    sleep(Duration::from_millis(100)).await;
+    cluster
+}
+
+fn total(bytes: u64) -> PrefixQuota {
+    PrefixQuota { stored_bytes: Some(bytes), ..PrefixQuota::default() }
+}
+
+fn message(bytes: usize) -> Message {
+    Message { payload: vec![1; bytes].into(), ..Message::default() }
+}
+
+async fn push(cluster: &Cluster, topic: &str, message: Message) -> Result<(), Status> {
+    cluster.push_all(topic, vec![message], AckLevel::Local, Duration::from_secs(10)).await.map(drop)
+}
+
+fn assert_full(result: Result<(), Status>, expected: &str) {
+    let error = result.expect_err("no room");
+    assert_eq!(reason_of(&error).as_deref(), Some(reason::QUOTA_EXCEEDED), "{error:?}");
+    assert!(is_not_stored(&error) && retry_after(&error).is_some(), "{error:?}");
+    assert!(error.message().contains(expected), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn total_counts_all_topics_and_delayed_messages_until_they_expire() {
+    let cluster = cluster(total(MIB)).await;
+    push(&cluster, "a.1", message(600_000)).await.expect("room");
+    push(&cluster, "a.2", message(600_000).delayed_by(HOUR)).await.expect("it reaches the limit");
+    // First by the server's own count, and then by a measurement.
+    for _ in 0..2 {
+        assert_full(push(&cluster, "a.2", message(0)).await, "quota of 1048576 stored bytes");
+        sleep(MEASURED).await;
+    }
+    push(&cluster, "b", message(600_000)).await.expect("another prefix");
+    cluster.topics.trim("a.1", 2);
+    sleep(MEASURED).await;
+    push(&cluster, "a.1", message(1)).await.expect("a message has expired");
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_of_other_servers_count_after_a_measurement() {
+    let cluster = cluster(total(MIB)).await;
+    let body = RecordBody { payload: vec![1; 600_000].into(), ..RecordBody::default() };
+    cluster.topics.push_bodies("a.1", &body, 2);
+    sleep(MEASURED).await;
+    assert_full(push(&cluster, "a.2", message(1)).await, "prefix \"a.\"");
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_stores_nothing_after_the_first_message_without_room() {
+    let cluster = cluster(total(MIB)).await;
+    let mut stream = open(&cluster).await;
+    stream.0.send(&request("a.1", AckLevel::Local, &[600_000, 600_000, 1, 1])).await.expect("sent");
+    let (results, ended) = end(&mut stream).await;
+    let accepted = metadata_of(&ended.expect_err("no room"), "accepted");
+    assert_eq!((results.len(), accepted.as_deref(), cluster.topics.records("a.1").len()), (2, Some("2"), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn retention_quota_limits_the_delayed_messages_of_each_topic() {
+    let cluster = cluster(PrefixQuota { retention_bytes: Some(MIB), ..PrefixQuota::default() }).await;
+    for _ in 0..2 {
+        push(&cluster, "a.1", message(600_000).delayed_by(HOUR)).await.expect("room");
+    }
+    for _ in 0..2 {
+        assert_full(push(&cluster, "a.1", message(1).delayed_by(HOUR)).await, "delayed messages");
+        sleep(MEASURED).await;
+    }
+    push(&cluster, "a.1", message(600_000)).await.expect("retention limits ordinary messages");
+    push(&cluster, "a.2", message(600_000).delayed_by(HOUR)).await.expect("another topic");
+
+    let large = Some(LargeMessage { message: Some(message(0).delayed_by(HOUR)), payload_bytes: 30 * MIB });
+    let mut stream = open(&cluster).await;
+    stream.0.send(&PushStreamRequest { large, ..request("a.2", AckLevel::Local, &[]) }).await.expect("sent");
+    assert_full(end(&mut stream).await.1, "delayed messages");
+}
