@@ -80,8 +80,9 @@ pub mod reason {
     pub const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
     /// `PERMISSION_DENIED`: The caller does not have the permission that the message names.
     pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
-    /// `RESOURCE_EXHAUSTED`: The principal or the topic prefix has reached a quota. Retry after the delay in
-    /// `RetryInfo`. A quota on topics, subscriptions or retention applies until it is raised or its usage falls.
+    /// `RESOURCE_EXHAUSTED`: The principal or the topic prefix has reached a quota. If `ErrorInfo.metadata` has
+    /// `throttled = "yes"`, the quota limits a rate or the open streams: retry after the delay in `RetryInfo`, as often as
+    /// necessary. Any other quota applies until it is raised or its usage falls.
     pub const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
     /// Any code: The call was rejected, and no more specific reason applies. The code and the message give
     /// the cause.
@@ -152,6 +153,17 @@ pub fn quota_exceeded(message: impl Into<String>, retry_after: Duration) -> Stat
     let mut details = ErrorDetails::with_retry_info(Some(retry_after));
     details.set_error_info(reason::QUOTA_EXCEEDED, DOMAIN, [("stored".to_owned(), "no".to_owned())]);
     Status::with_error_details(Code::ResourceExhausted, message, details)
+}
+
+/// Like [`quota_exceeded`], for a quota that only slows the caller down. The error is marked `throttled = "yes"`, and
+/// clients retry it for as long as necessary.
+pub fn throttled(message: impl Into<String>, retry_after: Duration) -> Status {
+    with_metadata(&quota_exceeded(message, retry_after), "throttled", "yes")
+}
+
+/// Returns the retry delay of an error that is marked as [`throttled`].
+pub fn throttle_delay(status: &Status) -> Option<Duration> {
+    metadata_of(status, "throttled").and_then(|_| retry_after(status))
 }
 
 /// Returns `UNAVAILABLE` with reason `TOPIC_RESTORING`, a retry delay of 1 s and `stored = "no"`.

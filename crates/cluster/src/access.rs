@@ -3,6 +3,7 @@
 //! Every decision uses this node's copy of the cluster map, so a datacenter that is cut off continues under the last
 //! policy that it knows (I7).
 
+mod per_principal;
 mod usage;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, TopicName};
 
+pub use per_principal::PerPrincipal;
 pub use usage::{QuotaExceeded, QuotaTracker, StreamPermit};
 
 /// The error for a caller that lacks a permission on a topic.

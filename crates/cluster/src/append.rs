@@ -4,6 +4,8 @@
 //! A client sends records on an Append stream, each with a tag. The store reports each record's progress under that tag,
 //! until it has reached its ack level. The payload of a large message is first sent in chunks, on an [`Upload`].
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::status;
@@ -94,7 +96,8 @@ pub struct Upload {
 }
 
 impl Upload {
-    /// Opens the upload of a payload of `bytes` at the store at `address`, and waits until the store accepts it.
+    /// Opens the upload of a payload of `bytes` at the store at `address`, and waits until the store accepts it. The
+    /// upload counts toward the share of `principal` there.
     ///
     /// # Errors
     /// See [`Upload`].
@@ -102,6 +105,7 @@ impl Upload {
         ctx: &NodeContext,
         address: &str,
         topic: TopicId,
+        principal: Option<NonZeroU64>,
         bytes: u64,
         chunk_bytes: u32,
     ) -> Result<Self, Status> {
@@ -110,7 +114,15 @@ impl Upload {
             let opening = ctx.network.open(&peer, store_service::UPLOAD, CallOptions::default());
             let (sender, mut receiver) = opening.await?;
             let (hello, topic_id) = (Some(ctx.envelope()), topic.0);
-            let first = UploadRequest { hello, topic_id, bytes, chunk_bytes, ..UploadRequest::default() };
+            let principal_tag = principal.map_or(0, u64::from);
+            let first = UploadRequest {
+                hello,
+                topic_id,
+                bytes,
+                chunk_bytes,
+                principal_tag,
+                ..UploadRequest::default()
+            };
             // Ignore a send error, because the store's response has the more precise status.
             let _ = sender.send(&first).await;
             let id = receiver.next().await?.ok_or_else(upload_ended)?.upload;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use trunkline_api::Status;
@@ -20,6 +21,9 @@ pub struct Caller {
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header. A proxy sets it, but so can any client.
     pub forwarded_for: Option<IpAddr>,
+    /// Set by a gateway on the calls that complete a request which the principal's quotas have already admitted. They
+    /// count toward its rates, but its quotas neither delay nor reject them.
+    pub is_admitted: bool,
 }
 
 /// The identity that a caller has proved.
@@ -42,7 +46,7 @@ impl Caller {
 
     /// Creates a caller without an address.
     pub const fn new(authentication: Authentication) -> Self {
-        Self { authentication, address: None, forwarded_for: None }
+        Self { authentication, address: None, forwarded_for: None, is_admitted: false }
     }
 
     /// Returns the principal, if the caller is an authenticated client.
@@ -51,6 +55,11 @@ impl Caller {
             Authentication::Principal(principal) => Some(principal),
             _ => None,
         }
+    }
+
+    /// Returns the [tag](Principal::tag) of the principal, which owns the caller's share of a [`Budget`](crate::Budget).
+    pub fn principal_tag(&self) -> Option<NonZeroU64> {
+        self.principal().map(|principal| principal.tag())
     }
 
     /// Returns whether the caller is a node whose certificate does not name `role`.

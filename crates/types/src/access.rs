@@ -212,7 +212,7 @@ pub struct PrincipalQuota {
     /// Messages per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub messages_per_second: Option<NonZeroU64>,
-    /// Streaming calls that are open at the same time.
+    /// PushStream and Consume calls that are open at the same time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub streams: Option<u64>,
 }

@@ -84,6 +84,8 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(10);
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 /// A server stops waiting and responds this long before the caller's deadline, so that the response arrives in time.
 pub const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
+/// How often a PushStream or a download that waits for a rate quota reports this, so that no timeout ends it.
+pub const THROTTLE_NOTICE_INTERVAL: Duration = Duration::from_secs(2);
 /// Default time that a client has to acknowledge a delivery before it is redelivered.
 pub const ACK_DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// Maximum ack deadline, the time that a client has to acknowledge a delivery before it is redelivered.
@@ -525,8 +527,8 @@ pub const DEAD_LETTERS_AT_ONCE: usize = 2_000;
 /// The size in bytes at which one subscription stops adding to the messages that it moves to its dead letter topic
 /// concurrently. A large payload counts as 1 MiB, because it is copied in chunks.
 pub const DEAD_LETTER_BYTES_MAX: u64 = 16 << 20;
-/// Like [`DEAD_LETTER_BYTES_MAX`], for all subscriptions of one pop server. Above half of this limit, each
-/// subscription moves one message at a time.
+/// Like [`DEAD_LETTER_BYTES_MAX`], for all subscriptions of one pop server. The subscriptions of a principal
+/// that holds more of it than is free move one message at a time.
 pub const DEAD_LETTER_BYTES_PER_SERVER_MAX: u64 = 128 << 20;
 /// Maximum number of expired ranges in one response. An expired range tells a consumer which message IDs it will
 /// never receive, for example because they are beyond retention.

@@ -78,7 +78,7 @@ pub(crate) struct Blobs {
     fetcher: PayloadFetcher,
 
     uploads: BTreeMap<PayloadNo, Upload>,
-    /// One slot per upload, by topic, so that the slow uploads of one topic cannot take them all.
+    /// One slot per upload. Its owner is the principal, or the topic if there is none.
     upload_slots: Budget,
     /// The last payload counter that this incarnation has used.
     last_counter: u32,
@@ -143,7 +143,8 @@ impl Blobs {
 
     /// Registers an upload and returns its payload number. The caller must have admitted the topic.
     pub(crate) fn begin_upload(&mut self, header: UploadHeader) -> Result<PayloadNo, StoreError> {
-        let Some(_slot) = self.upload_slots.try_reserve(header.topic.0, 1) else {
+        let owner = header.principal.map_or(header.topic.0, u64::from);
+        let Some(_slot) = self.upload_slots.try_reserve(owner, 1) else {
             return Err(StoreError::Overloaded("too many large payloads are being uploaded"));
         };
         let number = self.next_payload_number();

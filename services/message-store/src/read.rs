@@ -178,7 +178,7 @@ impl Readers {
         store: &StoreState,
         is_copying: &impl Fn(u16) -> bool,
         stream_id: u64,
-        TaggedRead { tag, read, wait, traceparent }: TaggedRead,
+        TaggedRead { tag, read, wait, traceparent, principal_tag }: TaggedRead,
     ) {
         let mut request = read.unwrap_or_default();
         let (_, bytes) = read_limits(&request);
@@ -188,7 +188,7 @@ impl Readers {
             |topic: &&TopicIndex| !topic.deleted && from > topic.watermark() && from >= topic.earliest();
         let state = store.catalog.topic(topic).filter(waits_for);
         let (waits, indexed) = (wait && state.is_some(), state.is_some_and(|topic| from < topic.next_id()));
-        let slot = waits.then(|| self.waiting.reserve(topic)).flatten();
+        let slot = waits.then(|| self.waiting.reserve(topic, principal_tag)).flatten();
         let is_full = if waits { slot.is_none() } else { self.queued() >= READ_WAITERS_MAX };
         let rejection = if request.from == 0 {
             Some(StoreError::Invalid("from", "must be at least 1"))

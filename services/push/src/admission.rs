@@ -1,12 +1,14 @@
 //! Admission control: limits the messages and bytes in flight, and rejects new calls while the server drains.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use trunkline_api::v1::{AckLevel, Message};
-use trunkline_rpc::{Budget, Reservation};
+use trunkline_cluster::access::PerPrincipal;
+use trunkline_rpc::{Budget, Caller, Reservation};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
 use trunkline_types::{ByteSizeExt as _, TopicId};
@@ -23,48 +25,106 @@ const WAITING_CALL_ATTRIBUTE_BYTES: usize = 128;
 /// Reserves capacity, in bytes and messages, before a push is queued.
 ///
 /// ORDERED and EVERYWHERE pushes stall when other datacenters are unreachable, so each has a pool of its own
-/// and cannot block LOCAL pushes (I7). Within a pool, one topic cannot take all the capacity.
+/// and cannot block LOCAL pushes (I7). Within a pool, one principal or topic cannot take all the capacity.
 #[derive(Clone, Debug)]
 pub(crate) struct Admission {
-    local: Pool,
-    ordered: Pool,
-    everywhere: Pool,
+    local: Arc<Pool>,
+    ordered: Arc<Pool>,
+    everywhere: Arc<Pool>,
     bytes_max: usize,
     calls: TaskTracker,
     shutdown: Shutdown,
 }
 
 /// The budgets of one ack level.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 struct Pool {
-    bytes: Budget,
-    messages: Budget,
+    bytes: NestedBudget,
+    messages: NestedBudget,
     /// Bytes that the listener holds for streams that wait for a permit: their current request and their
     /// receive window.
-    waiting: Budget,
+    waiting: NestedBudget,
 }
 
 impl Pool {
-    fn try_acquire(&self, topic: TopicId, messages: usize, bytes: usize) -> Option<Arc<Permit>> {
-        let _messages = self.messages.try_reserve(topic.0, messages)?;
-        Some(Arc::new(Permit { _bytes: self.bytes.try_reserve(topic.0, bytes)?, _messages }))
+    fn try_acquire(&self, owner: Owner, messages: usize, bytes: usize) -> Option<Arc<Permit>> {
+        let _messages = self.messages.try_reserve(owner, messages)?;
+        Some(Arc::new(Permit { _bytes: self.bytes.try_reserve(owner, bytes)?, _messages }))
+    }
+}
+
+/// The principal and the topic toward whose shares a push counts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Owner {
+    principal: Option<NonZeroU64>,
+    topic: TopicId,
+}
+
+impl Owner {
+    pub(crate) fn new(caller: &Caller, topic: TopicId) -> Self {
+        Self { principal: caller.principal_tag(), topic }
+    }
+
+    /// Returns the owner in [`NestedBudget::all`]. Without a principal, each topic has a share.
+    fn id(self) -> u64 {
+        self.principal.map_or(self.topic.0, u64::from)
+    }
+}
+
+/// A budget that principals share. The topics of each principal share its part in the same way.
+#[derive(Debug)]
+struct NestedBudget {
+    all: Budget,
+    /// The part of a principal that is alone.
+    principal_max: usize,
+    of_principals: PerPrincipal<Budget>,
+}
+
+/// A reservation in the budget of the principal, if there is one, and in that of all principals.
+type NestedReservation = (Option<Reservation>, Reservation);
+
+impl NestedBudget {
+    fn new(max: usize) -> Self {
+        Self { all: Budget::new(max), principal_max: max / 4 * 3, of_principals: PerPrincipal::default() }
+    }
+
+    fn of_principal(&self, owner: Owner) -> Option<Arc<Budget>> {
+        Some(self.of_principals.get(owner.principal?, || Budget::new(self.principal_max)))
+    }
+
+    fn try_reserve(&self, owner: Owner, amount: usize) -> Option<NestedReservation> {
+        let own = match self.of_principal(owner) {
+            Some(budget) => Some(budget.try_reserve(owner.topic.0, amount.min(self.principal_max))?),
+            None => None,
+        };
+        Some((own, self.all.try_reserve(owner.id(), amount)?))
+    }
+
+    async fn reserve(&self, owner: Owner, amount: usize) -> NestedReservation {
+        let own = match self.of_principal(owner) {
+            Some(budget) => Some(budget.reserve(owner.topic.0, amount.min(self.principal_max)).await),
+            None => None,
+        };
+        (own, self.all.reserve(owner.id(), amount).await)
     }
 }
 
 /// Capacity reserved for the messages of one request. It is released when the last of them has completed.
 #[derive(Debug)]
 pub(crate) struct Permit {
-    _bytes: Reservation,
-    _messages: Reservation,
+    _bytes: NestedReservation,
+    _messages: NestedReservation,
 }
 
 impl Admission {
     pub(crate) fn new(options: &Options, shutdown: Shutdown) -> Self {
         let bytes_max = options.inflight_bytes_max.as_usize();
-        let pool = |waiting_max| Pool {
-            bytes: Budget::new(bytes_max),
-            messages: Budget::new(options.inflight_messages_max),
-            waiting: Budget::new(waiting_max),
+        let pool = |waiting_max| {
+            Arc::new(Pool {
+                bytes: NestedBudget::new(bytes_max),
+                messages: NestedBudget::new(options.inflight_messages_max),
+                waiting: NestedBudget::new(waiting_max),
+            })
         };
         // LOCAL streams wait only for stores in this datacenter, so the listener's own limit is enough for them.
         let (local, ordered, everywhere) = (pool(usize::MAX), pool(bytes_max), pool(bytes_max));
@@ -83,7 +143,7 @@ impl Admission {
     /// Acquires a permit for a unary push. Fails instead of waiting if the pool is full.
     pub(crate) fn try_acquire(
         &self,
-        topic: TopicId,
+        owner: Owner,
         level: AckLevel,
         messages: &[Message],
     ) -> Result<Arc<Permit>, PushError> {
@@ -93,7 +153,7 @@ impl Admission {
             count = count.max(WAITING_CALL_MESSAGES);
             bytes = self.bytes_max.min(bytes + attributes * WAITING_CALL_ATTRIBUTE_BYTES);
         }
-        self.pool(level).try_acquire(topic, count, bytes).ok_or(PushError::Overloaded(level))
+        self.pool(level).try_acquire(owner, count, bytes).ok_or(PushError::Overloaded(level))
     }
 
     /// Waits for a permit, which applies backpressure to the sender of a stream.
@@ -102,22 +162,21 @@ impl Admission {
     /// up the listener's budgets, which LOCAL streams need too.
     pub(crate) async fn acquire(
         &self,
-        topic: TopicId,
+        owner: Owner,
         level: AckLevel,
         messages: usize,
         bytes: usize,
         deadline: Instant,
     ) -> Result<Arc<Permit>, PushError> {
         let pool = self.pool(level);
-        if let Some(permit) = pool.try_acquire(topic, messages, bytes) {
+        if let Some(permit) = pool.try_acquire(owner, messages, bytes) {
             return Ok(permit);
         }
         let buffered_bytes = self.bytes_max.min(bytes + CLIENT_STREAM_WINDOW_BYTES as usize);
-        let _waiting =
-            pool.waiting.try_reserve(topic.0, buffered_bytes).ok_or(PushError::Overloaded(level))?;
+        let _waiting = pool.waiting.try_reserve(owner, buffered_bytes).ok_or(PushError::Overloaded(level))?;
         let reserving = async {
-            let messages = pool.messages.reserve(topic.0, messages).await;
-            Permit { _bytes: pool.bytes.reserve(topic.0, bytes).await, _messages: messages }
+            let messages = pool.messages.reserve(owner, messages).await;
+            Permit { _bytes: pool.bytes.reserve(owner, bytes).await, _messages: messages }
         };
         timeout_at(deadline, reserving).await.map(Arc::new).map_err(|_| PushError::Overloaded(level))
     }

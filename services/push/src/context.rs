@@ -24,6 +24,8 @@ pub(crate) struct PushContext {
     pub(crate) admission: Admission,
     pub(crate) authorizer: Authorizer,
     pub(crate) quotas: QuotaTracker,
+    /// The same counts as `quotas`, for PushStreams.
+    pub(crate) stream_quotas: QuotaTracker,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) coordinators: Coordinators,
     pub(crate) lanes: LaneBarriers,

@@ -90,12 +90,14 @@ pub async fn start(
     let changes = Watcher::start(&ctx, (0..ctx.map().ordering_groups).map(GroupId::ordering), |_| {});
     let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
     let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
+    let quotas = QuotaTracker::new(ctx.map.clone());
     let context = Arc::new(PushContext {
         lanes: LaneBarriers::new(coordinators.clone()),
         replicas: Replicas::new(&ctx),
         metrics: Metrics::new(metrics),
         authorizer: Authorizer::new(ctx.map.clone()),
-        quotas: QuotaTracker::new(ctx.map.clone()),
+        stream_quotas: quotas.for_streams(),
+        quotas,
         node: ctx,
         options,
         admission,

@@ -36,6 +36,7 @@ pub(crate) struct Metrics {
     bytes: Counter,
     streams: Gauge,
     quota_rejections: Counter,
+    quota_pauses: Counter,
 }
 
 impl Metrics {
@@ -46,6 +47,7 @@ impl Metrics {
             bytes: Counter::default(),
             streams: Gauge::default(),
             quota_rejections: Counter::default(),
+            quota_pauses: Counter::default(),
         };
         // Create the series, so that Prometheus can detect their first event.
         for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
@@ -75,6 +77,11 @@ impl Metrics {
             "push_quota_rejections",
             "Calls and streams that failed because of the quota of a principal or a topic prefix",
             metrics.quota_rejections.clone(),
+        );
+        registry.register(
+            "push_quota_pauses",
+            "Times that a PushStream has paused because of the rate quota of its principal",
+            metrics.quota_pauses.clone(),
         );
         metrics
     }
@@ -109,6 +116,11 @@ impl Metrics {
         if reason_of(error).as_deref() == Some(reason::QUOTA_EXCEEDED) {
             self.quota_rejections.inc();
         }
+    }
+
+    /// Counts a pause of a stream that has exceeded a rate quota.
+    pub(crate) fn record_quota_pause(&self) {
+        self.quota_pauses.inc();
     }
 
     /// Counts the bytes of admitted messages.

@@ -16,8 +16,8 @@ pub struct Options {
     /// Whether a push to a missing topic creates it with default options. Defaults to true.
     pub auto_create_topics: bool,
     /// Maximum total size of the messages that are waiting to reach their ack level. ORDERED, EVERYWHERE and
-    /// LOCAL each have a budget of this size, and NONE shares that of LOCAL. One topic may use three quarters
-    /// of a budget. At the limit, a Push is rejected and a PushStream waits. Defaults to 64 MiB.
+    /// LOCAL each have a budget of this size, and NONE shares that of LOCAL. One principal may use three
+    /// quarters of a budget. At the limit, a Push is rejected and a PushStream waits. Defaults to 64 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub inflight_bytes_max: ByteSize,
     /// Maximum number of messages that are waiting to reach their ack level. Like `inflight-bytes-max`, it

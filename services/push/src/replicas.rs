@@ -9,9 +9,10 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
 use trunkline_api::v1::AckLevel;
+use trunkline_cluster::access::PerPrincipal;
 use trunkline_placement::{BucketRole, holders};
 use trunkline_ports::NodeContext;
-use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
+use trunkline_rpc::{Backoff, Caller, Peer, TrafficClass, trace};
 use trunkline_types::{DatacenterName, MessageId, Receipt};
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 
@@ -79,11 +80,17 @@ impl RecordStatus {
 pub(crate) struct Replicas {
     ctx: NodeContext,
     polls: Semaphore,
+    /// A principal's polls queue here first, so that its backlog does not delay those of others.
+    polls_of_principals: PerPrincipal<Semaphore>,
 }
 
 impl Replicas {
     pub(crate) fn new(ctx: &NodeContext) -> Self {
-        Self { ctx: ctx.clone(), polls: Semaphore::new(POLLS_MAX) }
+        Self {
+            ctx: ctx.clone(),
+            polls: Semaphore::new(POLLS_MAX),
+            polls_of_principals: PerPrincipal::default(),
+        }
     }
 
     /// Queries all replicas of the receipt's bucket concurrently and merges their responses. Also queries its
@@ -133,10 +140,17 @@ impl Replicas {
     /// final outcomes that the coordinator would have sent, or none at the deadline.
     pub(crate) async fn poll(
         &self,
+        caller: &Caller,
         receipt: Receipt,
         level: AckLevel,
         deadline: Instant,
     ) -> Vec<AppendOutcome> {
+        let new_share = || Semaphore::new(POLLS_MAX / 4 * 3);
+        let _own_permit = match caller.principal_tag().map(|tag| self.polls_of_principals.get(tag, new_share))
+        {
+            Some(share) => Some(share.acquire_owned().await.expect("never closed")),
+            None => None,
+        };
         let _permit = self.polls.acquire().await.expect("never closed");
         let mut backoff = POLL_BACKOFF;
         while Instant::now() < deadline {

@@ -6,8 +6,9 @@
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
 //! - The [`writer`] waits for the outcomes and responds.
 //!
-//! A missing permission (see [`access`]), an exceeded quota or the loss of all stores ends the stream instead of rejecting
-//! single messages, so that no message is stored after one that the client must send again.
+//! A missing permission (see [`access`]), the quota of a prefix or the loss of all stores ends the stream instead of
+//! rejecting single messages, so that no message is stored after one that the client must send again. A rate quota pauses
+//! the reader, because messages on a new stream could overtake earlier ones.
 
 mod access;
 mod reader;

@@ -11,7 +11,7 @@ use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::{Lane, Receipt, TopicId, TopicName};
 
-use crate::admission::Permit;
+use crate::admission::{Owner, Permit};
 use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord, OUTCOMES_MAX};
 use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
@@ -73,15 +73,14 @@ async fn push_messages(
     require_topic: bool,
     deadline: Instant,
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
-    let creator = (!require_topic).then_some(caller);
-    let mut topic = ctx.topics.for_push(name, creator, deadline).await?;
+    let mut topic = ctx.topics.for_push(name, caller, require_topic, deadline).await?;
     let level = topic.effective_level(level);
     let now = ctx.push_time(topic.id);
     for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
         validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
             .map_err(PushError::Invalid)?;
     }
-    let permit = ctx.admission.try_acquire(topic.id, level, &messages)?;
+    let permit = ctx.admission.try_acquire(Owner::new(caller, topic.id), level, &messages)?;
     ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
     let largest = largest(&messages);
     let mut producers = ProducerScope::new(caller);
@@ -90,7 +89,7 @@ async fn push_messages(
         .map(|message| EncodedRecord::new(message, None, &topic, now, &mut producers))
         .collect();
 
-    let push = UnaryPush { ctx, level, permit, deadline };
+    let push = UnaryPush { ctx, caller, level, permit, deadline };
     let mut attempts = Attempts::default();
     // Returns the error that has ended the attempts.
     let attempting = async {
@@ -119,7 +118,7 @@ async fn push_messages(
                 Recovery::FindReplica => search.rejected(store, topic.id.bucket(), cause).await?,
                 Recovery::FailOver(other) => fallback = Some(other),
             }
-            topic = ctx.topics.for_push(name, creator, deadline).await?;
+            topic = ctx.topics.for_push(name, caller, require_topic, deadline).await?;
         }
     };
     match attempting.await {
@@ -137,6 +136,7 @@ fn largest(messages: &[Message]) -> Option<(usize, Message)> {
 /// An admitted request.
 struct UnaryPush<'a> {
     ctx: &'a PushContext,
+    caller: &'a Caller,
     level: AckLevel,
     permit: Arc<Permit>,
     deadline: Instant,
@@ -185,7 +185,8 @@ impl UnaryPush<'_> {
                 Some(updates) = updates.recv() => {
                     for AppendUpdate { index, outcome } in updates {
                         if let Some(receipt) = waiting.step(index, outcome) {
-                            polls.push(async move { (index, ctx.replicas.poll(receipt, level, deadline).await) });
+                            let poll = ctx.replicas.poll(self.caller, receipt, level, deadline);
+                            polls.push(async move { (index, poll.await) });
                         }
                     }
                 }

@@ -6,6 +6,7 @@ use trunkline_api::status::invalid;
 use trunkline_api::v1::PayloadChunk;
 use trunkline_cluster::append::Upload;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::Caller;
 use trunkline_types::{Checksum, TopicId, checksum};
 use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::ChunkedPayload;
@@ -28,11 +29,12 @@ impl ClientUpload {
         ctx: &NodeContext,
         address: &str,
         topic: TopicId,
+        caller: &Caller,
         bytes: u64,
         chunk_bytes: u32,
     ) -> Result<Self, PushError> {
-        let upload =
-            Upload::open(ctx, address, topic, bytes, chunk_bytes).await.map_err(PushError::rejected)?;
+        let opening = Upload::open(ctx, address, topic, caller.principal_tag(), bytes, chunk_bytes);
+        let upload = opening.await.map_err(PushError::rejected)?;
         let payload = ChunkedPayload { bytes, chunk_bytes, ..ChunkedPayload::default() };
         Ok(Self { upload, payload, payload_checksum: Checksum::default() })
     }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use thiserror::Error;
-use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::time::{Instant, sleep};
 use trunkline_api::{Status, status};
 use trunkline_rpc::Caller;
 use trunkline_types::access::{PrincipalName, PrincipalQuota};
@@ -16,6 +16,14 @@ use trunkline_types::{ClusterMap, RateLimiter};
 const MESSAGE_BYTES_MIN: u64 = 100;
 /// The suggested delay before another attempt to open a stream.
 const STREAM_RETRY: Duration = Duration::from_secs(1);
+/// Like [`STREAM_RETRY`], if the quota allows no stream at all.
+const NO_STREAMS_RETRY: Duration = Duration::from_secs(60);
+/// The shortest pause of a stream, so that it does not move its messages one by one.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+/// How often a paused stream checks whether its quota has been raised.
+const QUOTA_POLL: Duration = Duration::from_secs(1);
+/// How long calls keep their half of a rate after a stream has waited for it. It covers the stream's turn.
+const CONTENDED_FOR: Duration = Duration::from_secs(2);
 /// The time for which a principal's unused rate accumulates.
 const BURST: Duration = Duration::from_secs(1);
 /// How often principals without recent usage are forgotten.
@@ -37,7 +45,10 @@ pub struct QuotaExceeded {
 
 impl From<QuotaExceeded> for Status {
     fn from(exceeded: QuotaExceeded) -> Self {
-        status::quota_exceeded(exceeded.to_string(), exceeded.retry_after)
+        match exceeded.limit {
+            0 => status::quota_exceeded(exceeded.to_string(), exceeded.retry_after),
+            _ => status::throttled(exceeded.to_string(), exceeded.retry_after),
+        }
     }
 }
 
@@ -47,11 +58,16 @@ impl From<QuotaExceeded> for Status {
 /// served in full, and later requests are rejected until the excess is paid off. A message that is larger than the
 /// rate can therefore still be pushed and received.
 ///
+/// Unary calls are rejected during a debt, while streams [wait](Self::wait) in a queue. A stream would always be first
+/// when the debt ends, so while streams wait, calls are instead admitted at half the rate. They add to the debt, which
+/// leaves the other half to the streams.
+///
 /// Messages are given as their `sizes` in bytes. Each counts as at least 100 bytes.
 #[derive(Clone, Debug)]
 pub struct QuotaTracker {
     map: watch::Receiver<Arc<ClusterMap>>,
     state: Arc<Mutex<State>>,
+    is_for_streams: bool,
 }
 
 #[derive(Debug)]
@@ -62,10 +78,22 @@ struct State {
 
 #[derive(Debug, Default)]
 struct Usage {
-    bytes: Option<RateLimiter<Instant>>,
-    messages: Option<RateLimiter<Instant>>,
+    /// Counts all traffic.
+    total: Rates,
+    /// Counts the calls that compete with streams. It counts them twice, which halves their rate.
+    competing_calls: Rates,
+    /// The streams that wait for the rate, in the order of their arrival. The first one holds the lock.
+    queue: Arc<AsyncMutex<()>>,
+    /// The last time at which a stream was waiting.
+    waited_at: Option<Instant>,
     /// Each open stream holds a clone.
     streams: Arc<()>,
+}
+
+#[derive(Debug, Default)]
+struct Rates {
+    bytes: Option<RateLimiter<Instant>>,
+    messages: Option<RateLimiter<Instant>>,
 }
 
 /// Counts a stream as open until it is dropped.
@@ -78,7 +106,13 @@ impl QuotaTracker {
     /// Creates a tracker for the quotas in `map`.
     pub fn new(map: watch::Receiver<Arc<ClusterMap>>) -> Self {
         let state = State { principals: BTreeMap::new(), swept_at: Instant::now() };
-        Self { map, state: Arc::new(Mutex::new(state)) }
+        Self { map, state: Arc::new(Mutex::new(state)), is_for_streams: false }
+    }
+
+    /// Returns a tracker with the same counts, for work that [waits](Self::wait) instead of being rejected.
+    #[must_use]
+    pub fn for_streams(&self) -> Self {
+        Self { is_for_streams: true, ..self.clone() }
     }
 
     /// Checks that `caller` may transfer more messages now.
@@ -86,17 +120,42 @@ impl QuotaTracker {
     /// # Errors
     /// [`QuotaExceeded`] while earlier transfers are not paid off.
     pub fn check(&self, caller: &Caller) -> Result<(), QuotaExceeded> {
-        self.with_rates(caller, |name, usage| usage.check(name)).unwrap_or(Ok(()))
+        self.admit(caller, [])
+    }
+
+    /// Waits until the earlier transfers of `caller` are paid off, and its streams that have waited longer have had their
+    /// turn. Cancelling it gives up the place in that queue.
+    pub async fn wait(&self, caller: &Caller) {
+        let queue = self.with_rates(caller, |_, usage| {
+            let must_wait = !caller.is_admitted && (usage.is_awaited() || usage.total.debt().is_some());
+            must_wait.then(|| usage.queue.clone())
+        });
+        let Some(queue) = queue.flatten() else { return };
+        let _first = queue.lock().await;
+        loop {
+            let debt = self.with_rates(caller, |_, usage| {
+                usage.waited_at = Some(Instant::now());
+                usage.total.debt()
+            });
+            let Some((time, ..)) = debt.flatten() else { return };
+            sleep(time.clamp(PAUSE_MIN, QUOTA_POLL)).await;
+        }
     }
 
     /// Counts messages that `caller` has transferred, even if they exceed its quota.
     pub fn charge(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
-        self.with_rates(caller, |_, usage| usage.charge(cost(sizes)));
+        self.with_rates(caller, |_, usage| {
+            let competes = self.competes(usage);
+            usage.charge(cost(sizes), competes);
+        });
     }
 
     /// Like [`Self::charge`], for a part of a large payload, which is not a message of its own.
     pub fn charge_bytes(&self, caller: &Caller, bytes: u64) {
-        self.with_rates(caller, |_, usage| usage.charge((0, bytes)));
+        self.with_rates(caller, |_, usage| {
+            let competes = self.competes(usage);
+            usage.charge((0, bytes), competes);
+        });
     }
 
     /// Runs [`Self::check`] and then [`Self::charge`], as one step.
@@ -104,16 +163,26 @@ impl QuotaTracker {
     /// # Errors
     /// The same as [`Self::check`]. Nothing is counted then.
     pub fn admit(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) -> Result<(), QuotaExceeded> {
-        let admit = |name: &_, usage: &mut Usage| usage.check(name).map(|()| usage.charge(cost(sizes)));
-        self.with_rates(caller, admit).unwrap_or(Ok(()))
+        let admitted = self.with_rates(caller, |name, usage| {
+            let competes = self.competes(usage);
+            let rates = if competes { &usage.competing_calls } else { &usage.total };
+            if let Some((retry_after, limit, unit)) = rates.debt().filter(|_| !caller.is_admitted) {
+                return Err(QuotaExceeded { principal: name.clone(), limit, unit, retry_after });
+            }
+            usage.charge(cost(sizes), competes);
+            Ok(())
+        });
+        admitted.unwrap_or(Ok(()))
     }
 
     /// Takes back an earlier charge, for messages that were rejected after they had been counted.
     pub fn refund(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
         self.with_rates(caller, |_, usage| {
             let (messages, bytes) = cost(sizes);
-            usage.messages.iter_mut().for_each(|rate| rate.refund(messages, Instant::now()));
-            usage.bytes.iter_mut().for_each(|rate| rate.refund(bytes, Instant::now()));
+            if self.competes(usage) {
+                usage.competing_calls.refund(2 * messages, 2 * bytes);
+            }
+            usage.total.refund(messages, bytes);
         });
     }
 
@@ -126,14 +195,20 @@ impl QuotaTracker {
         let mut state = self.state();
         let usage = state.usage(name);
         match quota.streams {
-            Some(limit) if usage.open_streams() >= limit => Err(QuotaExceeded {
+            Some(limit) if usage.open_streams() >= limit && !caller.is_admitted => Err(QuotaExceeded {
                 principal: name.clone(),
                 limit,
                 unit: "open streams",
-                retry_after: STREAM_RETRY,
+                retry_after: if limit == 0 { NO_STREAMS_RETRY } else { STREAM_RETRY },
             }),
             _ => Ok(StreamPermit { _counted: Some(usage.streams.clone()) }),
         }
+    }
+
+    /// Returns whether this tracker's calls compete with streams for the rate of `usage` now.
+    fn competes(&self, usage: &Usage) -> bool {
+        let has_waited = usage.waited_at.is_some_and(|at| at.elapsed() < CONTENDED_FOR);
+        !self.is_for_streams && has_waited && (usage.is_awaited() || usage.total.debt().is_some())
     }
 
     fn quota<'a>(&self, caller: &'a Caller) -> Option<(&'a PrincipalName, PrincipalQuota)> {
@@ -151,13 +226,8 @@ impl QuotaTracker {
         quota.bytes_per_second.or(quota.messages_per_second)?;
         let mut state = self.state();
         let usage = state.usage(name);
-        for (rate, limit) in
-            [(&mut usage.bytes, quota.bytes_per_second), (&mut usage.messages, quota.messages_per_second)]
-        {
-            if rate.as_ref().map(RateLimiter::per_second) != limit.map(u64::from) {
-                *rate = limit.map(|limit| RateLimiter::new(limit.get(), BURST, Instant::now()).filled());
-            }
-        }
+        usage.total.configure(&quota);
+        usage.competing_calls.configure(&quota);
         Some(step(name, usage))
     }
 
@@ -189,27 +259,55 @@ impl Usage {
     }
 
     fn is_in_use(&self) -> bool {
-        self.open_streams() > 0
-            || self.bytes.iter().chain(&self.messages).any(|rate| !rate.is_full(Instant::now()))
+        self.open_streams() > 0 || !self.total.is_full()
     }
 
-    fn check(&self, name: &PrincipalName) -> Result<(), QuotaExceeded> {
+    fn is_awaited(&self) -> bool {
+        self.queue.try_lock().is_err()
+    }
+
+    fn charge(&mut self, (messages, bytes): (u64, u64), is_competing_call: bool) {
+        if is_competing_call {
+            self.competing_calls.charge(2 * messages, 2 * bytes);
+        }
+        self.total.charge(messages, bytes);
+    }
+}
+
+impl Rates {
+    /// Adopts the limits of `quota`. A limit that has changed starts without a debt.
+    fn configure(&mut self, quota: &PrincipalQuota) {
+        for (rate, limit) in
+            [(&mut self.bytes, quota.bytes_per_second), (&mut self.messages, quota.messages_per_second)]
+        {
+            if rate.as_ref().map(RateLimiter::per_second) != limit.map(u64::from) {
+                *rate = limit.map(|limit| RateLimiter::new(limit.get(), BURST, Instant::now()).filled());
+            }
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes.iter().chain(&self.messages).all(|rate| rate.is_full(Instant::now()))
+    }
+
+    /// Returns the time until the longest debt is paid off, with the limit and the unit of its rate.
+    fn debt(&self) -> Option<(Duration, u64, &'static str)> {
         let rates = [(&self.bytes, "bytes per second"), (&self.messages, "messages per second")];
         let debts = rates.into_iter().filter_map(|(rate, unit)| {
             let rate = rate.as_ref()?;
             Some((rate.wait(Instant::now()), rate.per_second(), unit))
         });
-        match debts.max() {
-            Some((retry_after, limit, unit)) if !retry_after.is_zero() => {
-                Err(QuotaExceeded { principal: name.clone(), limit, unit, retry_after })
-            }
-            _ => Ok(()),
-        }
+        debts.max().filter(|(time, ..)| !time.is_zero())
     }
 
-    fn charge(&mut self, (messages, bytes): (u64, u64)) {
+    fn charge(&mut self, messages: u64, bytes: u64) {
         self.messages.iter_mut().for_each(|rate| rate.charge(messages, Instant::now()));
         self.bytes.iter_mut().for_each(|rate| rate.charge(bytes, Instant::now()));
+    }
+
+    fn refund(&mut self, messages: u64, bytes: u64) {
+        self.messages.iter_mut().for_each(|rate| rate.refund(messages, Instant::now()));
+        self.bytes.iter_mut().for_each(|rate| rate.refund(bytes, Instant::now()));
     }
 }
 
@@ -284,6 +382,60 @@ mod tests {
             }
             let seconds = started.elapsed().as_secs_f64();
             assert!((99.0..100.5).contains(&seconds), "{rate} bytes per second: {seconds} s");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn streams_and_calls_share_the_rate() {
+        let tracker =
+            tracker(PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() });
+        let (streams, alice) = (tracker.for_streams(), caller("alice"));
+        let end = Instant::now() + Duration::from_secs(100);
+        let stream = async || {
+            let mut count = 0;
+            while Instant::now() < end {
+                streams.wait(&alice).await;
+                streams.charge(&alice, [0; 10]);
+                count += 10;
+            }
+            count
+        };
+        let calls = async {
+            let mut count = 0;
+            while Instant::now() < end {
+                match tracker.admit(&alice, [0]) {
+                    Ok(()) => count += 1,
+                    // A client returns a little late.
+                    Err(exceeded) => sleep(exceeded.retry_after + Duration::from_millis(20)).await,
+                }
+            }
+            count
+        };
+        let (first, second, calls) = futures::join!(stream(), stream(), calls);
+        assert!([first, second].iter().all(|count| (230..=300).contains(count)), "{first}, {second}");
+        assert!((470..=530).contains(&calls), "{calls}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn admitted_caller_is_charged_but_not_delayed() {
+        let tracker =
+            tracker(PrincipalQuota { messages_per_second: NonZeroU64::new(1), ..Default::default() });
+        let (admitted, started) = (Caller { is_admitted: true, ..caller("alice") }, Instant::now());
+        for _ in 0..3 {
+            tracker.wait(&admitted).await;
+            tracker.admit(&admitted, [0; 10]).unwrap();
+        }
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert_eq!(tracker.check(&caller("alice")).unwrap_err().retry_after, Duration::from_secs(29));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_quota_above_zero_is_marked_as_throttled() {
+        for (streams, delay) in [(0, None), (1, Some(STREAM_RETRY))] {
+            let tracker = tracker(PrincipalQuota { streams: Some(streams), ..Default::default() });
+            let _first = tracker.open_stream(&caller("alice"));
+            let error = Status::from(tracker.open_stream(&caller("alice")).unwrap_err());
+            assert_eq!(status::throttle_delay(&error), delay);
         }
     }
 

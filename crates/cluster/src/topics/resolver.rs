@@ -12,11 +12,11 @@ use futures::future::{Either, select};
 use futures::stream::FuturesUnordered;
 use lru::LruCache;
 use thiserror::Error;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::v1::{AckLevel, Message, Topic, TopicOptions};
 use trunkline_api::{Message as _, Status, status};
-use trunkline_rpc::{Authentication, Caller, trace};
+use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
@@ -192,10 +192,10 @@ pub struct TopicResolver {
     authorizer: Authorizer,
     auto_create: bool,
     state: Mutex<State>,
-    /// Limits the shared lookups in this datacenter.
-    local_lookups: Arc<Semaphore>,
+    /// Limits the shared lookups in this datacenter. The owners of both budgets are principals.
+    local_lookups: Budget,
     /// Limits the shared lookups that need a quorum. They can hang, and must not block local lookups.
-    remote_lookups: Semaphore,
+    remote_lookups: Budget,
 }
 
 impl TopicResolver {
@@ -209,8 +209,8 @@ impl TopicResolver {
             client,
             auto_create,
             state: Mutex::new(state),
-            local_lookups: Arc::new(Semaphore::new(TOPIC_LOOKUPS_MAX)),
-            remote_lookups: Semaphore::new(TOPIC_CREATIONS_MAX),
+            local_lookups: Budget::new(TOPIC_LOOKUPS_MAX),
+            remote_lookups: Budget::new(TOPIC_CREATIONS_MAX),
         })
     }
 
@@ -323,7 +323,7 @@ impl TopicResolver {
     }
 
     /// Returns the ID and options of the topic `name` for a push. Creates the topic if it is missing, automatic
-    /// creation is on, and `caller` has the manage permission on it. Without a `caller`, the topic must exist.
+    /// creation is on, and `caller` has the manage permission on it. With `require_topic`, the topic must exist.
     /// Concurrent calls for one name share a lookup.
     ///
     /// Pushes to existing topics must work during a partition (invariant I7). This method therefore calls no other
@@ -335,16 +335,20 @@ impl TopicResolver {
     pub async fn for_push(
         self: &Arc<Self>,
         name: &TopicName,
-        caller: Option<&Caller>,
+        caller: &Caller,
+        require_topic: bool,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
+        let (owner, caller) =
+            (caller.principal_tag().map_or(0, u64::from), (!require_topic).then_some(caller));
         let mut is_retry = false;
         loop {
             let topic = match self.check_cache(name).await {
                 CacheState::Fresh(topic) => return Ok(topic),
-                CacheState::Missing => self.join_lookup(name, caller, deadline).await?,
+                CacheState::Missing => self.join_lookup(name, caller, owner, deadline).await?,
                 CacheState::Stale(last_known) => {
-                    match self.join_lookup(name, caller, deadline.min(Instant::now() + REFRESH_WAIT)).await {
+                    let until = deadline.min(Instant::now() + REFRESH_WAIT);
+                    match self.join_lookup(name, caller, owner, until).await {
                         Err(
                             error @ (LookupError::NotFound(_)
                             | LookupError::CreationDenied { .. }
@@ -431,14 +435,15 @@ impl TopicResolver {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for the shared lookup of `name`, and starts it if there is none.
+    /// Waits for the shared lookup of `name`, and starts it if there is none. A new lookup counts for `owner`.
     async fn join_lookup(
         self: &Arc<Self>,
         name: &TopicName,
         caller: Option<&Caller>,
+        owner: u64,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
-        let mut lookup = self.start_lookup(name, caller)?;
+        let mut lookup = self.start_lookup(name, caller, owner)?;
         let result = timeout_at(deadline, lookup.wait_for(Option::is_some)).await;
         match result.ok().and_then(|result| result.ok()?.clone()) {
             Some(Err(LookupError::NotFound(_))) if let Some(caller) = caller => {
@@ -453,6 +458,7 @@ impl TopicResolver {
         self: &Arc<Self>,
         name: &TopicName,
         caller: Option<&Caller>,
+        owner: u64,
     ) -> Result<SharedLookup, LookupError> {
         let creator = caller.filter(|caller| self.may_create(name, caller)).cloned();
         let key = (name.clone(), creator.is_some());
@@ -460,15 +466,15 @@ impl TopicResolver {
         if let Some(lookup) = state.lookups.get(&key) {
             return Ok(lookup.clone());
         }
-        let permit = self.local_lookups.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| LookupError::Overloaded("topic lookups"))?;
+        let permit =
+            self.local_lookups.try_reserve(owner, 1).ok_or(LookupError::Overloaded("topic lookups"))?;
         let (result_tx, lookup) = watch::channel(None);
         state.lookups.insert(key.clone(), lookup.clone());
         drop(state);
         let resolver = self.clone();
         let task = async move {
             let result =
-                resolver.run_lookup(&key.0, creator, permit, Instant::now() + DEADLINE_DEFAULT).await;
+                resolver.run_lookup(&key.0, creator, owner, permit, Instant::now() + DEADLINE_DEFAULT).await;
             resolver.state().lookups.remove(&key);
             result_tx.send_replace(Some(result));
         };
@@ -481,16 +487,16 @@ impl TopicResolver {
         &self,
         name: &TopicName,
         creator: Option<Caller>,
-        local_permit: OwnedSemaphorePermit,
+        owner: u64,
+        local_permit: Reservation,
         deadline: Instant,
     ) -> Result<TopicInfo, LookupError> {
         let nearby = self.find_local(name, Reach::Datacenter, deadline).await;
         if let Some(entry) = nearby.filter(|entry| !self.is_tombstoned(entry.topic.id)) {
             return Ok(self.insert(name, entry));
         }
-        let remote_permit = self.remote_lookups.try_acquire();
-        let _remote_permit =
-            remote_permit.map_err(|_| LookupError::Overloaded("lookups of unknown topics"))?;
+        let remote_permit = self.remote_lookups.try_reserve(owner, 1);
+        let _remote_permit = remote_permit.ok_or(LookupError::Overloaded("lookups of unknown topics"))?;
         drop(local_permit);
         if let Some(creator) = creator {
             // A voter confirms with a quorum that a topic exists, so this cannot return a deleted one.

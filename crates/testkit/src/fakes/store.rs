@@ -423,7 +423,8 @@ impl FakeStore {
                 return Err(Status::unavailable("injected failure"));
             }
             while credit == 0 {
-                credit += requests.next().await?.expect("the reader sends more credit").credit;
+                let Some(more) = requests.next().await? else { return Ok(()) };
+                credit += more.credit;
             }
             credit -= 1;
             let mut chunk = chunk.to_vec();

@@ -154,7 +154,7 @@ impl Peer {
     /// Describes the caller of a request. `credential` is `None` if authentication has failed.
     pub(crate) fn caller(&self, credential: Option<&Credential>, forwarded_for: Option<IpAddr>) -> Caller {
         let authentication = credential.map_or(Authentication::Anonymous, Credential::authentication);
-        Caller { authentication, address: self.address, forwarded_for }
+        Caller { address: self.address, forwarded_for, ..Caller::new(authentication) }
     }
 
     /// Returns the credential of a health check, which needs no token or certificate.

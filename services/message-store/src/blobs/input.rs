@@ -1,5 +1,7 @@
 //! The inputs of the blobs component.
 
+use std::num::NonZeroU64;
+
 use tokio::sync::{oneshot, watch};
 use trunkline_ordering::store::LogNo;
 use trunkline_types::{LogId, Sequence, TopicId};
@@ -24,6 +26,8 @@ pub(crate) enum BlobInput {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct UploadHeader {
     pub(crate) topic: TopicId,
+    /// The tag of the principal that has caused the upload.
+    pub(crate) principal: Option<NonZeroU64>,
     pub(crate) bytes: u64,
     pub(crate) chunk_bytes: u32,
 }

@@ -1,5 +1,6 @@
 //! Receives a large payload from a push server, and acknowledges each chunk once it is durable.
 
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -55,8 +56,8 @@ pub(crate) async fn serve(
     if !rpc.storage.has_free_space() {
         return Err(StoreError::DiskFull.not_stored());
     }
-    let header =
-        UploadHeader { topic: TopicId(first.topic_id), bytes: first.bytes, chunk_bytes: first.chunk_bytes };
+    let (topic, principal) = (TopicId(first.topic_id), NonZeroU64::new(first.principal_tag));
+    let header = UploadHeader { topic, principal, bytes: first.bytes, chunk_bytes: first.chunk_bytes };
     let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await?;
     let upload = upload.map_err(StoreError::not_stored)?;
     let _guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
@@ -79,7 +80,8 @@ pub(crate) async fn copy_local(
 ) -> Result<UploadGuard, StoreError> {
     let reader = open_by_message(rpc, from).await?;
     let payload = &reader.payload_ref.descriptor;
-    let header = UploadHeader { topic, bytes: payload.bytes, chunk_bytes: payload.chunk_bytes };
+    let header =
+        UploadHeader { topic, principal: None, bytes: payload.bytes, chunk_bytes: payload.chunk_bytes };
     let upload = rpc.handle.request(|reply| AppendInput::BeginUpload { header, reply }).await??;
     let guard = UploadGuard { handle: rpc.handle.clone(), process: rpc.ctx.process.clone(), upload };
     let mut chunks = ChunkWriter::new(rpc.chunk_disk.clone(), upload, 0);

@@ -44,9 +44,10 @@ fn keys(topic: TopicId, ids: RangeInclusive<MessageId>) -> RangeInclusive<Key> {
 }
 
 impl WaitingReads {
-    /// Reserves a slot for one more waiting read, or returns `None` if `topic` has used up its share.
-    pub(super) fn reserve(&self, topic: TopicId) -> Option<Reservation> {
-        self.slots.try_reserve(topic.0, 1)
+    /// Reserves a slot for one more waiting read, or returns `None` if the principal has used up its share. With a
+    /// `principal_tag` of 0, the read counts toward the share of `topic`.
+    pub(super) fn reserve(&self, topic: TopicId, principal_tag: u64) -> Option<Reservation> {
+        self.slots.try_reserve(if principal_tag == 0 { topic.0 } else { principal_tag }, 1)
     }
 
     /// Adds a waiting read. `indexed` is true if its message is already ordered.

@@ -53,12 +53,28 @@ pub(crate) struct Upload {
 
 impl Upload {
     async fn begin(cluster: &Cluster, store: &str, topic: TopicId, bytes: usize) -> Result<Self, Status> {
+        Self::begin_as(cluster, store, 0, topic, bytes).await
+    }
+
+    async fn begin_as(
+        cluster: &Cluster,
+        store: &str,
+        principal_tag: u64,
+        topic: TopicId,
+        bytes: usize,
+    ) -> Result<Self, Status> {
         let (ctx, address) = cluster.client_context(store);
         let peer = Peer::new(address, TrafficClass::Payloads);
         let (sender, mut receiver) = ctx.network.open(&peer, UPLOAD, CallOptions::default()).await?;
         let (hello, bytes, chunk_bytes) = (Some(ctx.envelope()), bytes as u64, CHUNK as u32);
-        let first =
-            UploadRequest { hello, topic_id: topic.0, bytes, chunk_bytes, ..UploadRequest::default() };
+        let first = UploadRequest {
+            hello,
+            topic_id: topic.0,
+            bytes,
+            chunk_bytes,
+            principal_tag,
+            ..UploadRequest::default()
+        };
         sender.send(&first).await.unwrap();
         let number = receiver.next().await?.unwrap().upload;
         Ok(Self { sender, receiver, number })
@@ -213,6 +229,18 @@ async fn unclaimed_upload_is_deleted() {
     pusher.send_uploaded(topic, body(&half), 1 << 32 | 2, AckLevel::Local).await;
     let results = pusher.results(1).await;
     assert!(matches!(&results[..], [(1, Kind::Rejected(_))]), "{results:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn principal_has_one_share_of_the_uploads() {
+    let cluster = Cluster::new(MapBuilder::with_datacenters(&["nyc"])).await;
+    let topics = ["a", "b", "c"].map(|name| cluster.orderer.create_topic(name));
+    let mut open = Vec::new();
+    for &topic in topics.iter().cycle().take(32) {
+        open.extend(Upload::begin_as(&cluster, ONE, 1, topic, CHUNK).await.ok());
+    }
+    assert_eq!(open.len(), 24);
+    assert!(Upload::begin_as(&cluster, ONE, 2, topics[0], CHUNK).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]

@@ -96,5 +96,5 @@ impl Reader {
 pub(crate) fn tagged_read(tag: u64, topic: TopicId, from: u64, wait: bool) -> TaggedRead {
     let read =
         ReadRequest { topic_id: topic.0, from, max_messages: 1_000, max_bytes: 0, ..ReadRequest::default() };
-    TaggedRead { tag, read: Some(read), wait, traceparent: String::new() }
+    TaggedRead { tag, read: Some(read), wait, ..TaggedRead::default() }
 }

@@ -3,20 +3,23 @@
 //! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
 
+use std::iter::{Enumerate, Peekable};
+use std::pin::pin;
 use std::time::Duration;
 
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, poll_immediate};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest};
-use trunkline_cluster::access::QuotaExceeded;
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::Receiver;
 use trunkline_types::TopicName;
-use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
+use trunkline_types::limits::{
+    DEADLINE_MAX, PAYLOAD_IDLE_MAX, THROTTLE_NOTICE_INTERVAL, UPLOAD_CHUNKS_AHEAD,
+};
 
 use super::access::StreamAccess;
 use super::submitter::{StreamBatch, Submitter};
@@ -32,9 +35,9 @@ use crate::validate;
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because replicating the
 /// payload is slow.
 const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
-/// Minimum retry delay of a stream that has exceeded a rate quota. Messages are admitted one at a time, so after only
-/// the exact delay, the next stream would have room for a single message.
-const QUOTA_RETRY_MIN: Duration = Duration::from_millis(500);
+
+/// The small messages of a request that the stream has not taken yet, each with its index in the request.
+type Messages = Peekable<Enumerate<std::vec::IntoIter<Message>>>;
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
 pub(super) struct Reader<'a> {
@@ -43,6 +46,10 @@ pub(super) struct Reader<'a> {
     producers: ProducerScope<'a>,
     /// The deadline of the whole call.
     deadline: Instant,
+    /// The stream waits for a rate quota only until this time. A later message might be stored without a result.
+    pause_deadline: Instant,
+    /// The earliest time of the next report that the stream is throttled.
+    notice_at: Instant,
     window: &'a StreamWindow,
     submitter: Submitter<'a>,
     broken: &'a CancellationToken,
@@ -85,11 +92,14 @@ impl<'a> Reader<'a> {
     ) -> Self {
         let (level, chunks) = (AckLevel::Unspecified, Chunks::Unexpected);
         let producers = ProducerScope::new(access.caller());
+        let margin = ctx.options.stream_deadline.min(deadline.saturating_duration_since(Instant::now()) / 2);
         Self {
             ctx,
             access,
             producers,
             deadline,
+            pause_deadline: deadline - margin,
+            notice_at: Instant::now() + THROTTLE_NOTICE_INTERVAL,
             window,
             submitter,
             broken,
@@ -122,7 +132,7 @@ impl<'a> Reader<'a> {
 
     async fn read_all(&mut self, mut requests: Receiver<PushStreamRequest>) -> Result<(), PushError> {
         let ctx = self.ctx;
-        let mut removed = std::pin::pin!(wait_for_service(&ctx.node, false));
+        let mut removed = pin!(wait_for_service(&ctx.node, false));
         loop {
             let idle_timer = match &self.chunks {
                 Chunks::Uploading(active) => Some(sleep_until(active.idle_deadline)),
@@ -160,12 +170,31 @@ impl<'a> Reader<'a> {
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
         }
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
+        let mut messages = request.messages.into_iter().enumerate().peekable();
+        let large = request.large.as_ref();
+        while !self.take_messages(&name, request.require_topic, &mut messages, large).await? {}
+        Ok(())
+    }
+
+    /// Waits for the caller's rate quota, and takes as many of `messages` and `large` as it admits. Returns whether that
+    /// was all of them.
+    async fn take_messages(
+        &mut self,
+        name: &TopicName,
+        require_topic: bool,
+        messages: &mut Messages,
+        large: Option<&LargeMessage>,
+    ) -> Result<bool, PushError> {
+        let count = messages.len() + usize::from(large.is_some());
+        if count > 0 {
+            self.wait_for_rate().await?;
+        }
         let since = Instant::now();
         let deadline = self.deadline.min(since + self.ctx.options.stream_deadline);
         let topic = match self
             .ctx
             .topics
-            .for_push(&name, (!request.require_topic).then_some(self.access.caller()), deadline)
+            .for_push(name, self.access.caller(), require_topic, deadline)
             .await
             .map_err(PushError::from)
         {
@@ -173,7 +202,7 @@ impl<'a> Reader<'a> {
             Err(error) if error.is_policy_error() => return Err(error),
             Err(error) => {
                 self.reject_next(count, &error).await;
-                return Ok(());
+                return Ok(true);
             }
         };
         let requested_level = self.level;
@@ -189,20 +218,42 @@ impl<'a> Reader<'a> {
             permit: None,
             bytes: 0,
         };
-        if let Some(exceeded) = self.on_small_messages(request.messages, new_batch).await? {
-            return Err(
-                QuotaExceeded { retry_after: exceeded.retry_after.max(QUOTA_RETRY_MIN), ..exceeded }.into()
-            );
+        self.on_small_messages(messages, new_batch).await?;
+        if messages.peek().is_some() {
+            return Ok(false);
         }
-        if let Some(large) = request.large
-            && let Err(error) = self.begin_upload(large, new_batch(self.next)).await
-        {
-            if error.is_policy_error() {
-                return Err(error);
+        let Some(large) = large else { return Ok(true) };
+        match self.begin_upload(large.clone(), new_batch(self.next)).await {
+            Ok(()) => {}
+            Err(PushError::OverQuota(_)) => return Ok(false),
+            Err(error) if error.is_policy_error() => return Err(error),
+            Err(error) => self.reject_next(1, &error).await,
+        }
+        Ok(true)
+    }
+
+    /// Pauses the stream until the caller's rate quota allows more messages. All earlier ones must have been submitted.
+    async fn wait_for_rate(&mut self) -> Result<(), PushError> {
+        let (ctx, caller, accepted) = (self.ctx, self.access.caller(), self.next);
+        let mut turn = pin!(ctx.stream_quotas.wait(caller));
+        if poll_immediate(&mut turn).await.is_some() {
+            return Ok(());
+        }
+        ctx.metrics.record_quota_pause();
+        loop {
+            tokio::select! {
+                biased;
+                () = self.broken.cancelled() => return Err(PushError::OrderNotKept { accepted }),
+                () = ctx.admission.draining() => return Err(PushError::StreamDrained { accepted }),
+                () = wait_for_service(&ctx.node, false) => return Err(PushError::StreamDrained { accepted }),
+                () = &mut turn => return Ok(()),
+                () = sleep_until(self.pause_deadline) => return Ok(ctx.stream_quotas.check(caller)?),
+                () = sleep_until(self.notice_at) => {
+                    self.notice_at = Instant::now() + THROTTLE_NOTICE_INTERVAL;
+                    self.submitter.report_throttling();
+                }
             }
-            self.reject_next(1, &error).await;
         }
-        Ok(())
     }
 
     /// Updates the stream's topic and ack level. Returns the topic.
@@ -219,37 +270,37 @@ impl<'a> Reader<'a> {
 
     /// Sends consecutive valid messages as one batch. An invalid message ends the batch and is rejected individually.
     ///
-    /// Stops before the first message that exceeds the caller's quota, and returns that quota.
+    /// Stops before the first message that exceeds the caller's rate quota.
     async fn on_small_messages(
         &mut self,
-        messages: Vec<Message>,
+        messages: &mut Messages,
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
-    ) -> Result<Option<QuotaExceeded>, PushError> {
-        let (mut batch, mut exceeded) = (new_batch(self.next), None);
+    ) -> Result<(), PushError> {
+        let mut batch = new_batch(self.next);
         let now = self.ctx.push_time(batch.topic.id);
-        for (index, message) in messages.into_iter().enumerate() {
-            if let Err(status) = check(index, &message, &batch.topic, now.commit_ms) {
+        while let Some((index, message)) = messages.peek() {
+            let (checked, bytes) =
+                (check(*index, message, &batch.topic, now.commit_ms), validate::size(message));
+            if let Err(status) = checked {
+                messages.next();
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
                 self.reject_next(1, &PushError::Invalid(status)).await;
                 continue;
             }
-            let bytes = validate::size(&message);
             if !batch.records.is_empty()
                 && !self.window.has_capacity(batch.records.len() + 1, batch.bytes + bytes)
             {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
             }
-            exceeded = self.ctx.quotas.admit(self.access.caller(), [bytes as u64]).err();
-            if exceeded.is_some() {
-                break;
-            }
+            let is_admitted = self.ctx.stream_quotas.admit(self.access.caller(), [bytes as u64]).is_ok();
+            let Some((_, message)) = messages.next_if(|_| is_admitted) else { break };
             batch.charged_bytes.push(bytes as u64);
             batch.records.push(EncodedRecord::new(message, None, &batch.topic, now, &mut self.producers));
             batch.bytes += bytes;
             self.next += 1;
         }
-        self.submitter.send_small(batch).await.map(|()| exceeded)
+        self.submitter.send_small(batch).await
     }
 
     /// Starts a large message and charges its declared size, before any of its chunks is read. Any error other than a
@@ -263,7 +314,7 @@ impl<'a> Reader<'a> {
         validate::large(&large, options.inline_bytes_max.as_u64()).map_err(PushError::Invalid)?;
         validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max)
             .map_err(PushError::Invalid)?;
-        let (quotas, caller) = (&self.ctx.quotas, self.access.caller());
+        let (quotas, caller) = (&self.ctx.stream_quotas, self.access.caller());
         let message = large.message.unwrap_or_default();
         let commit_ms = self.ctx.push_time(batch.topic.id).commit_ms;
         validate::delay_of_topic("large.message", &message, commit_ms, &batch.topic)

@@ -14,7 +14,7 @@ use trunkline_types::{Bucket, Lane, TopicName};
 use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};
 use super::writer::{InFlightBatch, StreamEvent};
-use crate::admission::Permit;
+use crate::admission::{Owner, Permit};
 use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
 use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
@@ -108,7 +108,7 @@ impl<'a> Submitter<'a> {
         match self.ctx.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
             Ok(coordinator) => self.send(batch, &coordinator, None).await,
             Err(cause) => {
-                self.ctx.quotas.refund(self.access.caller(), batch.charged_bytes);
+                self.ctx.stream_quotas.refund(self.access.caller(), batch.charged_bytes);
                 Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted })
             }
         }
@@ -129,6 +129,7 @@ impl<'a> Submitter<'a> {
                 &ctx.node,
                 coordinator.link.address(),
                 topic,
+                self.access.caller(),
                 bytes,
                 ctx.options.chunk_bytes(),
             );
@@ -166,15 +167,15 @@ impl<'a> Submitter<'a> {
         let (bucket, count) = (batch.topic.id.bucket(), batch.records.len());
         let level = batch.topic.effective_level(batch.requested_level);
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
-        let permit =
-            match self.ctx.admission.acquire(batch.topic.id, level, count, batch.bytes, batch.deadline).await
-            {
-                Ok(permit) => permit,
-                Err(error) => {
-                    self.reject_batch(&batch, &error).await;
-                    return Ok(());
-                }
-            };
+        let owner = Owner::new(self.access.caller(), batch.topic.id);
+        let permit = match self.ctx.admission.acquire(owner, level, count, batch.bytes, batch.deadline).await
+        {
+            Ok(permit) => permit,
+            Err(error) => {
+                self.reject_batch(&batch, &error).await;
+                return Ok(());
+            }
+        };
         if self.could_overtake(bucket, coordinator.stream, count) || self.broken.is_cancelled() {
             self.reject_batch(&batch, &PushError::RejectedToKeepOrder).await;
             return Err(PushError::OrderNotKept { accepted: self.submitted });
@@ -283,7 +284,7 @@ impl<'a> Submitter<'a> {
     }
 
     pub(super) async fn reject_batch(&mut self, batch: &StreamBatch<'a>, error: &PushError) {
-        self.ctx.quotas.refund(self.access.caller(), batch.charged_bytes.iter().copied());
+        self.ctx.stream_quotas.refund(self.access.caller(), batch.charged_bytes.iter().copied());
         self.reject(batch.indexes(), batch.requested_level, error).await;
     }
 
@@ -294,6 +295,11 @@ impl<'a> Submitter<'a> {
             self.notify(StreamEvent::Rejected(index, error.clone())).await;
             self.submitted = index + 1;
         }
+    }
+
+    /// Reports to the client that the stream waits for a rate quota. A client that does not read gets no report.
+    pub(super) fn report_throttling(&self) {
+        let _ = self.events.try_send(StreamEvent::Throttled);
     }
 
     /// Ends the stream with `result`, once all messages in flight have completed.

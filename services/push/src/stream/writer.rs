@@ -30,6 +30,8 @@ pub(super) enum StreamEvent<'a> {
     Sent(u64, InFlightBatch<'a>),
     /// A message was rejected without being sent to a store.
     Rejected(u64, PushError),
+    /// The reader waits for a rate quota.
+    Throttled,
     /// No more messages follow. The stream ends with this result once all messages in flight have completed.
     Ended(Result<(), PushError>),
 }
@@ -68,6 +70,8 @@ pub(super) struct Writer<'a> {
     /// Polls of the replicas, each for one message.
     polls: FuturesUnordered<BoxFuture<'a, Vec<AppendUpdate>>>,
     results: Vec<PushStreamResult>,
+    /// Whether the next response reports that the stream is throttled.
+    is_throttled: bool,
     ended: Option<Result<(), PushError>>,
 }
 
@@ -89,6 +93,7 @@ impl<'a> Writer<'a> {
             deadlines: BTreeSet::new(),
             polls: FuturesUnordered::new(),
             results: Vec::new(),
+            is_throttled: false,
             ended: None,
         }
     }
@@ -98,9 +103,11 @@ impl<'a> Writer<'a> {
             self.wait().await;
             self.drain_queued();
             // All messages in flight can time out at once, so there may be more results than fit in one response.
-            while !self.results.is_empty() {
+            while !self.results.is_empty() || self.is_throttled {
                 let count = self.results.len().min(RESULTS_MAX);
-                let response = PushStreamResponse { results: self.results.drain(..count).collect() };
+                let throttled = std::mem::take(&mut self.is_throttled);
+                let response =
+                    PushStreamResponse { results: self.results.drain(..count).collect(), throttled };
                 if responses.send(&response).await.is_err() {
                     return Err(PushError::ClientStream(Status::cancelled("the caller is gone")));
                 }
@@ -149,6 +156,7 @@ impl<'a> Writer<'a> {
             StreamEvent::Rejected(index, error) => {
                 self.results.push(stream_result(index, MessageResult::failed(error), self.broken));
             }
+            StreamEvent::Throttled => self.is_throttled = true,
             StreamEvent::Ended(result) => self.ended = Some(result),
         }
     }
@@ -171,7 +179,7 @@ impl<'a> Writer<'a> {
                     results.push((offset, result));
                 }
                 Step::PollReplicas(receipt) => {
-                    let poll = self.ctx.replicas.poll(receipt, batch.level, batch.deadline);
+                    let poll = self.ctx.replicas.poll(self.caller, receipt, batch.level, batch.deadline);
                     self.polls.push(Box::pin(async move {
                         poll.await.into_iter().map(|outcome| AppendUpdate { index, outcome }).collect()
                     }));
@@ -205,7 +213,7 @@ impl<'a> Writer<'a> {
         let (name, topic) = &batch.topic;
         for (offset, result) in results {
             if result.is_not_stored() {
-                self.ctx.quotas.refund(self.caller, [batch.charged_bytes[offset]]);
+                self.ctx.stream_quotas.refund(self.caller, [batch.charged_bytes[offset]]);
             }
             // The submitter detects a lost store from the link's state.
             if let Some(error) = &result.error

@@ -7,8 +7,9 @@ use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, metadata_of, producer_limit, reason, reason_of, retry_after};
-use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
+use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest, push_service};
 use trunkline_client::{Client, Endpoint, Endpoints, PendingPush, StreamOptions};
+use trunkline_rpc::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
@@ -88,19 +89,30 @@ async fn rejected_messages_are_not_charged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_stores_nothing_after_the_first_excess_message() {
+async fn stream_pauses_at_the_quota() {
     let cluster = cluster(messages_per_second(10)).await;
-    let mut stream = cluster.login("alice").open().await;
+    let (mut stream, started) = (cluster.login("alice").open().await, Instant::now());
     for payloads in [(0..50).collect::<Vec<_>>(), vec![50]] {
         stream.0.send(&request("a", AckLevel::Ordered, &payloads)).await.expect("sent");
     }
+    assert!(results(&mut stream, 51).await.iter().all(|result| error(result).is_none()));
+    assert!((3_900..4_900).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    assert!(cluster.topics.bodies("a").iter().map(|body| body.payload.len()).eq(0..51));
+    assert_eq!(cluster.quota_rejections(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_stream_ends_before_its_deadline() {
+    let cluster = cluster(bytes_per_second(1_024)).await;
+    let (alice, options) =
+        (cluster.login("alice"), CallOptions::until(Instant::now() + Duration::from_secs(10)));
+    let mut stream = alice.network.open(&alice.peer, push_service::PUSH_STREAM, options).await.expect("open");
+    stream.0.send(&request("a", AckLevel::Ordered, &[100_000, 1])).await.expect("sent");
     let (results, ended) = end(&mut stream).await;
     let ended = ended.expect_err("over the quota");
-    assert_eq!(quota_delay(&ended), Duration::from_millis(500));
-    assert_eq!((metadata_of(&ended, "accepted").as_deref(), is_not_stored(&ended)), (Some("11"), false));
-    assert!(results.len() == 11 && results.iter().all(|result| error(result).is_none()));
-    let stored: Vec<_> = cluster.topics.bodies("a").iter().map(|body| body.payload.len()).collect();
-    assert_eq!((stored, cluster.quota_rejections()), ((0..11).collect(), 1));
+    assert!(quota_delay(&ended) > Duration::from_secs(80), "{ended:?}");
+    assert_eq!((metadata_of(&ended, "accepted").as_deref(), is_not_stored(&ended)), (Some("1"), false));
+    assert_eq!((results.len(), cluster.topics.bodies("a").len()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -121,7 +133,7 @@ async fn open_streams_are_limited() {
 #[tokio::test(start_paused = true)]
 async fn rust_client_streams_in_order_at_the_quota() {
     let cluster = cluster(messages_per_second(20)).await;
-    let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
+    let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
     let (stream, started) = (rust_client(&cluster).push_stream("a", options), Instant::now());
     let mut pending = Vec::new();
     for bytes in 0..1_200 {
@@ -137,6 +149,28 @@ async fn rust_client_streams_in_order_at_the_quota() {
     }
     assert!((58..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
     assert!(cluster.topics.bodies("a").iter().map(|body| body.payload.len()).eq(0..1_200));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rust_client_waits_out_debts_that_exceed_its_deadline() {
+    let cluster = cluster(PrincipalQuota { streams: Some(1), ..bytes_per_second(10 << 10) }).await;
+    let (client, started) = (rust_client(&cluster), Instant::now());
+    let push = |bytes| {
+        client.push_one(
+            "a",
+            Message { payload: vec![1; bytes].into(), ..Message::default() },
+            AckLevel::Ordered,
+        )
+    };
+    // The third upload waits for the only stream, while the second one waits for the rate.
+    for outcome in join_all([2 << 20; 3].map(push)).await {
+        outcome.expect("uploaded");
+    }
+    // Until then, a call would get the half of the rate that is reserved while streams wait.
+    sleep(Duration::from_secs(3)).await;
+    push(1).await.expect("pushed");
+    assert!((610..630).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    assert_eq!(cluster.topics.bodies("a").len(), 4);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,8 +196,9 @@ async fn open_upload_counts_until_it_is_abandoned() {
 
     let mut second = alice.open().await;
     second.0.send(&begin).await.expect("sent");
-    let rejected = end(&mut second).await.1.expect_err("over the quota");
-    assert!(quota_delay(&rejected) > Duration::from_secs(4_000), "{rejected:?}");
+    let notice = second.1.next().await.expect("no error").expect("a response");
+    assert!(notice.throttled && notice.results.is_empty());
+    drop(second);
 
     drop(first.0);
     let abandoned = first.1.next().await.expect("no error").expect("a result");
