@@ -309,6 +309,7 @@ impl<M: Payload> Dispatcher<M> {
                 effects.push(self.settle(now_ms).release(ack, &tokens))
             }
             Event::Extend { ack, tokens } => effects.push(self.settle(now_ms).extend(ack, &tokens)),
+            Event::Throttled { token } => self.settle(now_ms).restart_deadlines(&token),
             Event::Undelivered { deliveries, expired } => self.settle(now_ms).undo(&deliveries, &expired),
             Event::Disconnected { ref client } | Event::Stopped { ref client } => {
                 self.waiting.cancel(|pop| pop.client == *client);

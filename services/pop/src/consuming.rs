@@ -5,12 +5,11 @@ pub(crate) mod stream;
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::ClientReport;
-use trunkline_delivery::token::PrincipalTag;
+use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::{Caller, Process, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
@@ -31,7 +30,7 @@ pub(crate) struct Subscriber {
 
 impl Subscriber {
     pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
-        Self { topic, consumer, principal: caller.principal().map(|principal| principal.tag()) }
+        Self { topic, consumer, principal: caller.principal_tag() }
     }
 }
 
@@ -84,19 +83,31 @@ impl DeliveryHandler {
         self.call_dispatcher(subscriber, deadline, make_call).await
     }
 
-    /// Tries to acknowledge the `ack_tokens` of a Pop that a quota rejects, so that the delay does not cause
-    /// redeliveries. Errors are ignored, because the client sends the tokens again with its retry.
-    pub(crate) async fn ack_rejected_pop(
+    /// Runs a Pop that a quota rejects, without delivering anything. It still acknowledges, so that the delay causes no
+    /// redeliveries, and it counts as use of the subscription. Errors are ignored, because the client repeats the Pop.
+    pub(crate) async fn run_throttled_pop(
         &self,
         subscriber: &Subscriber,
-        tokens: &[Bytes],
+        request: &v1::PopRequest,
+        report: ClientReport,
         deadline: Instant,
     ) {
-        if !tokens.is_empty() {
-            let ack = |key: &SubscriptionKey| Ok(AckOp::Ack(validate::tokens("ack_tokens", tokens, key)?));
-            let until = deadline.min(Instant::now() + self.process.failure_timeout());
-            let _ = self.run_ack_op(subscriber, until, ack).await;
-        }
+        let request = &v1::PopRequest { wait: None, ..request.clone() };
+        let until = deadline.min(Instant::now() + self.process.failure_timeout());
+        let make_call = |key: &SubscriptionKey| {
+            let call = validate::pop_call(request, subscriber.principal, 0, key, until)?;
+            Ok(RoutedPop { call: PopCall { report: report.clone(), messages_max: 0, ..call }, request })
+        };
+        let _ = self.call_dispatcher(subscriber, until, make_call).await;
+    }
+
+    /// Reports to the dispatcher, in the background, that the download for the delivery `token` waits for a rate quota.
+    pub(crate) fn report_throttled_download(self: &Arc<Self>, subscriber: Subscriber, token: Token) {
+        let (handler, until) = (self.clone(), Instant::now() + self.process.failure_timeout());
+        self.process.spawn("fetch-throttled", async move {
+            // The report is repeated.
+            let _ = handler.run_ack_op(&subscriber, until, |_| Ok(AckOp::Throttled(token))).await;
+        });
     }
 
     /// Releases the deliveries of a response that will not be sent.

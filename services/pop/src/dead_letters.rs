@@ -21,11 +21,14 @@ mod redrive;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
+use futures::stream::{self, Stream};
 use tokio::time::Instant;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
@@ -36,7 +39,7 @@ pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
 
 use self::dedup_keys::DedupKeyAllocator;
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, copied_bytes};
 use crate::error::PopError;
 use crate::stores::append::{Push, PushOutcome};
 use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
@@ -45,7 +48,7 @@ use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 pub(crate) struct DeadLetterBatch {
     /// The dead letter topic.
     pub(crate) to: TopicName,
-    /// The caller that set the dead-letter policy. The push needs its permissions.
+    /// The caller that set the dead-letter policy. The push needs its permissions, and counts toward its rates.
     pub(crate) owner: Caller,
     /// The subscription in which the messages failed.
     pub(crate) subscription: FailedSubscription,
@@ -92,13 +95,8 @@ impl DeadLetterPublisher {
     }
 
     /// Returns an empty reservation, in which a subscription records the size of its dead letters in flight.
-    pub(crate) fn reservation(&self) -> MemoryReservation {
-        self.memory.reservation()
-    }
-
-    /// Returns the size in bytes at which a subscription must currently stop adding to its dead letters in flight.
-    pub(crate) fn subscription_bytes_max(&self) -> u64 {
-        subscription_bytes_max(self.memory.used())
+    pub(crate) fn reservation(&self, principal: Option<PrincipalTag>) -> MemoryReservation {
+        self.memory.reservation(principal)
     }
 
     /// Allocates a unique deduplication key for a dead letter to topic `to`.
@@ -108,8 +106,43 @@ impl DeadLetterPublisher {
         self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
+    /// Pushes a batch in as many parts as the rate quota of its owner requires, and yields the outcome of each. `timeout`
+    /// applies to each part, after its wait. If a part fails, the rest of the batch fails with it.
+    pub(crate) fn push_at_rate(
+        self: Arc<Self>,
+        batch: DeadLetterBatch,
+        timeout: Duration,
+    ) -> impl Stream<Item = PushOutcome> + Send + 'static {
+        stream::unfold((self, batch), move |(publisher, mut batch)| async move {
+            if batch.messages.is_empty() {
+                return None;
+            }
+            let outcome = publisher.push_part(&mut batch, timeout).await;
+            Some((outcome, (publisher, batch)))
+        })
+    }
+
+    /// Waits for the owner's rate quota, and pushes the messages that it admits. Leaves the others in `batch`.
+    async fn push_part(&self, batch: &mut DeadLetterBatch, timeout: Duration) -> PushOutcome {
+        let quotas = self.access.stream_quotas();
+        let size = |dead: &DeadLetterMessage| copied_bytes(dead.message.received());
+        quotas.wait(&batch.owner).await;
+        quotas.charge(&batch.owner, batch.messages.values().take(1).map(size));
+        let excess =
+            batch.messages.iter().skip(1).find(|(_, dead)| quotas.admit(&batch.owner, [size(dead)]).is_err());
+        let first_excess = excess.map(|(id, _)| *id);
+        let mut rest = first_excess.map(|id| batch.messages.split_off(&id)).unwrap_or_default();
+        let mut outcome = self.push(batch, Instant::now() + timeout).await;
+        if !outcome.failed.is_empty() {
+            quotas.refund(&batch.owner, outcome.failed.iter().map(|id| size(&batch.messages[id])));
+            outcome.failed.extend(std::mem::take(&mut rest).into_keys());
+        }
+        batch.messages = rest;
+        outcome
+    }
+
     /// Pushes a batch, and waits until each message has an ID in the dead letter topic or has failed.
-    pub(crate) async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
+    async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
         let mut outcome = PushOutcome::new(batch.messages.keys().copied().collect());
         let topic = match self.resolve(batch, deadline).await {
             Ok(topic) => topic,
@@ -121,16 +154,14 @@ impl DeadLetterPublisher {
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
-        let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
+        let principal = batch.owner.principal_tag();
+        let push =
+            Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
         let at_producer_limit = push.run(outcome.failed.clone(), &mut outcome).await;
         Push { deduplicate: false, ..push }.run(at_producer_limit, &mut outcome).await;
         if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
             self.topics.evict(&batch.to);
-        } else if let Some((_, bytes)) = batch.large() {
-            // A delivery counts only the description of a large payload. Without this charge, a principal could copy
-            // payloads at any rate by nacking them.
-            self.access.charge_bytes(&batch.owner, usize::try_from(bytes).unwrap_or(usize::MAX));
         }
         outcome
     }
@@ -145,16 +176,12 @@ impl DeadLetterPublisher {
     }
 }
 
-/// Returns the byte limit of one subscription, given that all dead letters in flight on this server use `used` bytes.
+/// Returns the size in bytes at which the subscription with this reservation must stop adding to its dead letters in flight.
 ///
-/// Once they use half of the server's limit, each subscription moves only one message at a time. This keeps a few large
-/// backlogs from blocking the dead letters of all other subscriptions.
-fn subscription_bytes_max(used: u64) -> u64 {
-    if used < DEAD_LETTER_BYTES_PER_SERVER_MAX / 2 {
-        DEAD_LETTER_BYTES_MAX
-    } else {
-        u64::from(used < DEAD_LETTER_BYTES_PER_SERVER_MAX)
-    }
+/// Once a principal's dead letters use as much memory as is free, each of its subscriptions moves only one message at a
+/// time. This keeps a few large backlogs from blocking the dead letters of all other subscriptions.
+pub(crate) fn subscription_bytes_max(reservation: &MemoryReservation) -> u64 {
+    if reservation.is_half_full() { u64::from(!reservation.is_full()) } else { DEAD_LETTER_BYTES_MAX }
 }
 
 #[cfg(test)]
@@ -164,7 +191,11 @@ mod tests {
     #[test]
     fn subscription_limit_shrinks_as_server_fills() {
         let max = DEAD_LETTER_BYTES_PER_SERVER_MAX;
-        let limits = [max / 2 - 1, max / 2, max - 1, max].map(subscription_bytes_max);
+        let mut reservation = MemoryBudget::new(max).reservation(None);
+        let limits = [max / 2 - 1, max / 2, max - 1, max].map(|used| {
+            reservation.set(used);
+            subscription_bytes_max(&reservation)
+        });
         assert_eq!(limits, [DEAD_LETTER_BYTES_MAX, 1, 1, 0]);
     }
 }

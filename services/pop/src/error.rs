@@ -84,7 +84,10 @@ pub(crate) enum PopError {
         "too many responses on this connection are unread (server setting clients.response-bytes-max); retry later"
     )]
     ConnectionFull,
-    #[error("this pop server has reached pop.subscriptions-max; use another server, or raise the limit")]
+    #[error(
+        "this pop server has reached pop.subscriptions-max, or the principal its share of it; use another server, or \
+         raise the limit"
+    )]
     TooManySubscriptions,
 
     /// The message names no node, because the client did not choose one.

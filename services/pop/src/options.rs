@@ -17,10 +17,11 @@ pub struct Options {
     /// Maximum number of subscriptions that this server dispatches at once. At the limit, a call that would
     /// make this server the dispatcher of one more subscription fails with `UNAVAILABLE`. The default,
     /// 100,000, is twice the number of subscriptions that a cluster is designed for, so that one server can
-    /// take over all subscriptions.
+    /// take over all subscriptions. One principal may use three quarters of it.
     pub subscriptions_max: usize,
     /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
-    /// read in small batches and evict messages that no Pop is waiting for. Default: 512 MiB.
+    /// read in small batches and evict messages that no Pop is waiting for. One principal may use three quarters
+    /// of it. Default: 512 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub buffer_bytes_max: ByteSize,
     /// How long a dispatcher keeps a subscription that receives no calls and has no pending work. At least 1

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_types::{MessageId, TopicId};
 
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, received_bytes};
 use crate::calls::validate::{self, ReadStart};
 use crate::error::PopError;
 use crate::reading::starts::StartResolver;
@@ -44,10 +45,10 @@ impl ReadHandler {
         let read = async {
             access.check_rate(caller)?;
             access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
-            self.read(&request, deadline).await
+            self.read(&request, caller.principal_tag(), deadline).await
         };
         let response = access.while_consuming(caller, &topic, read).await?;
-        access.charge(caller, response.messages.iter());
+        access.charge(caller, response.messages.iter().map(received_bytes));
         Ok(response)
     }
 
@@ -55,6 +56,7 @@ impl ReadHandler {
     pub(crate) async fn read(
         &self,
         request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
@@ -81,6 +83,7 @@ impl ReadHandler {
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
             let read = self.stores.read(ReadRange {
                 topic,
+                principal,
                 from,
                 messages_max,
                 bytes_max: stored_max,

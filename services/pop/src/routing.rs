@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::{Code, retry};
 use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{Backoff, trace};
 use trunkline_types::TopicName;
 use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;
@@ -253,7 +254,7 @@ impl DispatchRouter {
         if !call.may_acquire() {
             return Ok(RouteOutcome::Done(Err(PopError::DispatcherTimedOut)));
         }
-        self.acquire(key, topic, route.token, until).await.map(RouteOutcome::Retry)
+        self.acquire(key, topic, route.token, call.principal(), until).await.map(RouteOutcome::Retry)
     }
 
     /// Looks up the current route in the position group.
@@ -269,7 +270,8 @@ impl DispatchRouter {
         }
     }
 
-    /// Makes this server the dispatcher and starts a worker, if the fencing token is still `token_seen`.
+    /// Makes this server the dispatcher and starts a worker, if the fencing token is still `token_seen`. The worker
+    /// counts toward the shares of `principal`.
     ///
     /// Returns the current route if the token has changed. Returns `None` if the caller should check the
     /// local registry again.
@@ -278,9 +280,10 @@ impl DispatchRouter {
         key: &SubscriptionKey,
         topic: &TopicName,
         token_seen: u64,
+        principal: Option<PrincipalTag>,
         until: Instant,
     ) -> Result<Option<Route>, PopError> {
-        let claim = match self.context.registry.claim(key) {
+        let claim = match self.context.registry.claim(key, principal) {
             Ok(claim) => claim,
             Err(ClaimError::Taken) => return Ok(None),
             Err(ClaimError::Full) => return Err(PopError::TooManySubscriptions),
@@ -291,8 +294,14 @@ impl DispatchRouter {
                 self.context.metrics.record_acquire("acquired");
                 tracing::debug!(%topic, consumer = %key.consumer, token_seen, "acquired the subscription");
                 let (handle, inbox) = WorkerHandle::new();
-                let worker =
-                    Worker::new(self.context.clone(), key.clone(), topic.clone(), &subscription, inbox)?;
+                let worker = Worker::new(
+                    self.context.clone(),
+                    key.clone(),
+                    topic.clone(),
+                    principal,
+                    &subscription,
+                    inbox,
+                )?;
                 let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.
                 if self.context.positions.required_index(key) != last_change

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::ClientReport;
-use trunkline_delivery::token::PrincipalTag;
+use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService, PopService};
 use trunkline_rpc::declaration::subscription_target;
@@ -27,7 +27,7 @@ use trunkline_wire::internal::{
     SubscriptionChangedResponse, describe_dispatch_response, forward_ack_response, forward_pop_response,
 };
 
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, delivered_bytes};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
 use crate::consuming::stream::ConsumeHandler;
@@ -154,20 +154,20 @@ impl PopService for PopServer {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
         let subscriber = Subscriber::new(validate::pop(&request)?, caller);
         let pop = async {
+            let origin = Some(origin_of(caller, &self.deliveries.datacenter.0));
+            let report = ClientReport { origin, ..ClientReport::default() };
             if let Err(exceeded) = self.access.check_rate(caller) {
-                self.deliveries.ack_rejected_pop(&subscriber, &request.ack_tokens, deadline).await;
+                self.deliveries.run_throttled_pop(&subscriber, &request, report, deadline).await;
                 return Err(exceeded.into());
             }
             self.access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
             if validate::is_anonymous(&request) {
                 self.metrics.anonymous_pops.inc();
             }
-            let origin = Some(origin_of(caller, &self.deliveries.datacenter.0));
-            let report = ClientReport { origin, ..ClientReport::default() };
             self.deliveries.pop(&subscriber, &request, report, 0, deadline, context.meter.as_deref()).await
         };
         let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
-        self.access.charge_deliveries(caller, &response.deliveries);
+        self.access.charge(caller, delivered_bytes(&response.deliveries));
         Ok(response)
     }
 
@@ -334,7 +334,11 @@ impl PopService for PopServer {
         requests: Receiver<v1::FetchRequest>,
         responses: Responder<v1::FetchResponse>,
     ) -> Result<(), PopError> {
-        self.fetcher.fetch(context, requests, responses).await
+        let caller = context.caller.clone();
+        let on_throttled = |names: (TopicName, ConsumerName), token: Token| {
+            self.deliveries.report_throttled_download(Subscriber::new(names, &caller), token);
+        };
+        self.fetcher.fetch(context, requests, responses, &on_throttled).await
     }
 
     async fn list_dead_letters(
@@ -379,7 +383,8 @@ impl PopPeerService for PeerServer {
                 let principal = PrincipalTag::new(request.principal_tag);
                 let call = validate::pop_call(&pop, principal, request.round, &key, deadline)?;
                 let report = decode_report(request.origin, request.credit);
-                handle.pop(PopCall { report, ..call }, is_local).await.into()
+                let messages_max = if request.is_throttled { 0 } else { call.messages_max };
+                handle.pop(PopCall { report, messages_max, ..call }, is_local).await.into()
             }
         };
         Ok(ForwardPopResponse { outcome: Some(outcome) })

@@ -21,6 +21,7 @@ use tracing::warn;
 use trunkline_api::{Code, Message, Status, retry, v1};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
 use trunkline_delivery::filter::Filter;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
@@ -48,6 +49,8 @@ const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRange<'a> {
     pub(crate) topic: TopicId,
+    /// The principal toward whose share of the reads in flight this one counts. With `None`, it counts toward the topic's.
+    pub(crate) principal: Option<PrincipalTag>,
     /// The first message ID to read.
     pub(crate) from: MessageId,
     pub(crate) messages_max: u64,
@@ -407,6 +410,7 @@ impl StoreClient {
         let send = |long_poll, until| {
             let params = ReadParams {
                 topic: range.topic,
+                principal: range.principal,
                 from: range.from.0,
                 messages_max: u32::try_from(range.messages_max).unwrap_or(u32::MAX),
                 bytes_max: range.bytes_max,

@@ -35,6 +35,7 @@ pub(crate) mod reply;
 mod stall_warning;
 pub(crate) mod subscription_metrics;
 
+use std::ops::Range;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -42,9 +43,9 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
-    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop,
+    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, StoreRead,
 };
-use trunkline_delivery::token::ExpiredRangeToken;
+use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag};
 use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
@@ -96,18 +97,19 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Creates a worker from the state that the acquisition returned. Fails if the filter cannot be parsed.
+    /// Creates a worker from the state that the acquisition by `principal` returned. Fails if the filter cannot be parsed.
     pub(crate) fn new(
         context: WorkerContext,
         key: SubscriptionKey,
         topic: TopicName,
+        principal: Option<PrincipalTag>,
         acquired: &StoredSubscription,
         inbox: Inbox,
     ) -> Result<Self, PopError> {
         let filter = filter(acquired)?;
         let &StoredSubscription { instance, generation, fencing_token: token, .. } = acquired;
         let subscription =
-            Dispatched { context, key, topic, epoch: OwnerEpoch { instance, generation, token } };
+            Dispatched { context, key, topic, principal, epoch: OwnerEpoch { instance, generation, token } };
         let Dispatched { context, key, topic, .. } = &subscription;
         let ownership = ownership(key, acquired, subscription.now_ms(), subscription.commit_time_ms());
         Ok(Self {
@@ -121,7 +123,7 @@ impl Worker {
             dead_letters: DeadLetters::new(&subscription, acquired),
             ownership: OwnershipTracker::new(acquired.revision),
             renewal: Renewal::new(acquired),
-            eviction: Eviction::new(context),
+            eviction: Eviction::new(context, principal),
             counts: context.counts.add(topic, &key.consumer),
             stall_warning: StallWarning::new(),
             subscription,
@@ -270,6 +272,10 @@ impl Worker {
                 let client = Client::Stream(name);
                 self.step(if is_clean { Event::Stopped { client } } else { Event::Disconnected { client } });
             }
+            AckOp::Throttled(token) => {
+                self.callers.confirm_ack(ack);
+                self.step(Event::Throttled { token });
+            }
             AckOp::PauseStream(paused) => {
                 self.callers.confirm_ack(ack);
                 let (client, report) = decode_pause(*paused);
@@ -327,8 +333,7 @@ impl Worker {
         while let Some(event) = events.pop() {
             let now_ms = self.subscription.now_ms();
             let mut effects = std::mem::take(&mut self.effects);
-            self.dispatcher
-                .limit_dead_letter_bytes(self.subscription.context.dead_letters.subscription_bytes_max());
+            self.dispatcher.limit_dead_letter_bytes(self.dead_letters.bytes_max());
             self.dispatcher.step(now_ms, event, &mut effects);
             self.dead_letters.reserve(self.dispatcher.dead_letter_bytes());
             for effect in effects.drain(..) {
@@ -352,8 +357,8 @@ impl Worker {
                 self.callers
                     .reply_to_ack(ack, self.ownership.rejection(PopError::from_ack_rejection(reason)));
             }
-            Effect::Read(request) => self.reads.start(&self.subscription, request, Vec::new()),
-            Effect::ReadRanges(request, further) => self.reads.start(&self.subscription, request, further),
+            Effect::Read(request) => self.start_read(request, Vec::new()),
+            Effect::ReadRanges(request, further) => self.start_read(request, further),
             Effect::Commit { number, acknowledged, counts, released } => {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
                 self.commits.start(
@@ -371,6 +376,10 @@ impl Worker {
             Effect::Ended => self.ownership.end(),
         }
         None
+    }
+
+    fn start_read(&mut self, request: StoreRead, further: Vec<Range<MessageId>>) {
+        self.reads.start(&self.subscription, request, further, self.eviction.is_memory_full());
     }
 
     /// Sends the response to a Pop. If the caller has cancelled, returns the event that takes the deliveries
@@ -478,7 +487,7 @@ impl Worker {
             let stall = self.wording().stall(&diagnosis);
             self.stall_warning.report(&self.subscription.topic, &self.subscription.key.consumer, stall);
         }
-        self.eviction.run(&self.subscription.context, &mut self.dispatcher);
+        self.eviction.run(&mut self.dispatcher);
         let is_unused = last_call.elapsed() >= self.subscription.context.idle_timeout;
         if is_unused && self.dispatcher.is_idle() && !self.ownership.has_ended() {
             self.step(Event::Release);

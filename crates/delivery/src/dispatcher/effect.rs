@@ -129,6 +129,12 @@ pub enum Event<M> {
         /// Each token with its new ack deadline, in milliseconds on the same clock as `now_ms`.
         tokens: Vec<(Token, u64)>,
     },
+    /// A client's download of a large payload waits for its rate quota. The ack deadlines and processing times of the
+    /// messages that the client holds start again. The event is repeated for as long as the download waits.
+    Throttled {
+        /// The token of the large message.
+        token: Token,
+    },
     /// A client has disconnected. Its deliveries count as failed attempts and are redelivered.
     Disconnected {
         /// The client.

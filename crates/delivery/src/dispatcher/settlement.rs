@@ -4,6 +4,7 @@
 //! of another dispatcher is valid unless this dispatcher has delivered the message.
 
 use trunkline_types::MessageId;
+use trunkline_types::limits::THROTTLE_NOTICE_INTERVAL;
 
 use super::client::Client;
 use super::effect::{AckRejection, Effect, ExpiredTokens};
@@ -14,6 +15,11 @@ use super::prefetch::Prefetcher;
 use super::skips::Skips;
 use crate::position::RetryDelay;
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
+
+/// The ack deadlines of a throttled client start this far in the future, so that they outlast its next notice.
+const THROTTLE_GRACE_MS: u64 = 2 * THROTTLE_NOTICE_INTERVAL.as_secs() * 1_000;
+/// They restart at most this often, however many downloads the client has.
+const RESTART_INTERVAL_MS: u64 = 1_000;
 
 /// The result of validating a delivery token.
 enum TokenCheck {
@@ -143,6 +149,18 @@ impl<'a, M: Payload> Settlement<'a, M> {
         }
         let expired = expired.map(|expired| expired.indexes).unwrap_or_default();
         Effect::AckRejected { ack, reason: AckRejection::ProcessingTimeExceeded { exceeded, expired } }
+    }
+
+    /// Restarts the ack deadlines and the processing times of the client that holds the message of `token`, if there is one.
+    pub(super) fn restart_deadlines(&mut self, token: &Token) {
+        let Token::Delivery(token) = token else { return };
+        let start_ms = self.now_ms + THROTTLE_GRACE_MS;
+        let history = self.ledger.outstanding().history(token.id);
+        let is_due = history.is_some_and(|history| history.delivered_at_ms + RESTART_INTERVAL_MS <= start_ms);
+        if is_due && matches!(self.check_token(token), TokenCheck::Valid { is_with_client: true }) {
+            let due_ms = start_ms + self.ledger.policy().ack_deadline_ms;
+            self.ledger.outstanding_mut().restart_deadlines(token.id, start_ms..due_ms);
+        }
     }
 
     /// Undoes the deliveries of a response that could not be sent.

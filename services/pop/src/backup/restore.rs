@@ -195,6 +195,7 @@ impl Restorer {
                 self.peers.ctx(),
                 &store.peer.address,
                 topic,
+                None,
                 payload.bytes,
                 payload.chunk_bytes,
             )
@@ -219,7 +220,15 @@ impl Restorer {
         let copy = |id: MessageId| {
             (ProducerSeq { producer: ProducerId::RESTORE, sequence: id.0 }, bodies[&id].clone())
         };
-        let push = Push { peers: &self.peers, topic, copy: &copy, large: None, deduplicate: true, deadline };
+        let push = Push {
+            peers: &self.peers,
+            topic,
+            principal: None,
+            copy: &copy,
+            large: None,
+            deduplicate: true,
+            deadline,
+        };
         let ids: BTreeSet<MessageId> = bodies.keys().copied().collect();
         let (mut is_discarded, mut rejection) = (false, None);
         let on_result = |_, result: Result<bool, PopError>| match result {

@@ -128,6 +128,7 @@ impl Saver {
         }
         let mut range = ReadRange {
             topic,
+            principal: None,
             from,
             messages_max: (last.0 - from.0 + 1).min(READ_MESSAGES_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
@@ -169,6 +170,7 @@ impl Saver {
         }
         let range = ReadRange {
             topic: topic.delay_log(),
+            principal: None,
             from,
             messages_max: (until - from).min(READ_MESSAGES_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,

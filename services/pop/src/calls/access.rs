@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use trunkline_api::v1;
@@ -16,21 +15,19 @@ use trunkline_types::limits::POP_BYTES_MAX;
 use crate::error::{AccessError, PopError};
 use crate::stores::memory::content_bytes;
 
-/// How often a paused stream checks whether its quota has been raised.
-const QUOTA_POLL: Duration = Duration::from_secs(1);
-
 /// The permission checks and principal quotas of one pop server.
 pub(crate) struct AccessControl {
     ctx: NodeContext,
     authorizer: Authorizer,
     quotas: QuotaTracker,
+    stream_quotas: QuotaTracker,
     quota_rejections: Counter,
 }
 
 impl AccessControl {
     pub(crate) fn new(ctx: NodeContext, quota_rejections: Counter) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
-        Arc::new(Self { ctx, authorizer, quotas, quota_rejections })
+        Arc::new(Self { ctx, authorizer, stream_quotas: quotas.for_streams(), quotas, quota_rejections })
     }
 
     /// Checks that `caller` has `permission` on `topic`.
@@ -98,16 +95,9 @@ impl AccessControl {
         self.quotas.check(caller).map_err(|exceeded| self.reject(exceeded))
     }
 
-    /// Returns whether `caller` must wait for its rate quota now.
-    pub(crate) fn is_throttled(&self, caller: &Caller) -> bool {
-        self.quotas.check(caller).is_err()
-    }
-
-    /// Waits until the rate quota of `caller` allows it to receive messages. Cancel safe.
-    pub(crate) async fn wait_for_rate(&self, caller: &Caller) {
-        while let Err(exceeded) = self.quotas.check(caller) {
-            tokio::time::sleep(exceeded.retry_after.min(QUOTA_POLL)).await;
-        }
+    /// Returns the rate quotas for work that waits instead of being rejected: Consume streams, downloads and dead letters.
+    pub(crate) fn stream_quotas(&self) -> &QuotaTracker {
+        &self.stream_quotas
     }
 
     /// Lowers the size limits of a request to one second's worth of the rate quota of `caller`. `max_bytes` may be 0,
@@ -124,28 +114,28 @@ impl AccessControl {
         }
     }
 
-    /// Counts messages that `caller` receives toward its rate quota.
-    pub(crate) fn charge<'a>(
-        &self,
-        caller: &Caller,
-        messages: impl Iterator<Item = &'a v1::ReceivedMessage>,
-    ) {
-        self.quotas
-            .charge(caller, messages.map(|received| received.message.as_ref().map_or(0, content_bytes)));
-    }
-
-    /// Like [`Self::charge`], for deliveries.
-    pub(crate) fn charge_deliveries(&self, caller: &Caller, deliveries: &[v1::Delivery]) {
-        self.charge(caller, deliveries.iter().filter_map(|delivery| delivery.message.as_ref()));
-    }
-
-    /// Like [`Self::charge`], for a part of a large payload.
-    pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: usize) {
-        self.quotas.charge_bytes(caller, bytes as u64);
+    /// Counts the messages of a unary call, with these sizes in bytes, toward the rate quota of `caller`.
+    pub(crate) fn charge(&self, caller: &Caller, sizes: impl IntoIterator<Item = u64>) {
+        self.quotas.charge(caller, sizes);
     }
 
     fn reject(&self, exceeded: QuotaExceeded) -> AccessError {
         self.quota_rejections.inc();
         AccessError::QuotaExceeded(Box::new(exceeded))
     }
+}
+
+/// Returns the bytes that a message counts toward a rate when it is received. A large payload counts when it is downloaded.
+pub(crate) fn received_bytes(received: &v1::ReceivedMessage) -> u64 {
+    received.message.as_ref().map_or(0, content_bytes)
+}
+
+/// Returns the [`received_bytes`] of each delivery.
+pub(crate) fn delivered_bytes(deliveries: &[v1::Delivery]) -> impl Iterator<Item = u64> {
+    deliveries.iter().filter_map(|delivery| delivery.message.as_ref()).map(received_bytes)
+}
+
+/// Returns the bytes that a dead letter or a redriven copy of a message counts toward a rate.
+pub(crate) fn copied_bytes(received: &v1::ReceivedMessage) -> u64 {
+    received_bytes(received) + received.large.map_or(0, |large| large.bytes)
 }

@@ -20,6 +20,7 @@ pub(crate) struct PopCall {
     pub(crate) key_shard: Option<KeyShard>,
     /// For a Consume stream, the number of this pop, from 1. 0 for a unary Pop.
     pub(crate) round: u64,
+    /// 0 if a quota has rejected the Pop, which then only acknowledges.
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
     pub(crate) options: DeliveryOptions,
@@ -63,6 +64,8 @@ pub(crate) enum AckOp {
     },
     /// A Consume stream is open, but does not pop.
     PauseStream(Box<PausedStream>),
+    /// The download for this delivery waits for a rate quota.
+    Throttled(Token),
 }
 
 impl AckOp {
@@ -78,6 +81,7 @@ impl AckOp {
             Self::Nack(tokens) | Self::NackAndCommit(tokens) | Self::Extend(tokens) => {
                 tokens.iter_mut().for_each(|(token, _)| change(token))
             }
+            Self::Throttled(token) => change(token),
             Self::PauseStream(_) => {}
         }
     }

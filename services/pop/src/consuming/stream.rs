@@ -24,7 +24,7 @@ use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseM
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, delivered_bytes};
 use crate::calls::validate;
 use crate::consuming::DeliveryHandler;
 use crate::error::{PopError, invalid};
@@ -218,10 +218,11 @@ impl<'a> ConsumeStream<'a> {
 
     /// Reports to the dispatcher why the stream does not pop, unless it does.
     fn report_pause(&self) {
+        let is_throttled = self.handler.access.stream_quotas().check(self.caller).is_err();
         let state = match self.pending_pop {
             None if self.credit.remaining().is_none() => v1::ClientState::NoCredit,
             None => v1::ClientState::NotReading,
-            Some(_) if self.handler.access.is_throttled(self.caller) => v1::ClientState::Throttled,
+            Some(_) if is_throttled => v1::ClientState::Throttled,
             Some(_) => return,
         };
         self.source.report_pause(state, self.credit.unused());
@@ -273,7 +274,7 @@ impl<'a> ConsumeStream<'a> {
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            access.wait_for_rate(&caller).await;
+            access.stream_quotas().wait(&caller).await;
             match fetch.await {
                 // The stream pauses, and asks for the messages again when the connection has headroom.
                 Err(PopError::ConnectionFull) => Ok(SourceBatch::default()),
@@ -295,7 +296,7 @@ impl<'a> ConsumeStream<'a> {
                 self.failing_since = None;
                 self.backoff.reset();
                 self.credit.spend(&deliveries);
-                self.handler.access.charge_deliveries(self.caller, &deliveries);
+                self.handler.access.stream_quotas().charge(self.caller, delivered_bytes(&deliveries));
                 let is_empty = deliveries.is_empty() && expired.is_empty();
                 Ok((!is_empty).then(|| v1::ConsumeResponse {
                     deliveries,

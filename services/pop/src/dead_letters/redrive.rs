@@ -28,7 +28,7 @@ use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse};
 
 use super::content::FailedSubscription;
 use super::dedup_keys::redrive_key;
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, copied_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
@@ -232,16 +232,14 @@ impl RedriveHandler {
         batch: &BTreeMap<MessageId, v1::DeadLetter>,
         deadline: Instant,
     ) -> Result<BTreeSet<MessageId>, PopError> {
-        let mut large = None;
-        if let Some((id, first)) = batch.first_key_value()
-            && let Some(bytes) = large_bytes(first)
-        {
-            self.access.charge_bytes(caller, usize::try_from(bytes).unwrap_or(usize::MAX));
-            large = Some(MessageAddress { topic_id: source.0, message_id: id.0 });
-        }
+        self.access
+            .charge(caller, batch.values().filter_map(|found| found.message.as_ref()).map(copied_bytes));
+        let large = batch.first_key_value().filter(|(_, first)| large_bytes(first).is_some());
+        let large = large.map(|(id, _)| MessageAddress { topic_id: source.0, message_id: id.0 });
         let copy = |id: MessageId| (redrive_key(source, id), subscription.redriven(&batch[&id]));
-        let topic = subscription.key.topic;
-        let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
+        let (topic, principal) = (subscription.key.topic, caller.principal_tag());
+        let push =
+            Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
         let mut outcome = PushOutcome::new(batch.keys().copied().collect());
         push.run(outcome.failed.clone(), &mut outcome).await;
         self.redriven.inc_by((outcome.moved.len() - outcome.duplicates.len()) as u64);

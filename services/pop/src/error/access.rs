@@ -43,7 +43,7 @@ impl AccessError {
             Self::Denied(denied) => topic_denial(&denied.topic, message),
             Self::NoGrants(_) | Self::GlobalNameDenied(..) => status::permission_denied(message),
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
-            Self::QuotaExceeded(exceeded) => status::quota_exceeded(message, exceeded.retry_after),
+            Self::QuotaExceeded(exceeded) => QuotaExceeded::clone(exceeded).into(),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),
         }
     }

@@ -1,23 +1,33 @@
 //! The Fetch call. Streams a large payload in chunks from the nearest store that has it, and resumes at the
 //! next store after a failure.
+//!
+//! A download does not count as an open stream, because the Consume streams of a principal could otherwise keep their own
+//! messages from being downloaded. A rate quota delays the request for each chunk, so a download that waits holds none.
 
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::status::{reason, reason_of};
 use trunkline_api::{Code, Status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::token::Token;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
-use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD};
-use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, checksum};
+use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 
 use crate::calls::access::AccessControl;
 use crate::calls::outbox::Outbox;
 use crate::calls::validate;
-use crate::error::PopError;
+use crate::error::{PopError, invalid};
 use crate::stores::payloads::PayloadReader;
+
+/// A download that has waited this long for a rate quota sends an empty response, to show that the server is alive.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Handler of the Fetch call.
 pub(crate) struct FetchHandler {
@@ -50,23 +60,37 @@ struct FetchProgress<'a> {
     /// Whether the response that describes the payload has been queued.
     header_sent: bool,
     outbox: Outbox<v1::FetchResponse>,
+    /// The time at which the transport took the last response.
+    sent_at: Instant,
+    /// Called every [`THROTTLE_NOTICE_INTERVAL`] while the download waits for a rate quota.
+    on_throttled: &'a (dyn Fn() + Sync),
+    /// The earliest time of the next such call.
+    notice_at: Instant,
 }
 
 impl FetchHandler {
+    /// Serves a Fetch. If the request names a delivery, calls `on_throttled` with it regularly while the download waits
+    /// for a rate quota.
     pub(crate) async fn fetch(
         &self,
         CallContext { deadline, caller, .. }: CallContext,
         mut requests: Receiver<v1::FetchRequest>,
         responses: Responder<v1::FetchResponse>,
+        on_throttled: &(dyn Fn((TopicName, ConsumerName), Token) + Sync),
     ) -> Result<(), PopError> {
-        let _permit = self.access.open_stream(&caller)?;
         let request = requests.next().await?.unwrap_or_default();
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
         if request.waiting {
             self.access.check_admin(&caller)?;
         }
-        let download = self.download(&caller, &name, &request, deadline, responses);
+        let delivery = delivery_of(&request)?;
+        let on_throttled = || {
+            if let Some((consumer, token)) = &delivery {
+                on_throttled((name.clone(), consumer.clone()), *token);
+            }
+        };
+        let download = self.download(&caller, &name, &request, deadline, responses, &on_throttled);
         self.access.while_consuming(&caller, &name, download).await
     }
 
@@ -77,8 +101,8 @@ impl FetchHandler {
         request: &v1::FetchRequest,
         deadline: Instant,
         responses: Responder<v1::FetchResponse>,
+        on_throttled: &(dyn Fn() + Sync),
     ) -> Result<(), PopError> {
-        self.access.check_rate(caller)?;
         let lookup_deadline = trunkline_runtime::respond_by(deadline);
         let Some(topic) = self.topics.resolve(name, lookup_deadline).await? else {
             return Err(PopError::NoTopic(name.clone()));
@@ -92,6 +116,9 @@ impl FetchHandler {
             next_chunk: request.first_chunk,
             header_sent: false,
             outbox: Outbox::new(responses),
+            sent_at: Instant::now(),
+            on_throttled,
+            notice_at: Instant::now(),
         };
         loop {
             let before = progress.next_chunk;
@@ -139,21 +166,39 @@ impl FetchHandler {
     }
 
     /// Moves each requested chunk into the outbox as soon as it arrives, and requests another when the client has taken
-    /// one. Chunks left in the store's stream would be uncounted, and would block the connection that all fetches share.
+    /// one and the rate quota allows it. Chunks left in the store's stream would be uncounted, and would block the
+    /// connection that all fetches share.
     async fn stream_from(&self, peer: &Peer, progress: &mut FetchProgress<'_>) -> Result<(), FetchError> {
         let mut source =
             PayloadReader::open(self.peers.ctx(), peer, progress.location, progress.next_chunk).await?;
         progress.send_header(&source.payload).await.map_err(FetchError::Client)?;
-        while progress.next_chunk < source.payload.count() {
-            let is_requested = progress.outbox.len() < FETCH_CHUNKS_AHEAD as usize;
+        let (quotas, caller) = (progress.access.stream_quotas(), progress.caller);
+        let (count, mut next_request) = (source.payload.count(), progress.next_chunk);
+        let mut turn = pin!(quotas.wait(caller));
+        while progress.next_chunk < count {
+            let (in_flight, unsent) = ((next_request - progress.next_chunk) as usize, progress.outbox.len());
+            // Once this is true, it stays true until the request. `turn` is thus polled while it is in the queue.
+            let has_room = next_request < count && in_flight + unsent < FETCH_CHUNKS_AHEAD as usize;
+            let notice_at = progress.notice_at;
             let chunk = tokio::select! {
                 biased;
-                sent = progress.sent() => {
+                sent = progress.sent(), if unsent > 0 => {
                     sent.map_err(FetchError::Client)?;
+                    continue;
+                }
+                () = &mut turn, if has_room => {
+                    turn.set(quotas.wait(caller));
+                    quotas.charge_bytes(caller, length(source.payload.bytes, source.payload.chunk_bytes, next_request));
+                    next_request += 1;
                     source.request_chunks(1).await;
                     continue;
                 }
-                chunk = source.chunk(), if is_requested => chunk?,
+                chunk = source.chunk(), if in_flight > 0 => chunk?,
+                () = sleep_until(notice_at), if has_room => {
+                    progress.report_throttling(in_flight + unsent == 0);
+                    source.request_chunks(0).await;
+                    continue;
+                }
             };
             if !source.payload.is_valid_chunk(progress.next_chunk, &chunk) {
                 return Err(Status::data_loss("a chunk does not match its checksum").into());
@@ -178,16 +223,29 @@ impl FetchProgress<'_> {
     }
 
     /// Waits until the transport has taken one response. Cancel safe.
-    ///
-    /// The rate quota delays the response, so the store treats a client that exceeds it like one that reads slowly.
     async fn sent(&mut self) -> Result<(), PopError> {
-        if !self.outbox.is_empty() {
-            self.access.wait_for_rate(self.caller).await;
-        }
-        let sent = timeout(DEADLINE_MAX, self.outbox.sent()).await;
-        self.access.charge_bytes(self.caller, sent.unwrap_or(Err(PopError::ClientStalled))?);
+        timeout(DEADLINE_MAX, self.outbox.sent()).await.unwrap_or(Err(PopError::ClientStalled))?;
+        self.sent_at = Instant::now();
         Ok(())
     }
+
+    /// Keeps the delivery and the client from timing out. `is_idle` is whether no chunk is on its way to the client.
+    fn report_throttling(&mut self, is_idle: bool) {
+        self.notice_at = Instant::now() + THROTTLE_NOTICE_INTERVAL;
+        (self.on_throttled)();
+        if is_idle && self.sent_at.elapsed() >= SILENCE_MAX {
+            self.outbox.push(v1::FetchResponse { checksum: checksum(&[]), ..v1::FetchResponse::default() });
+        }
+    }
+}
+
+/// Validates the consumer name and the token of the delivery that `request` names, if it names one.
+fn delivery_of(request: &v1::FetchRequest) -> Result<Option<(ConsumerName, Token)>, PopError> {
+    if request.token.is_empty() {
+        return Ok(None);
+    }
+    let token = Token::decode(&request.token).map_err(|problem| invalid("token", problem.to_string()))?;
+    Ok(Some((validate::consumer(&request.consumer)?, token)))
 }
 
 fn is_not_large(status: &Status) -> bool {

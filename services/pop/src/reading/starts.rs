@@ -105,6 +105,7 @@ impl StartResolver {
     ) -> Result<bool, PopError> {
         let read = self.stores.read(ReadRange {
             topic,
+            principal: None,
             from: id,
             messages_max: 1,
             bytes_max: 1,

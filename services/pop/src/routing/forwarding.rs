@@ -43,6 +43,9 @@ pub(crate) trait DispatcherCall: Send + Sync {
 
     fn deadline(&self) -> Instant;
 
+    /// Returns the principal that makes the call.
+    fn principal(&self) -> Option<PrincipalTag>;
+
     /// Returns whether the same dispatcher may safely run the call twice. An anonymous Pop is not idempotent:
     /// the second call would acknowledge the deliveries of the first.
     fn is_idempotent(&self) -> bool;
@@ -84,6 +87,7 @@ impl DispatcherCall for RoutedPop<'_> {
             origin: self.call.report.origin.as_deref().map(encode_origin),
             credit: self.call.report.credit.map(encode_credit),
             principal_tag: self.call.principal.map_or(0, PrincipalTag::get),
+            is_throttled: self.call.messages_max == 0,
         };
         let response =
             ctx.network.call(peer, FORWARD_POP, &request, trace::call_options(self.deadline())).await?;
@@ -92,6 +96,10 @@ impl DispatcherCall for RoutedPop<'_> {
 
     fn deadline(&self) -> Instant {
         self.call.deadline
+    }
+
+    fn principal(&self) -> Option<PrincipalTag> {
+        self.call.principal
     }
 
     fn is_idempotent(&self) -> bool {
@@ -134,13 +142,17 @@ impl DispatcherCall for AckCall {
         self.deadline
     }
 
+    fn principal(&self) -> Option<PrincipalTag> {
+        self.principal
+    }
+
     fn is_idempotent(&self) -> bool {
         true
     }
 
     fn may_acquire(&self) -> bool {
-        // A new dispatcher would have no state for the stream.
-        !matches!(self.op, AckOp::EndStream { .. })
+        // A new dispatcher would have no state for the stream or the delivery.
+        !matches!(self.op, AckOp::EndStream { .. } | AckOp::Throttled(_))
     }
 }
 
@@ -178,6 +190,7 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
             forward_ack_request::Kind::StreamClosed(name.to_string())
         }
         AckOp::PauseStream(paused) => forward_ack_request::Kind::StreamPaused(PausedStream::clone(paused)),
+        AckOp::Throttled(token) => forward_ack_request::Kind::Throttled(encode_token(token)),
     }
 }
 
@@ -209,6 +222,7 @@ pub(crate) fn decode_ack_op(
         forward_ack_request::Kind::StreamClosed(name) => end_stream(name, false)?,
         forward_ack_request::Kind::StreamStopped(name) => end_stream(name, true)?,
         forward_ack_request::Kind::StreamPaused(paused) => AckOp::PauseStream(Box::new(paused)),
+        forward_ack_request::Kind::Throttled(bytes) => AckOp::Throttled(token(&bytes[..])?),
     })
 }
 

@@ -10,6 +10,7 @@ use trunkline_api::{Message, Status, v1};
 use trunkline_cluster::append::{AppendOutcome, encode_record, timeout_ms};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{CallOptions, Receiver, Sender};
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_types::{MessageId, ProducerSeq, TopicId};
@@ -53,6 +54,8 @@ pub(crate) struct Push<'a> {
     pub(crate) peers: &'a PeerSelector,
     /// The topic that receives the copies.
     pub(crate) topic: TopicId,
+    /// The principal toward whose share of a store's uploads a large payload counts.
+    pub(crate) principal: Option<PrincipalTag>,
     /// Returns the deduplication key and the body of a message's copy. The push sets `large`, and `push_time_ms`
     /// unless the message is restored.
     pub(crate) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
@@ -113,7 +116,7 @@ impl Push<'_> {
     ) -> Result<(), PopError> {
         let mut upload = None;
         if let Some(from) = self.large {
-            upload = Some(payloads::copy(self.peers, from, to, self.topic).await?);
+            upload = Some(payloads::copy(self.peers, from, to, self.topic, self.principal).await?);
         }
         let uploaded = upload.as_ref().map(|(upload, payload)| (upload.id(), payload.clone()));
         self.append_uploaded(to, ids, uploaded, on_result).await

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use trunkline_api::{Message as _, v1};
+use trunkline_cluster::access::PerPrincipal;
 use trunkline_delivery::dispatcher::{Key, Payload, Recipient};
-use trunkline_delivery::token;
+use trunkline_delivery::token::{self, PrincipalTag};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{ConsumerName, MessageId, TopicId, hash64};
 use trunkline_wire::convert::timestamp;
@@ -120,11 +121,13 @@ pub(crate) fn response_bytes(received: &v1::ReceivedMessage) -> u64 {
     received.message.as_ref().map_or(0, content_bytes) + provenance as u64
 }
 
-/// The memory used by the cached messages of all dispatchers. The limit is soft: workers check it and evict
-/// messages.
+/// The memory used by the messages of all dispatchers. The limit is soft: workers check it and evict messages.
+///
+/// A principal's share follows the rule of [`trunkline_rpc::Budget`]. That type would take a lock at each step of a worker.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     used: AtomicU64,
+    used_by_principals: PerPrincipal<AtomicU64>,
     bytes_max: u64,
 }
 
@@ -132,26 +135,20 @@ pub(crate) struct MemoryBudget {
 #[derive(Debug)]
 pub(crate) struct MemoryReservation {
     memory: Arc<MemoryBudget>,
+    /// The sum of the principal's reservations.
+    used_by_principal: Option<Arc<AtomicU64>>,
     bytes: u64,
 }
 
 impl MemoryBudget {
     pub(crate) fn new(bytes_max: u64) -> Arc<Self> {
-        Arc::new(Self { used: AtomicU64::new(0), bytes_max })
+        Arc::new(Self { used: AtomicU64::new(0), used_by_principals: PerPrincipal::default(), bytes_max })
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.used() > self.bytes_max
-    }
-
-    /// Returns the sum of all reservations in bytes.
-    pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
-    }
-
-    /// Returns a new reservation of 0 bytes.
-    pub(crate) fn reservation(self: &Arc<Self>) -> MemoryReservation {
-        MemoryReservation { memory: self.clone(), bytes: 0 }
+    /// Returns a new reservation of 0 bytes, which counts toward the share of `principal`.
+    pub(crate) fn reservation(self: &Arc<Self>, principal: Option<PrincipalTag>) -> MemoryReservation {
+        let used_by_principal = principal.map(|tag| self.used_by_principals.get(tag, AtomicU64::default));
+        MemoryReservation { memory: self.clone(), used_by_principal, bytes: 0 }
     }
 }
 
@@ -159,14 +156,35 @@ impl MemoryReservation {
     /// Resizes the reservation to `bytes`, even if that exceeds the budget.
     pub(crate) fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
-            self.memory.used.fetch_add(bytes, Ordering::Relaxed);
-            self.memory.used.fetch_sub(self.bytes, Ordering::Relaxed);
+            for used in std::iter::once(&self.memory.used).chain(self.used_by_principal.as_deref()) {
+                used.fetch_add(bytes, Ordering::Relaxed);
+                used.fetch_sub(self.bytes, Ordering::Relaxed);
+            }
             self.bytes = bytes;
         }
     }
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Returns whether the budget is used up, or the principal holds more than three times what is free.
+    pub(crate) fn is_full(&self) -> bool {
+        let (held, free) = self.held_and_free();
+        free == 0 || (self.used_by_principal.is_some() && held / 3 > free)
+    }
+
+    /// Returns whether the principal holds at least as much as is free.
+    pub(crate) fn is_half_full(&self) -> bool {
+        let (held, free) = self.held_and_free();
+        held >= free
+    }
+
+    /// Without a principal, all reservations count as held.
+    fn held_and_free(&self) -> (u64, u64) {
+        let used = self.memory.used.load(Ordering::Relaxed);
+        let held = self.used_by_principal.as_ref().map_or(used, |held| held.load(Ordering::Relaxed));
+        (held, self.memory.bytes_max.saturating_sub(used))
     }
 }
 
@@ -183,15 +201,24 @@ mod tests {
     #[test]
     fn dropping_reservation_frees_memory() {
         let memory = MemoryBudget::new(10);
-        let (mut first, mut second) = (memory.reservation(), memory.reservation());
+        let (mut first, mut second) = (memory.reservation(None), memory.reservation(None));
         first.set(6);
         second.set(5);
-        assert!(memory.is_full());
+        assert!(second.is_full());
         drop(first);
-        assert!(!memory.is_full());
+        assert!(!second.is_full());
         second.set(20);
-        assert!(memory.is_full());
+        assert!(second.is_full());
         second.set(0);
-        assert!(!memory.is_full());
+        assert!(!second.is_full());
+    }
+
+    #[test]
+    fn principal_is_full_before_the_others() {
+        let memory = MemoryBudget::new(100);
+        let [mut first, mut second, other] = [1, 1, 2].map(|tag| memory.reservation(PrincipalTag::new(tag)));
+        first.set(40);
+        second.set(40);
+        assert!(first.is_full() && !other.is_half_full());
     }
 }

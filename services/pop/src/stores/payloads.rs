@@ -4,6 +4,7 @@ use tokio::time::timeout;
 use trunkline_api::Status;
 use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::TopicId;
@@ -23,7 +24,8 @@ pub(crate) struct PayloadReader {
 }
 
 impl PayloadReader {
-    /// Opens a stream that starts at `first_chunk`, and waits for the payload's description.
+    /// Opens a stream that starts at `first_chunk`, and waits for the payload's description. The store sends
+    /// only the chunks that are [requested](Self::request_chunks).
     pub(crate) async fn open(
         ctx: &NodeContext,
         peer: &Peer,
@@ -33,8 +35,8 @@ impl PayloadReader {
         let opening = async {
             let (sender, receiver) = ctx.network.open(peer, READ_PAYLOAD, CallOptions::default()).await?;
             let of = Some(read_payload_request::Target::Message(location));
-            let (hello, credit) = (Some(ctx.envelope()), FETCH_CHUNKS_AHEAD);
-            let request = ReadPayloadRequest { hello, target: of, first_chunk, credit };
+            let request =
+                ReadPayloadRequest { hello: Some(ctx.envelope()), target: of, first_chunk, credit: 0 };
             let mut source = Self { sender, receiver, payload: ChunkedPayload::default() };
             // Ignore a send error, because the store's response has the more specific status.
             let _ = source.sender.send(&request).await;
@@ -61,7 +63,8 @@ impl PayloadReader {
         }
     }
 
-    /// Requests `credit` more chunks. Ignores errors, because a store closes the stream after the last chunk.
+    /// Requests `credit` more chunks. With 0, only keeps the stream open. Ignores errors, because a store closes the
+    /// stream after the last chunk.
     pub(crate) async fn request_chunks(&mut self, credit: u32) {
         let _ = self.sender.send(&ReadPayloadRequest { credit, ..ReadPayloadRequest::default() }).await;
     }
@@ -73,16 +76,24 @@ pub(super) async fn copy(
     from: MessageAddress,
     to: &Candidate,
     topic: TopicId,
+    principal: Option<PrincipalTag>,
 ) -> Result<(Upload, ChunkedPayload), PopError> {
     let mut last_error = PopError::NoReplicaReachable;
     for store in peers.stores(TopicId(from.topic_id).bucket()).iter() {
         let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
         let copying = async {
             let mut source = PayloadReader::open(peers.ctx(), &peer, from, 0).await?;
+            source.request_chunks(FETCH_CHUNKS_AHEAD).await;
             let payload = source.payload.clone();
-            let mut upload =
-                Upload::open(peers.ctx(), &to.peer.address, topic, payload.bytes, payload.chunk_bytes)
-                    .await?;
+            let mut upload = Upload::open(
+                peers.ctx(),
+                &to.peer.address,
+                topic,
+                principal,
+                payload.bytes,
+                payload.chunk_bytes,
+            )
+            .await?;
             for &checksum in &payload.chunks {
                 upload.send(source.chunk().await?, checksum).await?;
                 source.request_chunks(1).await;

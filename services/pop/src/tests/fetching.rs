@@ -1,15 +1,27 @@
 //! Fetch, including failover between stores.
 
 use trunkline_api::v1::pop_service::FETCH;
-use trunkline_api::v1::{FetchRequest, LargePayload};
+use trunkline_api::v1::{FetchRequest, FetchResponse, LargePayload};
 use trunkline_api::{Code, Status};
-use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_rpc::{CallOptions, Peer, Receiver, TrafficClass};
 use trunkline_testkit::fakes::CHUNK_BYTES;
 use trunkline_testkit::fixture::node;
 use trunkline_types::{Role, checksum};
 
 use super::EARLIEST;
 use super::cluster::TestCluster;
+
+/// Starts a download from the topic "t" in nyc.
+pub(super) async fn open_fetch(
+    cluster: &TestCluster,
+    request: FetchRequest,
+) -> Result<Receiver<FetchResponse>, Status> {
+    let server = node(Role::Pop, &"nyc".into(), 1);
+    let to = Peer::new(server.address.as_str(), TrafficClass::Payloads);
+    let (sender, receiver) = cluster.caller.open(&to, FETCH, CallOptions::default()).await?;
+    sender.send(&FetchRequest { topic: "t".to_owned(), ..request }).await.expect("the stream is open");
+    Ok(receiver)
+}
 
 /// Fetches message `id` from `first_chunk` on, and verifies each chunk's checksum. Returns the payload's
 /// description and the bytes.
@@ -18,11 +30,8 @@ pub(super) async fn fetch(
     id: u64,
     first_chunk: u32,
 ) -> Result<(LargePayload, Vec<u8>), Status> {
-    let server = node(Role::Pop, &"nyc".into(), 1);
-    let to = Peer::new(server.address.as_str(), TrafficClass::Payloads);
-    let (sender, mut receiver) = cluster.caller.open(&to, FETCH, CallOptions::default()).await?;
-    let request = FetchRequest { topic: "t".to_owned(), message_id: id, first_chunk, waiting: false };
-    sender.send(&request).await.expect("the stream is open");
+    let mut receiver =
+        open_fetch(cluster, FetchRequest { message_id: id, first_chunk, ..Default::default() }).await?;
     let head = receiver.next().await?.expect("the first response arrives");
     assert_eq!(head.chunk_bytes as usize, CHUNK_BYTES);
     let mut bytes = Vec::new();

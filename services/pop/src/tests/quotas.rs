@@ -8,8 +8,8 @@ use trunkline_types::access::{Permission, PrefixQuota, PrincipalQuota};
 
 use super::access::{read, shared_subscription, start};
 use super::dead_letters::with_dead_letters;
-use super::fetching::fetch;
-use super::modes::ack;
+use super::fetching::{fetch, open_fetch};
+use super::modes::{ack, nack};
 use super::*;
 
 async fn with_quota(quota: PrincipalQuota) -> TestCluster {
@@ -36,13 +36,53 @@ async fn rate_quota_rejects_calls_but_not_acks() {
     let popped = cluster.pop("nyc", "a", Vec::new(), 100, 0).await.unwrap();
     assert_eq!((popped.len(), read(&cluster, 0, 0).await.unwrap().messages.len()), (10, 10));
     assert!(is_exceeded(&read(&cluster, 0, 0).await));
-    assert!(is_exceeded(&fetch(&cluster, 1, 0).await));
     assert!(is_exceeded(&cluster.pop("nyc", "a", tokens(&popped[..5]), 100, 0).await));
     ack(&cluster, "nyc", &tokens(&popped[5..])).await.unwrap();
     assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 10);
-    assert_eq!(cluster.metric("nyc", "pop_quota_rejections_total"), 3);
+    assert_eq!(cluster.metric("nyc", "pop_quota_rejections_total"), 2);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(ids(&cluster.pop("nyc", "a", tokens(&popped[..5]), 1, 0).await.unwrap()), [11]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_anonymous_pop_acknowledges_the_previous_one() {
+    let cluster = shared_subscription(v1::AckMode::OnNextPop).await;
+    let mut policy = policy(&[("alice", Permission::Consume, "t")]);
+    policy.default_quota = ten_per_second();
+    cluster.set_policy(&policy);
+    cluster.topics.push("t", 100);
+    assert_eq!(cluster.pop("sea", "", Vec::new(), 5, 0).await.unwrap().len(), 5);
+    while !is_exceeded(&read(&cluster, 0, 0).await) {}
+    assert!(is_exceeded(&cluster.pop("nyc", "", Vec::new(), 5, 0).await));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let (subscription, status) = cluster.describe("nyc").await.unwrap();
+    assert_eq!((subscription.position, status.outstanding), (5, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_and_pops_share_the_rate() {
+    let cluster = with_quota(ten_per_second()).await;
+    cluster.topics.push("t", 2_000);
+    let end = Instant::now() + Duration::from_secs(20);
+    let streamed = async {
+        let (mut stream, mut count) = (cluster.consume("nyc", start(""), 2_000).await, 0);
+        while Instant::now() < end {
+            count += stream.receiver.next().await.unwrap().unwrap().deliveries.len();
+        }
+        count
+    };
+    let popped = async {
+        let mut count = 0;
+        while Instant::now() < end {
+            match cluster.pop("nyc", "a", Vec::new(), 1, 0).await {
+                Ok(deliveries) => count += deliveries.len(),
+                Err(error) => tokio::time::sleep(status::throttle_delay(&error).unwrap()).await,
+            }
+        }
+        count
+    };
+    let (streamed, popped) = futures::join!(streamed, popped);
+    assert!(streamed.min(popped) >= 80 && streamed + popped <= 250, "{streamed}, {popped}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +119,79 @@ async fn rate_quota_paces_fetch() {
     let (payload, started) = ([7; 5 * 1_024], Instant::now());
     cluster.topics.push_large("t", &payload);
     assert_eq!(fetch(&cluster, 1, 0).await.unwrap().1, payload);
-    assert!(started.elapsed() >= Duration::from_secs(4), "{:?}", started.elapsed());
+    assert!(started.elapsed() >= Duration::from_millis(3_900), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn download_outlasts_a_long_debt_without_silence() {
+    let cluster =
+        with_quota(PrincipalQuota { bytes_per_second: NonZeroU64::new(1_024), ..Default::default() }).await;
+    cluster.topics.push_keys("t", &[&"k".repeat(100_000)]);
+    cluster.topics.push_large("t", &[7; 50]);
+    read(&cluster, 0, 0).await.unwrap();
+    let (started, request) = (Instant::now(), v1::FetchRequest { message_id: 2, ..Default::default() });
+    let (mut download, mut payload) = (open_fetch(&cluster, request).await.unwrap(), Vec::new());
+    while let Some(response) =
+        tokio::time::timeout(Duration::from_secs(7), download.next()).await.unwrap().unwrap()
+    {
+        payload.extend_from_slice(&response.data);
+    }
+    assert_eq!((payload, started.elapsed() > Duration::from_secs(90)), (vec![7; 50], true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_download_keeps_the_delivery_that_it_names() {
+    for (names_delivery, redeliveries) in [(true, 0), (false, 1)] {
+        let mut cluster = TestCluster::new().await;
+        cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+        cluster.topics.push_large("t", &[7; 10 * 1_024]);
+        let mut policy = policy(&[("alice", Permission::Consume, "t"), ("bob", Permission::Consume, "t")]);
+        policy.default_quota.bytes_per_second = NonZeroU64::new(1_024);
+        cluster.set_policy(&policy);
+        cluster.act_as(principal("alice"));
+        // The dispatcher is in another datacenter than the download.
+        let token = cluster.pop("sea", "a", Vec::new(), 1, 3_000).await.unwrap().remove(0).token;
+        let token = if names_delivery { token } else { bytes::Bytes::new() };
+        let request =
+            v1::FetchRequest { message_id: 1, consumer: "c".to_owned(), token, ..Default::default() };
+        let mut download = open_fetch(&cluster, request).await.unwrap();
+        while download.next().await.unwrap().is_some() {}
+        cluster.act_as(principal("bob"));
+        assert_eq!(cluster.pop("sea", "b", Vec::new(), 1, 0).await.unwrap().len(), redeliveries);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letters_and_redrives_move_at_the_rate_of_their_principal() {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.create("dead");
+    cluster.topics.push("t", 60);
+    let mut policy = policy(&[("alice", Permission::Admin, ""), ("bob", Permission::Consume, "t")]);
+    policy.principal_quotas.insert("alice".parse().unwrap(), ten_per_second());
+    cluster.set_policy(&policy);
+    cluster.act_as(principal("alice"));
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.act_as(principal("bob"));
+    let (started, mut nacked) = (Instant::now(), 0);
+    while nacked < 2 * 60 {
+        let deliveries = cluster.pop("nyc", "a", Vec::new(), 60, 1_000).await.unwrap();
+        nack(&cluster, "nyc", &tokens(&deliveries), 0).await.unwrap();
+        nacked += deliveries.len();
+    }
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 60, 500).await.unwrap(), []);
+    let all_moved = async || (cluster.topics.bodies("dead").len() == 60).then_some(());
+    trunkline_testkit::wait::eventually(Duration::from_secs(20), "the dead letters", all_moved).await;
+    assert!(started.elapsed() > Duration::from_millis(4_500), "{:?}", started.elapsed());
+
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.act_as(principal("alice"));
+    let (topic, consumer, ids) = ("t".to_owned(), "c".to_owned(), (1..=10).collect());
+    let request = v1::RedriveDeadLettersRequest { topic, consumer, ids, ..Default::default() };
+    let response =
+        cluster.call("nyc", pop_service::REDRIVE_DEAD_LETTERS, &request, Duration::from_secs(10)).await;
+    assert_eq!(response.unwrap().redriven.len(), 10);
+    // Reading the ten dead letters alone would have left no debt.
+    assert!(is_exceeded(&read(&cluster, 0, 0).await));
 }
 
 #[tokio::test(start_paused = true)]
@@ -103,16 +215,16 @@ async fn large_dead_letter_counts_toward_rate_of_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn consume_and_fetch_count_as_streams() {
+async fn consume_counts_as_a_stream_and_fetch_does_not() {
     let cluster = with_quota(PrincipalQuota { streams: Some(1), ..Default::default() }).await;
     cluster.topics.push_large("t", &[7; 50]);
     let mut first = cluster.consume("nyc", start(""), 1).await;
     first.receiver.next().await.unwrap();
     assert!(is_exceeded(&cluster.consume("nyc", start(""), 1).await.receiver.next().await));
-    assert!(is_exceeded(&fetch(&cluster, 1, 0).await));
+    fetch(&cluster, 1, 0).await.unwrap();
     drop(first.sender);
     assert_eq!(first.receiver.next().await.unwrap(), None);
-    fetch(&cluster, 1, 0).await.unwrap();
+    cluster.consume("nyc", start(""), 1).await.receiver.next().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_types::TopicName;
@@ -42,6 +43,8 @@ pub(super) struct Dispatched {
     pub(super) context: WorkerContext,
     pub(super) key: SubscriptionKey,
     pub(super) topic: TopicName,
+    /// The principal whose call has acquired the subscription. The worker's memory and reads count toward its shares.
+    pub(super) principal: Option<PrincipalTag>,
     pub(super) epoch: OwnerEpoch,
 }
 

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
+use futures::stream::{BoxStream, SelectAll};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -25,7 +24,7 @@ use trunkline_wire::internal::StoredSubscription;
 
 use super::context::Dispatched;
 use super::in_flight::RetryDelay;
-use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription};
+use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription, subscription_bytes_max};
 use crate::positions::ownership::{dead_letter_owner, dead_letter_topic};
 use crate::stores::append::PushOutcome;
 use crate::stores::memory::{CachedMessage, MemoryReservation};
@@ -49,7 +48,7 @@ pub(super) struct DeadLetters {
     keys: DeadLetterDedupKeys,
     /// The dead letters that [`DeadLetters::start_pushes`] has yet to push.
     queued: Vec<ExhaustedMessage<CachedMessage>>,
-    pushes: FuturesUnordered<BoxFuture<'static, PushOutcome>>,
+    pushes: SelectAll<BoxStream<'static, PushOutcome>>,
     /// This subscription's part of the server's memory for dead letters.
     reservation: MemoryReservation,
     retry: RetryDelay,
@@ -65,8 +64,8 @@ impl DeadLetters {
             // The voter validated the keys before they were committed.
             keys: dead_letter_keys(&acquired.dead_letter_keys).unwrap_or_default(),
             queued: Vec::new(),
-            pushes: FuturesUnordered::new(),
-            reservation: of.context.dead_letters.reservation(),
+            pushes: SelectAll::new(),
+            reservation: of.context.dead_letters.reservation(of.principal),
             retry: RetryDelay::new(),
         }
     }
@@ -100,6 +99,11 @@ impl DeadLetters {
         (self.to.as_ref(), &self.last_error)
     }
 
+    /// See [`subscription_bytes_max`].
+    pub(super) fn bytes_max(&self) -> u64 {
+        subscription_bytes_max(&self.reservation)
+    }
+
     /// Records that the subscription's dead letters in flight use `bytes` of memory.
     pub(super) fn reserve(&mut self, bytes: u64) {
         self.reservation.set(bytes);
@@ -113,7 +117,7 @@ impl DeadLetters {
     /// Starts pushing the queued dead letters. Returns a failure event for those whose push cannot start.
     pub(super) fn start_pushes(
         &mut self,
-        Dispatched { context, key, topic, epoch }: &Dispatched,
+        Dispatched { context, key, topic, epoch, .. }: &Dispatched,
     ) -> Option<Event<CachedMessage>> {
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
         for ExhaustedMessage { id, counts, ttl_expired, message } in std::mem::take(&mut self.queued) {
@@ -138,8 +142,7 @@ impl DeadLetters {
                     DeadLetterBatch { to: to.clone(), owner: self.owner.clone(), subscription, messages };
                 // A large payload must be copied first, which takes longer.
                 let timeout = if batch.large().is_some() { DEADLINE_MAX } else { PUSH_TIMEOUT };
-                let (publisher, until) = (context.dead_letters.clone(), Instant::now() + timeout);
-                self.pushes.push(Box::pin(async move { publisher.push(&batch, until).await }));
+                self.pushes.push(context.dead_letters.clone().push_at_rate(batch, timeout).boxed());
             }
         }
         (!failed.is_empty()).then(|| Event::DeadLettersPushed { moved: Vec::new(), failed, retry_ms: 0 })

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_delivery::dispatcher::Dispatcher;
+use trunkline_delivery::token::PrincipalTag;
 
 use super::context::WorkerContext;
 use crate::stores::memory::{CachedMessage, MemoryReservation};
@@ -21,12 +22,18 @@ pub(super) struct Eviction {
 }
 
 impl Eviction {
-    pub(super) fn new(context: &WorkerContext) -> Self {
-        Self { last_call: Instant::now(), is_rarely_called: false, reservation: context.memory.reservation() }
+    pub(super) fn new(context: &WorkerContext, principal: Option<PrincipalTag>) -> Self {
+        let reservation = context.memory.reservation(principal);
+        Self { last_call: Instant::now(), is_rarely_called: false, reservation }
     }
 
     pub(super) fn last_call(&self) -> Instant {
         self.last_call
+    }
+
+    /// See [`MemoryReservation::is_full`].
+    pub(super) fn is_memory_full(&self) -> bool {
+        self.reservation.is_full()
     }
 
     pub(super) fn record_call(&mut self) {
@@ -39,12 +46,11 @@ impl Eviction {
         self.last_call + if self.reservation.bytes() > 0 { EVICT_AFTER } else { context.idle_timeout }
     }
 
-    /// Evicts the cached messages if they are of no use or the server's budget is exceeded, and records the size of the
-    /// rest.
-    pub(super) fn run(&mut self, context: &WorkerContext, dispatcher: &mut Dispatcher<CachedMessage>) {
+    /// Evicts the cached messages if they are of no use or the memory is full, and records the size of the rest.
+    pub(super) fn run(&mut self, dispatcher: &mut Dispatcher<CachedMessage>) {
         let is_cache_useless =
             self.last_call.elapsed() >= EVICT_AFTER || (self.is_rarely_called && !dispatcher.has_waiting());
-        if dispatcher.cached_bytes() > 0 && (is_cache_useless || context.memory.is_full()) {
+        if dispatcher.cached_bytes() > 0 && (is_cache_useless || self.is_memory_full()) {
             dispatcher.evict();
         }
         self.reservation.set(dispatcher.cached_bytes());

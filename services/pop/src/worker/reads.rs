@@ -23,8 +23,7 @@ use crate::stores::{ReadBatch, ReadError, ReadRange};
 
 /// How long one long poll waits at a store.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(10);
-/// The size limit of a read while the server's memory budget is exceeded. A read still returns at least one
-/// message.
+/// The size limit of a read while the memory for cached messages is full. A read still returns at least one message.
 const READ_BYTES_WHEN_FULL: u64 = 64 << 10;
 
 /// The number of a read, and its result.
@@ -59,11 +58,18 @@ impl Reads {
     }
 
     /// Starts a read, and cancels the previous one of the same kind. `further` has the ranges to read after `request`.
-    pub(super) fn start(&mut self, of: &Dispatched, request: StoreRead, further: Vec<Range<MessageId>>) {
+    pub(super) fn start(
+        &mut self,
+        of: &Dispatched,
+        request: StoreRead,
+        further: Vec<Range<MessageId>>,
+        is_memory_full: bool,
+    ) {
         let (stores, filter) = (of.context.stores.clone(), self.filter.clone());
-        let bytes_max = if of.context.memory.is_full() { READ_BYTES_WHEN_FULL } else { u64::MAX };
+        let bytes_max = if is_memory_full { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let range = ReadRange {
             topic: of.key.topic,
+            principal: of.principal,
             from: request.from,
             messages_max: request.messages_max,
             bytes_max: request.bytes_max.min(bytes_max),

@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex};
 use prometheus_client::metrics::gauge::Gauge;
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
+use trunkline_delivery::token::PrincipalTag;
+use trunkline_rpc::{Budget, Reservation};
 
 use crate::positions::SubscriptionKey;
 use crate::worker::commands::WorkerHandle;
@@ -30,6 +32,8 @@ pub(crate) enum Lookup {
 pub(crate) struct WorkerRegistry {
     slots: Mutex<FxHashMap<SubscriptionKey, Slot>>,
     slots_max: usize,
+    /// The slots by the principal whose call has acquired the subscription.
+    shares: Budget,
     count: watch::Sender<usize>,
     dispatched: Gauge,
 }
@@ -41,6 +45,8 @@ pub(crate) struct Claim {
     key: SubscriptionKey,
     /// Dropping it wakes the calls that wait for the acquisition.
     _ended: watch::Sender<()>,
+    /// Moves to the [`Registration`].
+    share: Option<Reservation>,
 }
 
 /// A worker's entry in the registry. Dropping it removes the entry, even if the worker panics.
@@ -48,6 +54,7 @@ pub(crate) struct Claim {
 pub(crate) struct Registration {
     registry: Arc<WorkerRegistry>,
     key: SubscriptionKey,
+    _share: Option<Reservation>,
 }
 
 /// The reason that a subscription cannot be claimed.
@@ -55,13 +62,20 @@ pub(crate) struct Registration {
 pub(crate) enum ClaimError {
     /// It is already claimed or dispatched.
     Taken,
-    /// The registry has reached `pop.subscriptions-max`.
+    /// The registry has reached `pop.subscriptions-max`, or the principal its share of that.
     Full,
 }
 
 impl WorkerRegistry {
     pub(crate) fn new(slots_max: usize, dispatched: Gauge) -> Arc<Self> {
-        Arc::new(Self { slots: Mutex::default(), slots_max, count: watch::Sender::new(0), dispatched })
+        let shares = Budget::new(slots_max);
+        Arc::new(Self {
+            slots: Mutex::default(),
+            slots_max,
+            shares,
+            count: watch::Sender::new(0),
+            dispatched,
+        })
     }
 
     pub(crate) fn find(&self, key: &SubscriptionKey) -> Lookup {
@@ -72,7 +86,11 @@ impl WorkerRegistry {
         }
     }
 
-    pub(crate) fn claim(self: &Arc<Self>, key: &SubscriptionKey) -> Result<Claim, ClaimError> {
+    pub(crate) fn claim(
+        self: &Arc<Self>,
+        key: &SubscriptionKey,
+        principal: Option<PrincipalTag>,
+    ) -> Result<Claim, ClaimError> {
         let mut slots = self.slots.lock().expect("the lock is not poisoned");
         if slots.contains_key(key) {
             return Err(ClaimError::Taken);
@@ -80,9 +98,11 @@ impl WorkerRegistry {
         if slots.len() >= self.slots_max {
             return Err(ClaimError::Full);
         }
+        let share =
+            principal.map(|tag| self.shares.try_reserve(tag.get(), 1).ok_or(ClaimError::Full)).transpose()?;
         let (ended, watched) = watch::channel(());
         slots.insert(key.clone(), Slot::Claimed(watched));
-        Ok(Claim { registry: self.clone(), key: key.clone(), _ended: ended })
+        Ok(Claim { registry: self.clone(), key: key.clone(), _ended: ended, share })
     }
 
     pub(crate) fn handles(&self) -> Vec<WorkerHandle> {
@@ -113,12 +133,12 @@ impl WorkerRegistry {
 
 impl Claim {
     /// Registers the worker after a successful acquisition.
-    pub(crate) fn register(self, handle: WorkerHandle) -> Registration {
+    pub(crate) fn register(mut self, handle: WorkerHandle) -> Registration {
         let mut slots = self.registry.slots.lock().expect("the lock is not poisoned");
         slots.insert(self.key.clone(), Slot::Dispatched(handle));
         self.registry.count.send_modify(|count| *count += 1);
         self.registry.dispatched.inc();
-        Registration { registry: self.registry.clone(), key: self.key.clone() }
+        Registration { registry: self.registry.clone(), key: self.key.clone(), _share: self.share.take() }
     }
 }
 
@@ -155,11 +175,14 @@ mod tests {
     #[test]
     fn panicking_worker_frees_its_slot() {
         let registry = WorkerRegistry::new(1, Gauge::default());
-        let claim = registry.claim(&key()).unwrap();
+        let claim = registry.claim(&key(), None).unwrap();
         let (handle, _inbox) = WorkerHandle::new();
         let registration = claim.register(handle);
         assert!(matches!(registry.find(&key()), Lookup::Dispatched(_)));
-        assert_eq!((registry.claim(&key()).err(), *registry.count().borrow()), (Some(ClaimError::Taken), 1));
+        assert_eq!(
+            (registry.claim(&key(), None).err(), *registry.count().borrow()),
+            (Some(ClaimError::Taken), 1)
+        );
         let panicked = catch_unwind(AssertUnwindSafe(move || {
             let _registration = registration;
             panic!("a broken invariant");
@@ -167,19 +190,34 @@ mod tests {
         assert!(panicked.is_err());
         assert!(matches!(registry.find(&key()), Lookup::Absent));
         assert_eq!(
-            (registry.claim(&key()).err(), *registry.count().borrow(), registry.dispatched.get()),
+            (registry.claim(&key(), None).err(), *registry.count().borrow(), registry.dispatched.get()),
             (None, 0, 0)
         );
     }
 
     #[test]
+    fn principal_leaves_slots_for_others() {
+        let registry = WorkerRegistry::new(20, Gauge::default());
+        let dispatch = |topic, principal| {
+            let key = SubscriptionKey { topic: TopicId(topic), ..key() };
+            let claim = registry.claim(&key, PrincipalTag::new(principal)).ok()?;
+            Some(claim.register(WorkerHandle::new().0))
+        };
+        let first: Vec<_> = (1..=20).filter_map(|topic| dispatch(topic, 1)).collect();
+        assert_eq!(first.len(), 15);
+        assert!(dispatch(21, 2).is_some());
+        drop(first);
+        assert!(dispatch(22, 1).is_some());
+    }
+
+    #[test]
     fn dropped_claim_frees_its_slot() {
         let registry = WorkerRegistry::new(1, Gauge::default());
-        let claim = registry.claim(&key()).unwrap();
+        let claim = registry.claim(&key(), None).unwrap();
         assert!(matches!(registry.find(&key()), Lookup::Claimed(_)));
         let other = SubscriptionKey { topic: TopicId(2), ..key() };
-        assert_eq!(registry.claim(&other).err(), Some(ClaimError::Full));
+        assert_eq!(registry.claim(&other, None).err(), Some(ClaimError::Full));
         drop(claim);
-        assert!(registry.claim(&other).is_ok());
+        assert!(registry.claim(&other, None).is_ok());
     }
 }

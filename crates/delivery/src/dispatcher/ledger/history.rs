@@ -20,7 +20,7 @@ pub(crate) struct DeliveryHistory {
     pub(crate) since: u32,
     /// The number of deliveries by this dispatcher.
     pub(crate) attempt: u32,
-    /// The time of the last delivery.
+    /// The time of the last delivery, from which the processing time counts. A throttled download moves it.
     pub(crate) delivered_at_ms: u64,
     /// Attempts that do not count as failures, for example because a lower message of the key was not acknowledged.
     excused: u32,

@@ -407,6 +407,11 @@ impl Outstanding {
         }
     }
 
+    /// See [`HeldMessages::restart`].
+    pub(crate) fn restart_deadlines(&mut self, id: MessageId, held_ms: Range<u64>) {
+        self.delivered.restart(id, held_ms);
+    }
+
     /// Returns whether the client that received `attempt` holds the message.
     ///
     /// If its deadline has passed, the last client gets the message back until `due_ms`. That fails if it has

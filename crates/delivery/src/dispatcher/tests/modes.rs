@@ -48,6 +48,25 @@ fn explicit_pop_acknowledges_nothing() {
 }
 
 #[test]
+fn throttled_download_restarts_the_deadlines_of_its_client() {
+    let policy =
+        Policy { ack_mode: AckMode::Explicit, processing_time_max_ms: 60_000, ..ownership(1, &[]).policy };
+    let mut harness = Harness::with(Ownership { policy, ..ownership(1, &[]) }, 3);
+    let held = [harness.pop(named("a"), &[], 1), harness.pop(named("a"), &[], 1)].map(|batch| batch[0].token);
+    harness.pop(named("b"), &[], 1);
+    for _ in 0..50 {
+        harness.step(Event::Throttled { token: held[1].into() });
+        harness.advance(2_000);
+    }
+    assert_eq!(
+        ids(&harness.pop(named("c"), &[], 9)),
+        [(3, 2)],
+        "only the other client's deadline has passed"
+    );
+    assert_eq!(harness.extend(&held, 30_000), Ok(()), "the processing time has restarted too");
+}
+
+#[test]
 fn nack_redelivers_after_delay() {
     let retry = Retry { min_ms: 1_000, max_ms: 3_000 };
     let policy = Policy { ack_mode: AckMode::Explicit, retry, ..ownership(1, &[]).policy };

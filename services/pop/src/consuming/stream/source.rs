@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
-use trunkline_delivery::token::Token;
+use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_rpc::{Caller, ResponseMeter};
 use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
@@ -42,7 +42,13 @@ pub(super) enum MessageSource {
     },
     /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
     /// message ID, or 0 for the earliest retained message.
-    Topic { reader: Arc<ReadHandler>, name: TopicName, id: u64, from: MessageId },
+    Topic {
+        reader: Arc<ReadHandler>,
+        principal: Option<PrincipalTag>,
+        name: TopicName,
+        id: u64,
+        from: MessageId,
+    },
 }
 
 /// The result of one pop or read.
@@ -69,7 +75,8 @@ impl MessageSource {
                 return Err(invalid("start.key_shard", "has no meaning without a consumer"));
             }
             let from = validate::message_id("start.from", start.from)?;
-            return Ok(Self::Topic { reader: reader.clone(), name: topic, id: start.topic_id, from });
+            let (reader, principal) = (reader.clone(), caller.principal_tag());
+            return Ok(Self::Topic { reader, principal, name: topic, id: start.topic_id, from });
         }
         if start.from > 0 || start.topic_id > 0 {
             let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
@@ -178,7 +185,7 @@ impl MessageSource {
                     Ok(SourceBatch { response, next: None })
                 })
             }
-            Self::Topic { reader, name, id, from } => {
+            Self::Topic { reader, principal, name, id, from } => {
                 let request = v1::ReadRequest {
                     topic: name.as_str().to_owned(),
                     topic_id: *id,
@@ -188,8 +195,8 @@ impl MessageSource {
                     wait,
                     from_time: None,
                 };
-                let reader = reader.clone();
-                Box::pin(async move { read(&reader, &request, meter.as_deref()).await })
+                let (reader, principal) = (reader.clone(), *principal);
+                Box::pin(async move { read(&reader, &request, principal, meter.as_deref()).await })
             }
         }
     }
@@ -198,9 +205,10 @@ impl MessageSource {
 async fn read(
     reader: &ReadHandler,
     request: &v1::ReadRequest,
+    principal: Option<PrincipalTag>,
     meter: Option<&dyn ResponseMeter>,
 ) -> Result<SourceBatch, PopError> {
-    let read = reader.read(request, Instant::now() + CALL_TIMEOUT).await?;
+    let read = reader.read(request, principal, Instant::now() + CALL_TIMEOUT).await?;
     if is_full(meter) {
         return Err(PopError::ConnectionFull);
     }

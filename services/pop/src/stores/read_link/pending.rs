@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::oneshot;
 use trunkline_api::{Status, status};
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::TopicId;
 use trunkline_types::limits::{READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
@@ -26,6 +27,7 @@ pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ReadParams {
     pub(crate) topic: TopicId,
+    pub(crate) principal: Option<PrincipalTag>,
     /// The first message ID to read.
     pub(crate) from: u64,
     /// A shared response may have more messages than this.
@@ -60,8 +62,8 @@ struct PendingRead {
     _slot: Reservation,
 }
 
-/// Limits the reads of each topic. Reads that wait for a message are counted separately, so that they cannot block the
-/// reads of existing messages.
+/// Limits the reads of each principal or, without one, of each topic. Reads that wait for a message are counted
+/// separately, so that they cannot block the reads of existing messages.
 #[derive(Debug)]
 struct Slots {
     waiting: Budget,
@@ -109,7 +111,7 @@ impl PendingReads {
         (window || !self.unsent.is_empty() || !self.abandoned.is_empty(), window || self.urgent)
     }
 
-    /// Adds a read. A long poll joins an existing one for the same message. Rejects the read if its topic has
+    /// Adds a read. A long poll joins an existing one for the same message. Rejects the read if its owner has
     /// too many in flight.
     pub(super) fn add(&mut self, QueuedRead { params, caller }: QueuedRead) {
         if caller.is_closed() {
@@ -122,9 +124,11 @@ impl PendingReads {
             return shared.callers.push(caller);
         }
         let slots = if params.long_poll { &self.slots.waiting } else { &self.slots.immediate };
-        let Some(_slot) = slots.try_reserve(params.topic.0, 1) else {
-            let _ = caller
-                .send(Err(error::PopError::Overloaded("too many reads of this topic are in flight").into()));
+        let Some(_slot) = slots.try_reserve(params.principal.map_or(params.topic.0, u64::from), 1) else {
+            let _ = caller.send(Err(error::PopError::Overloaded(
+                "too many reads of this principal or topic are in flight",
+            )
+            .into()));
             return;
         };
         self.last_tag += 1;
@@ -245,6 +249,7 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
         tag,
         read: Some(read),
         wait: params.long_poll,
+        principal_tag: params.principal.map_or(0, u64::from),
         traceparent: params.traceparent.clone().unwrap_or_default(),
     }
 }
@@ -258,8 +263,15 @@ mod tests {
     fn read(from: u64, long_poll: bool) -> (QueuedRead, oneshot::Receiver<SharedReadResult>) {
         let (caller, result) = oneshot::channel();
         let topic = TopicId::new(1, Bucket(1));
-        let params =
-            ReadParams { topic, from, messages_max: 10, bytes_max: 100, long_poll, traceparent: None };
+        let params = ReadParams {
+            topic,
+            principal: None,
+            from,
+            messages_max: 10,
+            bytes_max: 100,
+            long_poll,
+            traceparent: None,
+        };
         (QueuedRead { params, caller }, result)
     }
 
@@ -325,6 +337,20 @@ mod tests {
         let (mut other, result) = read(1, true);
         other.params.topic = TopicId::new(2, Bucket(1));
         assert!(!is_rejected((other, result)));
+    }
+
+    #[test]
+    fn principal_has_one_share_for_all_its_topics() {
+        let mut pending = PendingReads::default();
+        let mut is_accepted = |principal, topic| {
+            let (mut read, mut result) = read(1, true);
+            (read.params.principal, read.params.topic) = (PrincipalTag::new(principal), TopicId(topic));
+            pending.add(read);
+            result.try_recv().is_err()
+        };
+        assert_eq!((1..=80_000).filter(|topic| is_accepted(1, *topic)).count(), 75_000);
+        assert!(is_accepted(2, 90_000));
+        assert_eq!(pending.next_message().reads[0].principal_tag, 1);
     }
 
     #[test]
