@@ -1,6 +1,6 @@
 //! A cache of the settings of topics or subscriptions, which saves a lookup for each call on messages.
 
-use std::num::NonZeroUsize;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,16 +16,19 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(5);
 /// How long a call waits for a lookup before it uses the expired entry.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// An entry takes less than 1 KiB.
-const ENTRIES_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
+const ENTRIES_MAX: usize = 65_536;
 
-/// Values by name. Each principal has its own entries, because a lookup also checks its permissions.
+/// Values by name. Each principal has its own entries, because a lookup also checks its permissions. A full cache
+/// evicts from the principal that has the most.
 #[derive(Debug)]
 pub(crate) struct Cache<V>(Mutex<State<V>>);
 
 #[derive(Debug)]
 struct State<V> {
-    /// The entries by principal and name.
-    entries: LruCache<(String, String), Entry<V>>,
+    /// The entries by principal and name. No principal is listed without an entry.
+    entries: BTreeMap<String, LruCache<String, Entry<V>>>,
+    /// The number of entries.
+    len: usize,
     /// Entries of an earlier epoch have expired.
     epoch: u64,
 }
@@ -39,7 +42,7 @@ struct Entry<V> {
 
 impl<V: Clone> Cache<V> {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(State { entries: LruCache::sparse(ENTRIES_MAX), epoch: 0 }))
+        Self(Mutex::new(State { entries: BTreeMap::new(), len: 0, epoch: 0 }))
     }
 
     /// Returns the cached value, or the result of `lookup` if there is none or it has expired. An expired value stays in
@@ -50,10 +53,11 @@ impl<V: Clone> Cache<V> {
         name: &str,
         lookup: impl Future<Output = Result<V, Status>>,
     ) -> Result<V, Status> {
-        let key = key(caller, name);
+        let principal = caller.authentication.to_string();
         let (cached, epoch) = {
             let mut state = self.state();
-            (state.entries.get(&key).cloned(), state.epoch)
+            let cached = state.entries.get_mut(&principal).and_then(|own| own.get(name).cloned());
+            (cached, state.epoch)
         };
         let result = match cached {
             Some(entry) if entry.epoch == epoch && entry.expires_at > Instant::now() => {
@@ -68,16 +72,17 @@ impl<V: Clone> Cache<V> {
         let expires_at = Instant::now() + TIME_TO_LIVE;
         match &result {
             Ok(value) => {
-                drop(self.state().entries.put(key, Entry { value: value.clone(), epoch, expires_at }))
+                self.state().insert(principal, name, Entry { value: value.clone(), epoch, expires_at })
             }
-            Err(_) => drop(self.state().entries.pop(&key)),
+            Err(_) => self.state().remove(&principal, name),
         }
         result
     }
 
     /// Makes one entry expire.
     pub(crate) fn expire(&self, caller: &Caller, name: &str) {
-        if let Some(entry) = self.state().entries.peek_mut(&key(caller, name)) {
+        let principal = caller.authentication.to_string();
+        if let Some(entry) = self.state().entries.get_mut(&principal).and_then(|own| own.peek_mut(name)) {
             entry.expires_at = Instant::now();
         }
     }
@@ -92,8 +97,26 @@ impl<V: Clone> Cache<V> {
     }
 }
 
-fn key(caller: &Caller, name: &str) -> (String, String) {
-    (caller.authentication.to_string(), name.to_owned())
+impl<V> State<V> {
+    fn insert(&mut self, principal: String, name: &str, entry: Entry<V>) {
+        let own = self.entries.entry(principal).or_insert_with(LruCache::unbounded);
+        self.len += usize::from(own.put(name.to_owned(), entry).is_none());
+        if self.len > ENTRIES_MAX {
+            let largest = self.entries.iter().max_by_key(|(_, own)| own.len());
+            let oldest =
+                largest.and_then(|(principal, own)| Some((principal.clone(), own.peek_lru()?.0.clone())));
+            let (principal, name) = oldest.expect("a full cache has entries");
+            self.remove(&principal, &name);
+        }
+    }
+
+    fn remove(&mut self, principal: &str, name: &str) {
+        let Some(own) = self.entries.get_mut(principal) else { return };
+        self.len -= usize::from(own.pop(name).is_some());
+        if own.is_empty() {
+            self.entries.remove(principal);
+        }
+    }
 }
 
 #[cfg(test)]
@@ -119,6 +142,17 @@ mod tests {
         cache.expire_all();
         assert!(get(Err(Status::not_found(""))).await.is_err());
         assert!(get(Err(Status::unavailable(""))).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_caller_cannot_evict_the_entries_of_another() {
+        let (cache, greedy) = (Cache::new(), Caller::new(Authentication::Node("greedy".into())));
+        cache.get(&Caller::UNRESTRICTED, "name", ready(Ok(1))).await.unwrap();
+        for number in 0..ENTRIES_MAX {
+            cache.get(&greedy, &number.to_string(), ready(Ok(1))).await.unwrap();
+        }
+        assert_eq!(cache.get(&Caller::UNRESTRICTED, "name", ready(Ok(2))).await.unwrap(), 1);
+        assert_eq!(cache.get(&greedy, "0", ready(Ok(2))).await.unwrap(), 2);
     }
 
     #[tokio::test]

@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use trunkline_api::cause::Cause;
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message, Status};
-use trunkline_rpc::{CallContext, Process, Receiver, Router};
+use trunkline_rpc::{Backoff, CallContext, Caller, Process, Receiver, Router};
 use trunkline_types::limits::PAGE_SIZE_MAX;
+
+/// Added to the retry delay of a quota. Its jitter gives each of the calls that wait a chance to be first.
+const QUOTA_JITTER: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(25));
 
 /// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.
 const FIELDS: [(&str, &str); 13] = [
@@ -40,8 +43,36 @@ impl Native {
         Self { router, process }
     }
 
-    /// Makes a unary call as the caller of `context`, and until its deadline.
-    pub(crate) async fn call<Q: 'static, A: 'static>(
+    /// Makes a unary call as the caller of `context`, and until its deadline. Waits for a rate quota for up to half of
+    /// that time, because Google's clients retry few calls after `RESOURCE_EXHAUSTED`.
+    pub(crate) async fn call<Q: Clone + 'static, A: 'static>(
+        &self,
+        context: &CallContext,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        let until = halfway(context);
+        loop {
+            match self.call_once(context, method, request.clone()).await {
+                Err(error) if self.wait_for_quota(&error, until).await => {}
+                result => return result,
+            }
+        }
+    }
+
+    /// If `error` is a quota that will admit the call before `until`, waits for it and returns true.
+    pub(crate) async fn wait_for_quota(&self, error: &Status, until: Instant) -> bool {
+        let Some(delay) = status::throttle_delay(error) else { return false };
+        let delay = delay + QUOTA_JITTER.delay(0, &self.process);
+        let is_in_time = delay < until.saturating_duration_since(Instant::now());
+        if is_in_time {
+            sleep(delay).await;
+        }
+        is_in_time
+    }
+
+    /// Like [`Self::call`], without waiting for a quota.
+    pub(crate) async fn call_once<Q: 'static, A: 'static>(
         &self,
         context: &CallContext,
         method: Unary<Q, A>,
@@ -63,6 +94,17 @@ impl Native {
 /// Returns `context` with a deadline that is at most `timeout` away.
 pub(crate) fn within(context: &CallContext, timeout: Duration) -> CallContext {
     CallContext { deadline: context.deadline.min(Instant::now() + timeout), ..context.clone() }
+}
+
+/// Returns the time at which half of the call's remaining time will have passed.
+pub(crate) fn halfway(context: &CallContext) -> Instant {
+    let now = Instant::now();
+    now + context.deadline.saturating_duration_since(now) / 2
+}
+
+/// Returns `context` for the calls that complete an admitted request. See [`Caller::is_admitted`].
+pub(crate) fn admitted(context: &CallContext) -> CallContext {
+    CallContext { caller: Caller { is_admitted: true, ..context.caller.clone() }, ..context.clone() }
 }
 
 /// Converts a native error to the code and the field names that Google's clients expect.

@@ -11,7 +11,7 @@ use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
 };
 
-use crate::native::translate;
+use crate::native::{admitted, halfway, translate};
 use crate::topics::Topics;
 
 /// Serves `Publish`.
@@ -26,6 +26,8 @@ impl Publisher {
     }
 
     /// Pushes the messages in order. If one is invalid, none is stored. After other errors, the first ones may be stored.
+    ///
+    /// A quota applies only to the first part, because the client would repeat that part if a later one were rejected.
     pub(crate) async fn publish(
         &self,
         context: CallContext,
@@ -50,15 +52,21 @@ impl Publisher {
             ack_level: level.into(),
             require_topic: true,
         };
-        let mut message_ids = self.push(&context, request(parts.next().unwrap_or_default())).await?;
+        let (first, until) = (request(parts.next().unwrap_or_default()), halfway(&context));
+        let mut message_ids = loop {
+            match self.push(&context, first.clone()).await {
+                Err(error) if self.topics.native.wait_for_quota(&error, until).await => {}
+                result => break result?,
+            }
+        };
         for part in parts {
-            let pushed = self.push_patiently(&context, request(part)).await;
+            let pushed = self.push_patiently(&admitted(&context), request(part)).await;
             message_ids.extend(pushed.map_err(|error| status::maybe_stored(&error))?);
         }
         Ok(pubsub::PublishResponse { message_ids })
     }
 
-    /// Like [`Self::push`], but waits while a quota or an overload rejects the request. The client's own retry would
+    /// Like [`Self::push`], but waits while an overload rejects the request. The client's own retry would
     /// repeat the earlier parts, and might never get further.
     async fn push_patiently(
         &self,
@@ -83,7 +91,7 @@ impl Publisher {
     async fn push(&self, context: &CallContext, request: v1::PushRequest) -> Result<Vec<String>, Status> {
         let results = match &request.messages[..] {
             [message] if is_large(message) => vec![self.push_large(context, request).await?],
-            _ => self.topics.native.call(context, push_service::PUSH, request).await?.results,
+            _ => self.topics.native.call_once(context, push_service::PUSH, request).await?.results,
         };
         let errors = || results.iter().map(|result| result.error.as_ref().map(status::from_message));
         if let Some(error) = errors().flatten().next().map(translate) {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{self, pop_service};
@@ -25,7 +25,7 @@ use trunkline_types::limits::{
 };
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
-use crate::native::{is_permanent, seconds, translate, within};
+use crate::native::{admitted, is_permanent, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
 /// The longest time for which a `Pull` waits for a message.
@@ -73,24 +73,14 @@ impl Puller {
         let max_messages = max_messages.ok_or_else(|| invalid("max_messages", "must be at least 1"))?;
         let name = &request.subscription;
         let mut binding = self.subscriptions.bind(&context, name).await?;
-        let pop = |binding: &Binding| {
-            // Some frameworks fail after a few calls that reach their deadlines.
-            let wait = (context.deadline.saturating_duration_since(Instant::now()) * 3 / 4).min(WAIT_MAX);
-            let pop = v1::PopRequest {
-                topic: binding.topic.clone(),
-                consumer: binding.consumer.clone(),
-                max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
-                wait: wait.try_into().ok().filter(|_| !request.return_immediately),
-                delivery: Some(v1::DeliveryOptions { count_large_payloads: true, ..Default::default() }),
-                ..Default::default()
-            };
-            self.subscriptions.native.call(&context, pop_service::POP, pop)
-        };
+        // Some frameworks fail after a few calls that reach their deadlines.
+        let wait = (context.deadline.saturating_duration_since(Instant::now()) * 3 / 4).min(WAIT_MAX);
+        let until = Instant::now() + if request.return_immediately { Duration::ZERO } else { wait };
         let is_unsubscribed = |error: &Status| Cause::of(error) == Cause::NotSubscribed;
-        let mut result = pop(&binding).await;
+        let mut result = self.pop(&context, &binding, max_messages, until).await;
         if result.as_ref().is_err_and(is_unsubscribed) {
             binding = self.subscriptions.bind_again(&context, name).await?;
-            result = pop(&binding).await;
+            result = self.pop(&context, &binding, max_messages, until).await;
         }
         let response =
             result.map_err(|error| if is_unsubscribed(&error) { not_found(name) } else { error })?;
@@ -98,6 +88,36 @@ impl Puller {
         let (received_messages, _) =
             self.receive(&context, &binding, response.deliveries, response.expired).await?;
         Ok(pubsub::PullResponse { received_messages })
+    }
+
+    /// Waits up to `until` for messages. While a rate quota admits none, the response is empty, because Google's clients do
+    /// not retry a `Pull` after `RESOURCE_EXHAUSTED`.
+    async fn pop(
+        &self,
+        context: &CallContext,
+        binding: &Binding,
+        max_messages: u32,
+        until: Instant,
+    ) -> Result<v1::PopResponse, Status> {
+        let native = &self.subscriptions.native;
+        loop {
+            let pop = v1::PopRequest {
+                topic: binding.topic.clone(),
+                consumer: binding.consumer.clone(),
+                max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
+                wait: until.saturating_duration_since(Instant::now()).try_into().ok(),
+                delivery: Some(v1::DeliveryOptions { count_large_payloads: true, ..Default::default() }),
+                ..Default::default()
+            };
+            let error = match native.call_once(context, pop_service::POP, pop).await {
+                Err(error) if status::throttle_delay(&error).is_some() => error,
+                result => return result,
+            };
+            if !native.wait_for_quota(&error, until).await {
+                sleep_until(until).await;
+                return Ok(v1::PopResponse::default());
+            }
+        }
     }
 
     /// Serves a stream. Google's clients open a new stream only after `UNAVAILABLE`, and stop for good after most other
@@ -199,6 +219,9 @@ impl Puller {
     }
 
     /// Replaces each reference to a large payload by that payload, unless it is too large for this API.
+    ///
+    /// The rate quota has admitted these deliveries, and their ack deadlines are running. Their payloads therefore delay
+    /// only the principal's next response.
     async fn fetch_all(
         &self,
         context: &CallContext,
@@ -216,9 +239,9 @@ impl Puller {
         }
         // The rest of the call's time is for releasing the deliveries.
         let time_left = context.deadline.saturating_duration_since(Instant::now());
-        let context = &within(context, (time_left * 9 / 10).min(DEADLINE_MAX));
+        let context = &within(&admitted(context), (time_left * 9 / 10).min(DEADLINE_MAX));
         let fetch_all = async {
-            let owner = context.caller.principal().map_or(0, |principal| principal.tag().get());
+            let owner = context.caller.principal_tag().map_or(0, u64::from);
             let reservation = self.fetched.reserve(owner, large.iter().map(|(bytes, _)| bytes).sum()).await;
             for (bytes, received) in large {
                 let payload = loop {

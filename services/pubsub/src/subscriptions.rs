@@ -17,7 +17,9 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, PEER_NUMBER_MAX};
 
 use crate::cache::Cache;
 use crate::names::{self, Names};
-use crate::native::{Native, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within};
+use crate::native::{
+    Native, admitted, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within,
+};
 
 const LABEL_PREFIX: &str = "pubsub/";
 const EXACTLY_ONCE_LABEL: &str = "pubsub/enable-exactly-once-delivery";
@@ -145,7 +147,7 @@ impl Subscriptions {
         if page.subscriptions.is_empty() {
             // A pop server has no `GetTopic`, so a read beyond the last message checks that the topic exists.
             let read = v1::ReadRequest { topic, from: PEER_NUMBER_MAX, ..Default::default() };
-            let error = self.native.call(&context, pop_service::READ, read).await.err();
+            let error = self.native.call(&admitted(&context), pop_service::READ, read).await.err();
             error.filter(|error| error.code() == Code::NotFound).map_or(Ok(()), Err)?;
         }
         let names =
