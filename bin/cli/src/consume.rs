@@ -128,7 +128,8 @@ async fn print(
     delivery: &Delivery,
 ) -> Result<(), Failure> {
     let json = args.connection.json;
-    let message = messages::with_whole_payload(client, &args.topic, delivery.received(), !json).await?;
+    let fetch = client.fetch(&args.topic, delivery.id()).for_delivery(&args.consumer, delivery.token());
+    let message = messages::with_whole_payload(fetch, delivery.received(), !json).await?;
     messages::print(context, json, &args.topic, &message, Some(delivery.attempt()))?;
     Ok(context.stdout.flush()?)
 }

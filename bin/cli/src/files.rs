@@ -12,7 +12,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use trunkline_client::api::ReceivedMessage;
 use trunkline_client::status::{reason, reason_of};
-use trunkline_client::{Client, PayloadSource};
+use trunkline_client::{Client, Fetch, PayloadSource};
 
 use crate::failure::Failure;
 
@@ -47,45 +47,38 @@ impl PayloadSource for FileSource {
     }
 }
 
-/// Writes a message's payload to `path` and returns its size. A regular file appears only once it is
-/// complete.
-pub(crate) async fn save(
-    client: &Client,
-    topic: &str,
-    received: &ReceivedMessage,
-    path: &Path,
-) -> Result<u64, Failure> {
-    if received.large.is_some() {
-        return fetch(client, topic, received.message_id, path).await;
-    }
+/// Writes a message's payload to `path` and returns its size. Downloads a large payload with `fetch`. A regular file
+/// appears only once it is complete.
+pub(crate) async fn save(fetch: Fetch, received: &ReceivedMessage, path: &Path) -> Result<u64, Failure> {
+    let output = Output::create(path).map_err(|error| file_error(path, &error))?;
     let payload = received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default();
-    let to_failure = |error| file_error(path, &error);
-    let mut output = Output::create(path).map_err(to_failure)?;
-    output.file.write_all(&payload).and_then(|()| output.finish()).map_err(to_failure)?;
-    Ok(payload.len() as u64)
+    write(output, payload, received.large.map(|_| fetch)).await
 }
 
 /// Like [`save`], but downloads the payload of the message with this ID.
 pub(crate) async fn fetch(client: &Client, topic: &str, id: u64, path: &Path) -> Result<u64, Failure> {
-    let to_failure = |error| file_error(path, &error);
-    let mut output = Output::create(path).map_err(to_failure)?;
-    let (mut fetch, mut bytes) = (client.fetch(topic, id), 0);
-    let mut write = |chunk: Bytes| {
-        bytes += chunk.len() as u64;
-        output.file.write_all(&chunk).map_err(to_failure)
-    };
-    loop {
-        match fetch.next().await {
-            Ok(Some(chunk)) => write(chunk)?,
-            Ok(None) => break,
-            Err(error) if reason_of(&error).as_deref() == Some(reason::NOT_LARGE) => {
-                write(read_inline(client, topic, id).await?)?;
-                break;
-            }
-            Err(error) => return Err(error.into()),
+    let output = Output::create(path).map_err(|error| file_error(path, &error))?;
+    let mut fetch = client.fetch(topic, id);
+    match fetch.next().await {
+        Err(error) if reason_of(&error).as_deref() == Some(reason::NOT_LARGE) => {
+            write(output, read_inline(client, topic, id).await?, None).await
         }
+        first => write(output, first?.unwrap_or_default(), Some(fetch)).await,
     }
-    output.finish().map_err(to_failure)?;
+}
+
+/// Writes `first` and then the remaining chunks of `rest`, and returns their size.
+async fn write(mut output: Output<'_>, first: Bytes, mut rest: Option<Fetch>) -> Result<u64, Failure> {
+    let (path, mut next, mut bytes) = (output.path, Some(first), 0);
+    while let Some(chunk) = next {
+        output.file.write_all(&chunk).map_err(|error| file_error(path, &error))?;
+        bytes += chunk.len() as u64;
+        next = match &mut rest {
+            Some(fetch) => fetch.next().await?,
+            None => None,
+        };
+    }
+    output.finish().map_err(|error| file_error(path, &error))?;
     Ok(bytes)
 }
 

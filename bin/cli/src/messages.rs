@@ -11,7 +11,7 @@ use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use trunkline_client::api::{ExpiredRange, Message, Provenance, ProvenanceKind, ReceivedMessage};
-use trunkline_client::{Client, Status};
+use trunkline_client::{Fetch, Status};
 
 use crate::context::Context;
 use crate::output;
@@ -144,16 +144,15 @@ fn redrive(received: &ReceivedMessage) -> Option<&Provenance> {
 
 /// Returns the message in a form of which the whole payload is printed, because a command is about to acknowledge it.
 ///
-/// Downloads a payload above 1 MiB. If the output `is_text`, encodes a binary payload as `base64:…`.
-pub(crate) async fn with_whole_payload<'a>(
-    client: &Client,
-    topic: &str,
-    received: &'a ReceivedMessage,
+/// Downloads a payload above 1 MiB with `fetch`. If the output `is_text`, encodes a binary payload as `base64:…`.
+pub(crate) async fn with_whole_payload(
+    fetch: Fetch,
+    received: &ReceivedMessage,
     is_text: bool,
-) -> Result<Cow<'a, ReceivedMessage>, Status> {
+) -> Result<Cow<'_, ReceivedMessage>, Status> {
     let mut whole = Cow::Borrowed(received);
     if received.large.is_some() {
-        let payload = client.fetch(topic, received.message_id).all().await?;
+        let payload = fetch.all().await?;
         whole.to_mut().message.get_or_insert_default().payload = payload;
         whole.to_mut().large = None;
     }

@@ -156,14 +156,16 @@ async fn print(
     }
     for delivery in &response.deliveries {
         let (message, attempt) = (delivery.message.clone().unwrap_or_default(), Some(delivery.attempt));
+        let fetch =
+            client.fetch(topic, message.message_id).for_delivery(&args.consumer, delivery.token.clone());
         if let Some(path) = &args.output {
-            files::save(client, topic, &message, path).await?;
+            files::save(fetch, &message, path).await?;
             messages::print(context, json, topic, &message, attempt)?;
         } else if args.raw {
-            let whole = messages::with_whole_payload(client, topic, &message, false).await?;
+            let whole = messages::with_whole_payload(fetch, &message, false).await?;
             messages::print_raw(context, &whole)?;
         } else {
-            let whole = messages::with_whole_payload(client, topic, &message, !json).await?;
+            let whole = messages::with_whole_payload(fetch, &message, !json).await?;
             messages::print(context, json, topic, &whole, attempt)?;
         }
         context.stdout.flush()?;

@@ -4,10 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
-use trunkline_api::status::{reason, reason_of, unavailable};
+use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
@@ -22,6 +22,8 @@ use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 /// The time that an idempotent attempt may take, in addition to its long-poll wait, before the client tries
 /// another endpoint. Applies only if there is another endpoint.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest wait before a call that a quota has rejected is repeated. The quota may have been raised by then.
+const QUOTA_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A client of one Trunkline cluster. It sends each call to the nearest healthy datacenter, and retries or
 /// fails over when that is safe.
@@ -164,9 +166,10 @@ impl Client {
         &self,
         method: Unary<Q, A>,
         request: &Q,
-        params: CallParams,
+        mut params: CallParams,
     ) -> Result<A, Status> {
         self.inner.deposit();
+        let time_limit = params.deadline.saturating_duration_since(Instant::now());
         let mut attempts = self.new_attempt_counts();
         let mut server_error = None;
         loop {
@@ -175,6 +178,10 @@ impl Client {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+            if self.wait_for_quota(&error).await {
+                params.deadline = Instant::now() + time_limit;
+                continue;
+            }
             attempts[endpoint] += 1;
             let decision = retry_decision(params.kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {
@@ -219,10 +226,24 @@ impl Client {
         self.pinned_endpoint.map_or_else(|| (0..attempts.len()).all(has_only_failed), has_only_failed)
     }
 
-    /// Returns whether `error` reports a quota whose retry `delay` exceeds the deadline of a call. Streams, which have no
-    /// deadline, then return the error instead of waiting.
+    /// If `error` is a quota that passes with time, sleeps and returns true. See [`Options::wait_for_quota`].
+    ///
+    /// The caller must then repeat its attempt with a new deadline, and without counting a failure. The attempt thus goes
+    /// to the same endpoint, where it cannot overtake earlier pushes.
+    pub(crate) async fn wait_for_quota(&self, error: &Status) -> bool {
+        let Some(delay) = throttle_delay(error).filter(|_| self.inner.options.wait_for_quota) else {
+            return false;
+        };
+        sleep(delay.min(QUOTA_WAIT_MAX) + self.inner.backoff(1) / 2).await;
+        true
+    }
+
+    /// Returns whether `error` reports a quota that does not pass with time, and whose retry `delay` exceeds the deadline
+    /// of a call. Streams, which have no deadline, then return the error instead of waiting.
     pub(crate) fn is_lasting_quota(&self, error: &Status, delay: Duration) -> bool {
-        delay >= self.inner.options.deadline && reason_of(error).as_deref() == Some(reason::QUOTA_EXCEEDED)
+        delay >= self.inner.options.deadline
+            && reason_of(error).as_deref() == Some(reason::QUOTA_EXCEEDED)
+            && throttle_delay(error).is_none()
     }
 
     /// Sleeps for the backoff and returns true if the call should be retried. Returns false if the error is

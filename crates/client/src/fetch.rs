@@ -23,6 +23,8 @@ pub struct Fetch {
     topic: String,
     message_id: u64,
     waiting: bool,
+    /// The consumer name and the token of the message's delivery. Both are empty if there is none.
+    delivery: (String, Bytes),
     next_chunk: u32,
     received_bytes: u64,
     running_checksum: Checksum,
@@ -45,12 +47,15 @@ impl std::fmt::Debug for Fetch {
 impl Client {
     /// Prepares to download the payload of a large message. Consumers receive such a message without its payload,
     /// and use this method to get it. No request is sent until the first chunk is requested.
+    ///
+    /// A rate quota slows the download down. For a message of a subscription, also call [`Fetch::for_delivery`].
     pub fn fetch(&self, topic: &str, message_id: u64) -> Fetch {
         Fetch {
             client: self.clone(),
             topic: topic.to_owned(),
             message_id,
             waiting: false,
+            delivery: (String::new(), Bytes::new()),
             next_chunk: 0,
             received_bytes: 0,
             running_checksum: Checksum::default(),
@@ -68,6 +73,13 @@ impl Fetch {
     #[must_use]
     pub fn waiting(self, waiting: bool) -> Self {
         Self { waiting, ..self }
+    }
+
+    /// Names the delivery of the message, by its subscription's `consumer` name and its `token`. The time for which the
+    /// download waits for a rate quota then does not count toward the ack deadlines of the client that holds it.
+    #[must_use]
+    pub fn for_delivery(self, consumer: &str, token: Bytes) -> Self {
+        Self { delivery: (consumer.to_owned(), token), ..self }
     }
 
     /// Returns the next chunk, or `None` once all chunks have arrived and the whole payload matches its
@@ -141,6 +153,17 @@ impl Fetch {
             Err(_) => return Err((endpoint, Status::unavailable("timed out waiting for a chunk"))),
         };
         self.source = Some((endpoint, receiver));
+        if response.payload.is_none() && response.data.is_empty() {
+            // The download waits for a rate quota.
+            if self.client.inner.options.wait_for_quota {
+                self.deadline = self.client.deadline(Duration::ZERO);
+            } else if Instant::now() >= self.deadline {
+                return Err((
+                    endpoint,
+                    Status::resource_exhausted("the principal's rate quota delays the download"),
+                ));
+            }
+        }
         if let Some(payload) = response.payload {
             if self.payload.as_ref().is_some_and(|before| *before != payload) {
                 return Err((endpoint, Status::data_loss("the payload's size or checksum changed")));
@@ -173,8 +196,10 @@ impl Fetch {
         let opened = opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")));
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
+        let (consumer, token) = self.delivery.clone();
+        let request = FetchRequest { topic, message_id, first_chunk, consumer, token, waiting: self.waiting };
         // If sending fails, the receiver reports the reason.
-        let _ = sender.send(&FetchRequest { topic, message_id, first_chunk, waiting: self.waiting }).await;
+        let _ = sender.send(&request).await;
         Ok((endpoint, receiver))
     }
 }

@@ -19,6 +19,9 @@ pub struct Options {
     /// If true, calls and streams fail without further retries if every endpoint refuses connections and none has
     /// ever responded. This suits interactive tools. Defaults to false.
     pub fail_without_server: bool,
+    /// If true, the default, a call that exceeds the principal's quota on a rate or on open streams waits for as long as
+    /// necessary, and [`Options::deadline`] starts again after each wait. If false, it waits only within the deadline.
+    pub wait_for_quota: bool,
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
@@ -36,6 +39,7 @@ impl Default for Options {
             ping_interval: Duration::from_secs(3),
             prefer_configured_order: false,
             fail_without_server: false,
+            wait_for_quota: true,
             producers: true,
             inline_bytes_max: PAYLOAD_INLINE_BYTES_MAX as u64,
             chunk_bytes: PAYLOAD_CHUNK_BYTES,
@@ -58,8 +62,8 @@ pub struct StreamOptions {
     /// to 4,096.
     pub window: usize,
     /// Whether to continue on a new stream if the stream fails. Messages without a result are then sent
-    /// again; those without a producer ID only if they were certainly not stored. A stream that exceeds the
-    /// principal's rate quota then continues at the quota's rate.
+    /// again; those without a producer ID only if they were certainly not stored. A rate quota only
+    /// pauses a stream, so it does not need this option.
     ///
     /// A stream also fails when its token expires. With this option, it continues if the token file has a newer token.
     ///

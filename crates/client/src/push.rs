@@ -95,7 +95,9 @@ impl Client {
         };
         let mut response = self.call_push(&request, params).await;
         if self.clear_keys_on_producer_limit(&mut request, &response) {
-            response = self.call_push(&request, CallParams { kind: RetrySafety::Push, ..params }).await;
+            let deadline = self.deadline(Duration::ZERO);
+            response =
+                self.call_push(&request, CallParams { kind: RetrySafety::Push, deadline, ..params }).await;
         }
         let failed = |result: &PushResult| result.error.is_some();
         if response.as_ref().map_or(true, |results| results.iter().any(failed)) {
@@ -126,7 +128,11 @@ impl Client {
     }
 
     /// Sends a push request, and retries it for as long as it fails as a whole and a retry is safe.
-    async fn call_push(&self, request: &PushRequest, params: CallParams) -> Result<Vec<PushResult>, Status> {
+    async fn call_push(
+        &self,
+        request: &PushRequest,
+        mut params: CallParams,
+    ) -> Result<Vec<PushResult>, Status> {
         self.inner.deposit();
         let mut attempts = self.new_attempt_counts();
         let mut maybe_stored = false;
@@ -142,6 +148,10 @@ impl Client {
                 Err(error) => Some(error.clone()),
             };
             let Some(error) = error else { return final_result(maybe_stored, response) };
+            if !may_have_stored(&response) && self.wait_for_quota(&error).await {
+                params.deadline = self.deadline(Duration::ZERO);
+                continue;
+            }
             attempts[endpoint] += 1;
             let decision = retry_decision(params.kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {

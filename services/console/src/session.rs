@@ -83,6 +83,7 @@ impl Session {
         let options = trunkline_client::Options {
             deadline: CALL_TIMEOUT,
             prefer_configured_order: true,
+            wait_for_quota: false,
             ..trunkline_client::Options::default()
         };
         let network = self.backend.network(self.token.as_deref())?;

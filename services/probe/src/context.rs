@@ -74,7 +74,7 @@ impl ProbeConfig {
     }
 
     fn client(&self) -> Client {
-        let options = Options { deadline: DEADLINE, ..Options::default() };
+        let options = Options { deadline: DEADLINE, wait_for_quota: false, ..Options::default() };
         Client::with_network(self.network.clone(), self.process.clone(), &self.endpoints, options)
     }
 }

@@ -51,6 +51,7 @@ def connect(
         cert: A PEM file with a client certificate. With a certificate, TRUNKLINE_TOKEN is ignored.
         cert_key: A PEM file with the private key of `cert`.
         timeout: The seconds that a call may take, including its retries. Each MB of payload adds one second.
+            Waiting for the principal's quota on a rate or on open streams does not count.
     """
     _check_seconds("timeout", timeout)
     if endpoints is None:

@@ -5,7 +5,7 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -19,6 +19,8 @@ log = logging.getLogger("trunkline")
 
 # Seconds that one attempt may take, so that a call has time left for another datacenter.
 ATTEMPT_TIMEOUT = 10.0
+# Seconds after which a call that a quota has rejected is repeated at the latest. The quota may have been raised.
+QUOTA_WAIT_MAX = 10.0
 # Seconds between the health checks of an endpoint that has failed.
 PROBE_INTERVAL = 30.0
 # Seconds between the checks of whether a datacenter that serves reads is cut off from the others.
@@ -98,9 +100,33 @@ class Attempt:
     endpoint: Endpoint
     token: str | None
     timeout: float | None
+    # Starts the timeout of the whole call again. A transfer calls it when it makes progress, or waits for a quota.
+    restart_timeout: Callable[[], None]
 
     def invoke(self, method: str, request: Any) -> Any:
         return self.endpoint.methods[method](request, self.timeout, _metadata(self.token))
+
+    def stream(self, method: str, request: Any) -> Generator[Any, None, None]:
+        """Yields the responses of a stream. The timeout applies to each, because a quota can slow a transfer down."""
+        call = self.endpoint.methods[method](request, None, _metadata(self.token))
+        try:
+            while True:
+                watchdog = threading.Timer(self.timeout or 0, call.cancel)
+                watchdog.daemon = True
+                watchdog.start()
+                try:
+                    response = next(call, None)
+                except grpc.RpcError:
+                    if call.cancelled():
+                        raise TrunklineError(grpc.StatusCode.DEADLINE_EXCEEDED, "no response in time") from None
+                    raise
+                finally:
+                    watchdog.cancel()
+                if response is None:
+                    return
+                yield response
+        finally:
+            call.cancel()
 
 
 def _metadata(token: str | None) -> list[tuple[str, str]]:
@@ -135,15 +161,23 @@ class Connection:
     ) -> T:
         """Repeats `run` until it succeeds, its error is final, or the timeout has passed.
 
+        A quota that passes with time is waited for, at the same endpoint. The timeout then starts again.
+
         `extra_time` is added to the timeouts. `may_retry` is called with every error, and can make it final.
         """
         deadline = time.monotonic() + self.timeout + extra_time
         failures = dict.fromkeys(self._endpoints, 0)
-        is_token_replaced = False
+        is_token_replaced, warn_at = False, deadline
+
+        def restart_timeout(after: float = 0) -> None:
+            nonlocal deadline, is_token_replaced
+            deadline, is_token_replaced = time.monotonic() + after + self.timeout + extra_time, False
+
         while True:
             endpoint, token = self._select(failures), self._token()
+            timeout = min(ATTEMPT_TIMEOUT + extra_time, deadline - time.monotonic())
             try:
-                result = run(Attempt(endpoint, token, min(ATTEMPT_TIMEOUT + extra_time, deadline - time.monotonic())))
+                result = run(Attempt(endpoint, token, timeout, restart_timeout))
                 endpoint.failed_at = 0.0
                 return result
             except grpc.RpcError as rpc_error:
@@ -157,6 +191,13 @@ class Connection:
                 # The backoff starts when every endpoint has been tried.
                 rounds = min(failures.values())
                 delay = min(0.05 * 2 ** min(rounds, 5), 1) * random.uniform(0.5, 1) if rounds else 0
+            elif error._is_throttled:
+                # The jitter gives each of the calls that wait a chance to be first.
+                delay = min(error.retry_delay or 0, QUOTA_WAIT_MAX) + random.uniform(0.0125, 0.025)
+                restart_timeout(delay)
+                if time.monotonic() > warn_at:
+                    log.warning("still waiting for a quota: %s", error)
+                    warn_at = float("inf")
             elif error.code == grpc.StatusCode.UNAUTHENTICATED and not is_token_replaced and self._token() != token:
                 is_token_replaced, delay = True, 0
             else:

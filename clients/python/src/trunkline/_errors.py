@@ -19,6 +19,8 @@ class TrunklineError(Exception):
 
     # Whether the server has reported that this attempt stored nothing. Only a push uses it.
     _is_not_stored = False
+    # Whether the cause is a quota that passes with time.
+    _is_throttled = False
 
     def __init__(self, code: StatusCode, message: str, reason: str = "", retry_delay: float | None = None) -> None:
         super().__init__(code, message)
@@ -55,6 +57,7 @@ def from_status(status: Any) -> TrunklineError:
     delay = retry.retry_delay.ToNanoseconds() / 1e9 if retry.HasField("retry_delay") else None
     error = TrunklineError(code, status.message, info.reason, delay)
     error._is_not_stored = info.metadata.get("stored") == "no" and code not in (StatusCode.INTERNAL, *_NO_RESPONSE)
+    error._is_throttled = info.metadata.get("throttled") == "yes"
     return error
 
 

@@ -1,7 +1,7 @@
 """Received messages, and the download of large payloads."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
 from functools import partial
 from typing import Any, Literal
@@ -9,7 +9,7 @@ from typing import Any, Literal
 import grpc
 import xxhash
 
-from ._connection import Attempt, Connection, log
+from ._connection import ATTEMPT_TIMEOUT, Attempt, Connection, log
 from ._errors import TrunklineError
 from ._proto import duration, message_class
 
@@ -73,7 +73,7 @@ class Subscription:
         received = delivery.message
         return Message(
             id=received.message_id,
-            payload=self._fetch(received) if received.HasField("large") else received.message.payload,
+            payload=self._fetch(delivery) if received.HasField("large") else received.message.payload,
             key=received.message.key,
             attributes=dict(received.message.attributes),
             attempt=delivery.attempt,
@@ -81,17 +81,26 @@ class Subscription:
             _settle=partial(settle, delivery),
         )
 
-    def _fetch(self, received: Any) -> bytes:
+    def _fetch(self, delivery: Any) -> bytes:
+        received = delivery.message
+        # With the token, the server restarts the ack deadline while the download waits for a rate quota.
+        fields = dict(topic=self.topic, message_id=received.message_id, consumer=self.consumer, token=delivery.token)
         # A retry keeps these chunks, and resumes after them.
         chunks: list[bytes] = []
+        most_chunks = 0
 
         def run(attempt: Attempt) -> bytes:
-            fields = {"topic": self.topic, "message_id": received.message_id, "first_chunk": len(chunks)}
+            nonlocal most_chunks
             if sum(map(len, chunks)) < received.large.bytes:
-                for response in attempt.invoke("Fetch", message_class("FetchRequest")(**fields)):
-                    # The first response can be a header without a chunk.
+                request = message_class("FetchRequest")(first_chunk=len(chunks), **fields)
+                # A download that waits for a quota is silent for up to 7 s.
+                for response in replace(attempt, timeout=ATTEMPT_TIMEOUT).stream("Fetch", request):
                     if response.data:
                         chunks.append(response.data)
+                    is_waiting = not response.data and not response.HasField("payload")
+                    if is_waiting or len(chunks) > most_chunks:
+                        most_chunks = max(most_chunks, len(chunks))
+                        attempt.restart_timeout()
             payload = b"".join(chunks)
             if xxhash.xxh3_64_intdigest(payload) != received.large.checksum:
                 chunks.clear()

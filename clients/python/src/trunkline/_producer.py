@@ -3,6 +3,7 @@
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
 
@@ -98,11 +99,10 @@ def _push_large(attempt: Attempt, request: Any, payload: bytes) -> Any:
             data = payload[offset : offset + CHUNK_BYTES]
             yield new(chunk={"data": data, "checksum": xxhash.xxh3_64_intdigest(data)})
 
-    stream = attempt.invoke("PushStream", requests())
-    try:
+    with closing(attempt.stream("PushStream", requests())) as stream:
         for response in stream:
+            if response.throttled:
+                attempt.restart_timeout()
             if response.results:
                 return response.results[0].result
-    finally:
-        stream.cancel()
     raise TrunklineError(grpc.StatusCode.UNAVAILABLE, "the stream ended without a result")

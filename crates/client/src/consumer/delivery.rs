@@ -63,6 +63,11 @@ impl Delivery {
         &self.received
     }
 
+    /// Returns the token of this delivery, for [`Fetch::for_delivery`](crate::Fetch::for_delivery).
+    pub fn token(&self) -> Bytes {
+        self.token.clone().unwrap_or_default()
+    }
+
     /// Returns the number of this delivery attempt, starting at 1.
     pub fn attempt(&self) -> u32 {
         self.attempt

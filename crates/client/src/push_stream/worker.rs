@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use trunkline_api::Status;
 use trunkline_api::check::size;
-use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason, reason_of, retry_after};
+use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason_of, throttle_delay};
 use trunkline_api::v1::{
     AckLevel, LargeMessage, Message, PushStreamRequest, PushStreamResponse, push_service,
 };
@@ -88,6 +88,8 @@ pub(super) struct Worker {
     maybe_stored_any: bool,
     /// The end of the backoff after a rejection. Nothing is sent before this time.
     paused_until: Instant,
+    /// The last time at which a quota has delayed the stream. The timeouts of its messages count from there.
+    throttled_at: Option<Instant>,
 }
 
 /// An open `PushStream` call and its in-flight messages.
@@ -134,6 +136,7 @@ impl Worker {
             finished: false,
             maybe_stored_any: false,
             paused_until: now,
+            throttled_at: None,
         }
     }
 
@@ -168,11 +171,11 @@ impl Worker {
                 },
             };
             let has_results = (end.in_flight.len() as u64) < end.sent_count;
-            if let Some(delay) = self.quota_delay(&end.status).filter(|_| has_results) {
-                // The endpoint works and the stream makes progress, so this is neither a reason to fail over nor a
-                // retry that the budget must limit.
+            // Only a stream that has stored nothing is sure to keep its order on the next one.
+            let keeps_order = !self.maybe_stored_any && is_not_stored(&end.status);
+            if (self.options.reopen || keeps_order) && self.client.wait_for_quota(&end.status).await {
+                self.throttled_at = Some(Instant::now());
                 self.requeue_or_fail(end);
-                sleep(delay + self.client.inner.backoff(1) / 2).await;
                 (attempts, retry_deadline) =
                     (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
                 continue;
@@ -194,24 +197,17 @@ impl Worker {
         }
     }
 
-    /// Returns the time after which to continue on a new stream, if a quota has ended the stream with `status`.
-    fn quota_delay(&self, status: &Status) -> Option<Duration> {
-        let is_quota = reason_of(status).as_deref() == Some(reason::QUOTA_EXCEEDED);
-        let delay = retry_after(status).filter(|&delay| delay < self.client.inner.options.deadline);
-        delay.filter(|_| is_quota && self.options.reopen)
-    }
-
     /// Handles the in-flight messages of an ended stream. A message is queued again if it was certainly not
     /// stored, or if it has a producer ID and `reopen` is set. All other messages fail.
     fn requeue_or_fail(&mut self, end: StreamEnd) {
         let taken = metadata_of(&end.status, "accepted").and_then(|taken| taken.parse::<u64>().ok());
-        let is_rejected = is_not_stored(&end.status);
+        let (is_rejected, is_throttled) = (is_not_stored(&end.status), throttle_delay(&end.status).is_some());
         let mut not_stored_count = 0;
         for (index, (mut pending, _)) in end.in_flight.into_iter().rev() {
             let is_partial = end.large == Some(index);
             let certain = is_partial || is_rejected || taken.is_some_and(|taken| index >= taken);
             let is_resendable = pending.kind() == RetrySafety::DeduplicatedPush && self.options.reopen;
-            pending.retries += u32::from(is_partial);
+            pending.retries += u32::from(is_partial && !is_throttled);
             if is_partial && pending.retries > RETRIES_MAX {
                 not_stored_count += 1;
                 self.fail(pending, not_stored(&end.status).into());
@@ -314,7 +310,9 @@ impl Worker {
             }
             let linger = (!self.batch.is_empty() && stream.sending.is_none())
                 .then(|| (self.batch_since + self.options.linger).max(self.paused_until));
-            let result_deadline = stream.in_flight.values().next().map(|&(_, until)| until);
+            let result_deadline = stream.in_flight.values().next().map(|&(_, until)| {
+                self.throttled_at.map_or(until, |at| until.max(at + DEADLINE_MAX + GRACE))
+            });
             tokio::select! {
                 biased;
                 response = stream.receiver.next() => match response {
@@ -368,7 +366,8 @@ impl Worker {
     /// Returns whether there is time left to send the message again. Large messages are limited by their
     /// number of attempts instead.
     fn has_time_to_retry(&self, pending: &PendingMessage) -> bool {
-        pending.large.is_some() || pending.queued_at.elapsed() < self.client.inner.options.deadline
+        let since = self.throttled_at.map_or(pending.queued_at, |at| at.max(pending.queued_at));
+        pending.large.is_some() || since.elapsed() < self.client.inner.options.deadline
     }
 
     /// Starts sending the front of the batch: either several small messages or one large one.
@@ -427,6 +426,9 @@ impl Worker {
     /// endpoint.
     fn handle_response(&mut self, stream: &mut OpenStream, response: PushStreamResponse) -> Option<Status> {
         let (mut retries, mut failover_error) = (Vec::new(), None);
+        if response.throttled {
+            self.throttled_at = Some(Instant::now());
+        }
         for result in response.results {
             let Some((mut pending, _)) = stream.in_flight.remove(&result.index) else { continue };
             if stream.large == Some(result.index) {
