@@ -145,15 +145,34 @@ def test_quotas_apply(secured, topic):
         with limited.stream(subscription) as second:
             # Go's client would stop for good after RESOURCE_EXHAUSTED.
             assert second.final_code() == "UNAVAILABLE" and "quota" in second.call.details()
+    # The second call waits for 1 s. The third would have to wait beyond its deadline.
+    assert [len(limited.publish(name, *[b"m"] * count)) for count in (20, 1000)] == [20, 1000]
     with pytest.raises(exceptions.ResourceExhausted):
-        for _ in range(100):
-            limited.publish(name, *[b"m"] * 10)
+        limited.publish(name, b"m")
 
 
 def test_batch_above_the_rate_quota_is_stored_once(secured, topic):
-    secured.change_policy(f"acl grant {topic} push,manage --prefix {topic}", f"quota set --principal {topic} --bytes-per-second 2MB")
+    secured.change_policy(f"acl grant {topic} push,manage --prefix {topic}", f"quota set --principal {topic} --bytes-per-second 2kB")
     limited = connect(secured, secured.principal(topic))
     assert limited.publish(limited.topic(topic), *[bytes(2_000_000)] * 2, b"small") == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize("method", ["Pull", "StreamingPull"])
+def test_large_message_arrives_under_low_quotas(secured, topic, method):
+    secured.change_policy(f"acl grant {topic} consume --prefix {topic}", f"quota set --principal {topic} --streams 1 --bytes-per-second 2kB")
+    admin, limited, large = connect(secured, secured.admin()), connect(secured, secured.principal(topic)), bytes(2_000_000)
+    name = admin.topic(topic)
+    subscription = admin.subscription(name)
+    admin.publish(name, large)
+    if method == "Pull":
+        received = limited.pull(subscription)
+    else:
+        with limited.stream(subscription) as stream:
+            received = stream.take(1)
+    assert received[0].message.data == large
+    # The payload has used up the quota, which delays the next message without an error.
+    admin.publish(name, b"next")
+    assert not limited.poll(subscription)
 
 
 def test_expired_token_ends_a_stream_with_unavailable(secured):

@@ -1,8 +1,13 @@
-"""Each quota rejects the excess with a retry delay, and affects only its own principal or prefix."""
+"""Each quota delays or rejects the excess, breaks no client, and affects only its own principal or prefix."""
 
+import json
+import os
 import time
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import pytest
+import trunkline
 from client import MIB, fails, ids, messages, outcome, payloads, seconds, stays, wait_until
 from credentials import DAY, HOUR
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
@@ -17,6 +22,11 @@ def limited_user(tenant, limit):
     user = tenant.user("push,consume,manage")
     tenant.cluster.change_policy(f"quota set --principal {user.name} {limit}")
     return user
+
+
+def connect(secured, user, **settings):
+    """Returns a client of the Python package."""
+    return trunkline.connect(user.address, ca=secured.ca, token=user.credential.token, **settings)
 
 
 def assert_exceeded(call):
@@ -37,7 +47,7 @@ def test_push_rate_is_limited(tenant, rate):
     with fails(*EXCEEDED, not_stored=True) as raised:
         user.Push(messages=messages(b"rejected"))
     retry_at = time.monotonic() + raised.value.retry_delay
-    assert 0 < raised.value.retry_delay <= 3
+    assert 0 < raised.value.retry_delay <= 3 and raised.value.metadata["throttled"] == "yes"
     assert other.push(*[KIB] * 30)[0] == 31
     # Each server counts separately.
     assert remote.push(b"x") == [61]
@@ -52,17 +62,16 @@ def test_empty_messages_count_toward_the_byte_rate(tenant):
     assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
 
 
-def test_push_stream_rate_is_limited(tenant):
+def test_push_stream_is_slowed_down(tenant):
     user = limited_user(tenant, RATES[0])
     user.CreateTopic()
-    with user.push_stream() as stream, fails(*EXCEEDED) as raised:
-        for _ in range(100):
+    start = time.monotonic()
+    with user.push_stream() as stream:
+        for _ in range(30):
             stream.send(topic=user.topic, messages=messages(KIB), ack_level=ACK_LEVEL_ORDERED)
         stream.finish()
-    accepted = int(raised.value.metadata["accepted"])
-    assert 10 <= accepted < 100 and raised.value.retry_delay > 0
-    assert ids(stream.results(accepted)) == list(range(1, accepted + 1))
-    assert tenant.admin.push(b"x") == [accepted + 1]
+    assert ids(stream.results(30)) == list(range(1, 31))
+    assert time.monotonic() - start > 1.5
 
 
 @pytest.mark.parametrize("rate", RATES)
@@ -100,6 +109,57 @@ def test_cli_makes_progress_under_a_rate_quota(secured, tenant):
     assert len(secured.cli("consume", user.topic, "c", "--max", "151", "--json", credential=user.credential).stdout.splitlines()) == 151
 
 
+def test_package_waits_for_a_rate_but_not_for_a_topic_quota(secured, tenant):
+    user = limited_user(tenant, RATES[1])
+    user.CreateTopic()
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 1")
+    with connect(secured, user, timeout=3) as client:
+        # The first push leaves a debt of 4 s.
+        assert [client.push(user.topic, KIB * size, ack_level="ordered").message_id for size in (50, 1)] == [1, 2]
+        with pytest.raises(trunkline.NotStoredError, match="quota of 1 topics"):
+            client.push(f"{tenant.prefix}second", b"x")
+
+
+def test_worker_with_the_only_stream_receives_a_large_message_in_order(secured, tenant):
+    user, large = limited_user(tenant, "--streams 1"), os.urandom(MIB + 1)
+    user.subscribe()
+    with connect(secured, user) as client, client.consume(user.topic, "c") as received:
+        for payload in (b"first", large, b"last"):
+            client.push(user.topic, payload, key="k", ack_level="ordered")
+        assert [(message.payload, message.attempt) for message in islice(received, 3)] == [(b"first", 1), (large, 1), (b"last", 1)]
+
+
+@pytest.mark.parametrize("receiver", ["package", "command"])
+def test_slow_download_outlasts_its_deadlines(secured, tenant, tmp_path, receiver):
+    user, large = limited_user(tenant, "--bytes-per-second 170KiB"), os.urandom(MIB + 1)
+    user.subscribe(ack_deadline=seconds(3), processing_time_max=seconds(3))
+    tenant.admin.push_large(large)
+
+    def receive():
+        if receiver == "command":
+            secured.cli("pop", user.topic, "c", "--wait", "20s", "--output", tmp_path / "payload", credential=user.credential)
+            return (tmp_path / "payload").read_bytes()
+        with connect(secured, user, timeout=3) as client:
+            return client.pop(user.topic, "c", ack=True).payload
+
+    with ThreadPoolExecutor() as pool:
+        # The download takes 5 s.
+        download = pool.submit(receive)
+        wait_until(lambda: download.done() or tenant.admin.GetSubscription().status.outstanding)
+        while not download.done():
+            assert not tenant.admin.poll()
+    assert download.result() == large and tenant.admin.position() == 1
+
+
+def test_export_finishes_under_low_quotas(secured, tenant):
+    user = limited_user(tenant, "--streams 1 --messages-per-second 1 --bytes-per-second 1MiB")
+    secured.change_policy(f"acl grant {user.name} admin")
+    for _ in range(3):
+        tenant.admin.push_large(bytes(MIB + 1))
+    _, *lines = secured.cli("export", user.topic, credential=user.credential).stdout.splitlines()
+    assert len(lines) == 3 and all(len(line) > MIB and json.loads(line) for line in lines)
+
+
 def open_stream(client, kind):
     """Returns a stream that the server has accepted."""
     if kind == "Consume":
@@ -121,7 +181,7 @@ def test_open_streams_are_limited(tenant, kind):
             # The quota counts all connections of the principal.
             assert_exceeded(lambda: open_stream(tenant.client(user.name), kind))
             if kind == "Consume":
-                assert_exceeded(lambda: user.Fetch(message_id=1))
+                assert sum(len(chunk.data) for chunk in user.Fetch(message_id=1)) == MIB + 1
             with open_stream(other, kind):
                 user.push(b"unary calls are not streams")
         wait_until(lambda: outcome(lambda: open_stream(user, kind).__exit__()) == "OK")
