@@ -62,7 +62,7 @@ async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
 async fn upload_counts_until_it_is_abandoned() {
     let (cluster, topic, coordinator) = start().await;
     let (ctx, address) = cluster.client_context(&coordinator);
-    let upload = Upload::open(&ctx, &address, topic, 1_000, 100).await.unwrap();
+    let upload = Upload::open(&ctx, &address, topic, None, 1_000, 100).await.unwrap();
     wait_for_bytes(&cluster, 1_000).await;
     drop(upload);
     wait_for_bytes(&cluster, 0).await;
