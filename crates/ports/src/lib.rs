@@ -22,5 +22,7 @@ pub mod traces;
 pub use batching::Batching;
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
 pub use context::{Identity, NodeContext};
-pub use storage::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
+pub use storage::{
+    Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
+};
 pub use traces::{Span, Traces};

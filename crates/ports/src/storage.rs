@@ -193,6 +193,15 @@ pub struct DiskFill {
     pub capacity_bytes: u64,
 }
 
+/// The free space of the file system of a [`Storage`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FreeSpace {
+    /// The free bytes, including the reserve.
+    pub bytes: u64,
+    /// The bytes that callers must not fill with messages, because indexing and deleting them needs space too.
+    pub reserve: u64,
+}
+
 /// The persistent key-value store of one node.
 ///
 /// - Batches are atomic, and are applied in the order of the calls to `write`.
@@ -280,9 +289,14 @@ pub trait Storage: Send + Sync + 'static {
         })
     }
 
-    /// Returns whether the free disk space is above the reserve. If not, new pushes are rejected, while
-    /// replication and Raft continue to use the reserve.
+    /// Returns whether the free disk space is above the reserve. Writes also succeed below it, and wait if the disk has
+    /// no space at all.
     fn has_free_space(&self) -> bool;
+
+    /// Returns the free space after all writes that have resolved.
+    fn free_space(&self) -> FreeSpace {
+        FreeSpace { bytes: if self.has_free_space() { u64::MAX } else { 0 }, reserve: 0 }
+    }
 
     /// Returns the result of the latest check of the file system, or `None` if the storage has none.
     fn disk_fill(&self) -> Option<DiskFill> {

@@ -8,10 +8,12 @@
 //! fingerprint.json  shows whether the directory is a copy
 //! corrupt.json      present once the database has been found corrupt
 //! damage.json       present while the last start has failed because of damaged files
+//! ballast           holds disk space that the node releases when the disk is full
 //! documents/NAME    small documents that are replaced atomically, such as the cluster map
 //! store/            the database of the node's role
 //! ```
 
+mod cached;
 mod document;
 mod fingerprint;
 mod identity;
@@ -24,7 +26,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use trunkline_types::{Incarnation, NodeId, Role};
 
+pub use self::cached::CachedDocument;
 pub(crate) use self::sequence::{SequenceFile, Synced};
+use crate::ballast::Ballast;
 use crate::error::REMEDY;
 
 const CORRUPT_MARKER: &str = "corrupt.json";
@@ -139,6 +143,7 @@ impl Directory {
         if marker.exists() {
             return Err(DirectoryError::MarkedCorrupt { path: marker });
         }
+        Ballast::new(&path).release_for_start(fs2::available_space(&path).unwrap_or(u64::MAX));
         let node = identity::open(&path, role)?;
         let incarnation = identity::next_incarnation(&path)?;
         // A store does not vote, so an outdated copy of one cannot split the order and needs no quarantine.

@@ -14,6 +14,7 @@
 //! segment files as that log, so that each payload is written once. Other databases use RocksDB's own log. A read
 //! is tried inline from memory, and then from disk on a bounded pool of blocking threads.
 
+mod ballast;
 pub mod directory;
 pub mod error;
 mod forecast;
@@ -22,7 +23,7 @@ pub mod options;
 pub mod rocks;
 mod segment;
 
-pub use directory::{Directory, DirectoryError};
+pub use directory::{CachedDocument, Directory, DirectoryError};
 pub use error::OpenError;
 pub use memory::SharedMemory;
 pub use options::{Compression, Options};

@@ -64,7 +64,8 @@ pub struct Options {
     pub sort_segments: bool,
     /// The compression of table files. Defaults to LZ4.
     pub compression: Compression,
-    /// Free space below which new pushes are rejected. Defaults to 5% of the disk, at most 20 GiB.
+    /// Free space below which a store accepts no messages, neither from producers nor from other stores. It remains
+    /// for the index, for Raft and for deleting messages. Defaults to 5% of the disk, at most 20 GiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub disk_reserve: Option<ByteSize>,
     /// How long a node observes its disk usage after startup before it first estimates the days until the

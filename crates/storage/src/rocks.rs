@@ -27,7 +27,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use prometheus_client::registry::Registry;
 use trunkline_ports::storage::{AccessPattern, Change, Row};
-use trunkline_ports::{Batch, ColumnFamily, DiskFill, KeyRange, ScanLimit, Storage, StorageError, Verified};
+use trunkline_ports::{
+    Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
+};
 use trunkline_rpc::Process;
 
 pub use self::disk_space::{DiskStatus, SegmentUsage};
@@ -49,7 +51,8 @@ use crate::options::Options;
 /// - A failed write or fsync fails the process ([`Process::fail`]). The state on disk is then unknown, so
 ///   nothing is retried, and every later call returns [`StorageError::Failed`].
 /// - [`StorageError::Full`] is never returned, because rejecting one batch and accepting the next would leave
-///   a gap in a log. Instead, [`Storage::has_free_space`] signals early that new pushes must be rejected.
+///   a gap in a log. Instead, [`Storage::free_space`] signals early that the caller must stop adding messages.
+///   A batch for which the disk has no space waits.
 /// - Dropping the last handle, or calling [`RocksStorage::close`], writes the queued batches, waits for reads
 ///   in flight and closes the database. The directory can then be reopened immediately.
 pub struct RocksStorage {
@@ -283,6 +286,10 @@ impl Storage for RocksStorage {
 
     fn has_free_space(&self) -> bool {
         self.shared.disk_space.is_enough()
+    }
+
+    fn free_space(&self) -> FreeSpace {
+        self.shared.disk_space.free_space()
     }
 
     fn disk_fill(&self) -> Option<DiskFill> {

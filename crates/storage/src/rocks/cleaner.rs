@@ -358,19 +358,20 @@ impl Cleaner<'_> {
     }
 
     /// Bounds the part of the log that recovery has to replay.
-    fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
+    fn checkpoint_if_due(&mut self) -> Result<(), ScanError> {
         let bytes = self.shared.metrics.bytes.get() - self.checkpointed_bytes;
         if bytes >= self.options.write_ahead_log.as_u64() { self.checkpoint() } else { Ok(()) }
     }
 
     /// Makes everything that has been written to RocksDB durable.
-    fn checkpoint(&mut self) -> Result<(), StorageError> {
+    fn checkpoint(&mut self) -> Result<(), ScanError> {
+        self.shared.wait_for_space(self.shared.flush_bytes(), || {})?;
         self.checkpointed_bytes = self.shared.metrics.bytes.get();
-        self.shared.write(|database| {
+        Ok(self.shared.write(|database| {
             let families: Vec<_> =
                 self.shared.families.iter().map(|family| handle(database, *family)).collect();
             Ok(database.flush_cfs_opt(&families, &FlushOptions::default())?)
-        })
+        })?)
     }
 
     /// Waits until the rate limit allows `bytes` that were just read or written.

@@ -1,11 +1,11 @@
-//! Monitors whether the disk has enough free space for new pushes.
+//! Monitors the free space of the disk, which is checked before every commit and once per second.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use trunkline_ports::DiskFill;
+use trunkline_ports::{DiskFill, FreeSpace};
 use trunkline_types::ByteSize;
 
 use crate::forecast::Forecast;
@@ -13,13 +13,16 @@ use crate::forecast::Forecast;
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESERVE_MAX: u64 = 20 << 30;
 const RESERVE_DIVISOR: u64 = 20;
+/// Added to the reserve, because a caller accepts one more message as long as any space is free above it.
+const LAST_WRITE_BYTES: u64 = 2 << 20;
 
-/// The result of the writer thread's last check of the free space.
+/// The result of the last check of the free space.
 #[derive(Debug)]
 pub(super) struct DiskSpace {
     path: PathBuf,
     reserve: Option<ByteSize>,
-    enough: AtomicBool,
+    free_bytes: AtomicU64,
+    reserve_bytes: AtomicU64,
     fill: Mutex<Option<DiskFill>>,
     status: Mutex<Option<DiskStatus>>,
     segments: Mutex<Option<SegmentUsage>>,
@@ -30,7 +33,7 @@ pub(super) struct DiskSpace {
 pub struct DiskStatus {
     /// The free space, including the reserve.
     pub free: ByteSize,
-    /// The free space below which a store rejects pushes.
+    /// The free space below which a store accepts no messages.
     pub reserve: ByteSize,
     /// The time until only the reserve is free. `None` if there is no forecast yet, or if it exceeds a year.
     pub time_left: Option<Duration>,
@@ -66,7 +69,8 @@ impl DiskSpace {
         let disk_space = Self {
             path: path.to_owned(),
             reserve,
-            enough: AtomicBool::new(true),
+            free_bytes: AtomicU64::new(u64::MAX),
+            reserve_bytes: AtomicU64::new(0),
             fill: Mutex::default(),
             status: Mutex::default(),
             segments: Mutex::default(),
@@ -76,7 +80,23 @@ impl DiskSpace {
     }
 
     pub(super) fn is_enough(&self) -> bool {
-        self.enough.load(Ordering::Relaxed)
+        let free = self.free_space();
+        free.bytes > free.reserve
+    }
+
+    pub(super) fn free_space(&self) -> FreeSpace {
+        FreeSpace {
+            bytes: self.free_bytes.load(Ordering::Relaxed),
+            reserve: self.reserve_bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Queries the file system, and counts `bytes` as used until the next query. Returns the free bytes that remain, or
+    /// `None` if the query fails.
+    pub(super) fn charge(&self, bytes: u64) -> Option<u64> {
+        let free = self.refresh()?.free.saturating_sub(bytes);
+        self.free_bytes.store(free, Ordering::Relaxed);
+        Some(free)
     }
 
     pub(super) fn fill(&self) -> Option<DiskFill> {
@@ -88,8 +108,9 @@ impl DiskSpace {
     pub(super) fn refresh(&self) -> Option<DiskUsage> {
         let disk = fs2::statvfs(&self.path).ok()?;
         let (total, free) = (disk.total_space(), disk.available_space());
-        let reserve = self.reserve(total);
-        self.enough.store(free >= reserve, Ordering::Relaxed);
+        let reserve = self.reserve(total).saturating_add(LAST_WRITE_BYTES);
+        self.free_bytes.store(free, Ordering::Relaxed);
+        self.reserve_bytes.store(reserve, Ordering::Relaxed);
         // As in `df`, the blocks that only root may use count as neither used nor free.
         let used = total.saturating_sub(disk.free_space());
         let fill = DiskFill { used_bytes: used, capacity_bytes: used.saturating_add(free) };

@@ -62,6 +62,11 @@ impl Integrity {
         ))
     }
 
+    /// Returns the node's data directory.
+    pub(super) fn directory(&self) -> &Path {
+        &self.directory
+    }
+
     /// Call after each fsync, before its writes are acknowledged.
     pub(super) fn synced(&self, last_write: u64) {
         let mut synced = self.synced.lock().unwrap_or_else(PoisonError::into_inner);

@@ -5,22 +5,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
+use rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES;
 use rocksdb::{DB, ErrorKind};
 use tokio::sync::Semaphore;
 use trunkline_ports::{ColumnFamily, StorageError};
 use trunkline_rpc::Process;
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
-use super::disk_space::DiskSpace;
+use super::disk_space::{CHECK_INTERVAL, DiskSpace, DiskUsage};
 use super::integrity::Integrity;
 use super::log::{Log, WriteError};
 use super::metrics::Metrics;
 use super::open::Recovered;
 use super::replay_limiter::ReplayLimiter;
-use super::segments::{SegmentTable, tag};
+use super::segments::{SegmentTable, handle, tag};
 use super::write_queue::WriteQueue;
+use crate::ballast::Ballast;
 use crate::options::Options;
 use crate::segment::SegmentFolder;
+
+/// Writes leave this much space free, for small files such as the cluster map and RocksDB's MANIFEST.
+const FREE_BYTES_MIN: u64 = 256 << 10;
 
 /// Background work must end, because the database has failed or is closing.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +83,8 @@ pub(super) struct Shared {
     /// Whether reads of payloads bypass the page cache.
     pub(super) direct_reads: bool,
     pub(super) disk_space: DiskSpace,
+    /// `None` for a database outside a node's data directory.
+    ballast: Option<Ballast>,
     /// Asks the cleaner to rewrite every segment that has a noticeable amount of garbage.
     pub(super) is_sweep_requested: AtomicBool,
     pub(super) metrics: Metrics,
@@ -117,6 +124,7 @@ impl Shared {
             segment_bytes: AtomicU64::new(options.segment_size.as_u64()),
             direct_reads: options.direct_reads,
             disk_space: DiskSpace::new(path, options.disk_reserve),
+            ballast: integrity.as_ref().map(|integrity| Ballast::new(integrity.directory())),
             is_sweep_requested: AtomicBool::new(false),
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
@@ -163,6 +171,49 @@ impl Shared {
 
     pub(super) fn set_segment_bytes(&self, bytes: u64) {
         self.segment_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Blocks until the disk has space for a write of `bytes`, because a write that fails stops the process. Releases the
+    /// ballast if necessary. Calls `on_wait` once per second of waiting.
+    pub(super) fn wait_for_space(&self, bytes: u64, mut on_wait: impl FnMut()) -> Result<(), Stopped> {
+        let fits = || self.disk_space.charge(bytes).is_none_or(|free| free >= FREE_BYTES_MIN);
+        if fits() {
+            return Ok(());
+        }
+        self.ballast.iter().for_each(Ballast::release);
+        let mut has_warned = false;
+        while !fits() {
+            if !std::mem::replace(&mut has_warned, true) {
+                tracing::warn!(bytes, "the disk is full, and a write is waiting for space");
+            }
+            on_wait();
+            self.sleep(CHECK_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    /// Estimates the size of the table files that a flush of all memtables writes.
+    pub(super) fn flush_bytes(&self) -> u64 {
+        let memtable_bytes = self.with_db(|database| {
+            let size = |family: &ColumnFamily| {
+                database
+                    .property_int_value_cf(handle(database, *family), CUR_SIZE_ALL_MEM_TABLES)
+                    .ok()
+                    .flatten()
+            };
+            self.families.iter().filter_map(size).sum::<u64>()
+        });
+        memtable_bytes.unwrap_or(0) / 2
+    }
+
+    /// Sizes the ballast for what freeing space needs: a flush, and the copy of one segment.
+    pub(super) fn update_ballast(&self, disk: DiskUsage) {
+        let Some(ballast) = &self.ballast else { return };
+        let segments = self.disk_space.status().and_then(|status| status.segments).unwrap_or_default();
+        let copy_bytes = (segments.live_bytes.as_u64() / 32).min(self.segment_bytes());
+        let flush_bytes = self.flush_bytes();
+        // The ballast must not take back the space that it has just released for a flush.
+        ballast.hold(flush_bytes + copy_bytes, disk.above_reserve.saturating_sub(flush_bytes));
     }
 
     /// Ends the background work.

@@ -39,12 +39,13 @@ pub(super) fn database_options(
     options: &Options,
     memory: &SharedMemory,
 ) -> rocksdb::Options {
-    let mut database = rocksdb::Options::default();
+    // A preallocated log would take up to a write buffer of disk space at once, which can be all of the reserve. The
+    // bindings have no setter for this.
+    let mut database = rocksdb::Options::default()
+        .get_options_from_string("allow_fallocate=false")
+        .expect("an option that RocksDB has");
     if has_payloads {
-        // RocksDB's log stays empty, so preallocating it would waste space. The bindings have no setter for this.
-        database =
-            database.get_options_from_string("allow_fallocate=false").expect("an option that RocksDB has");
-        // Without that log, only an atomic flush leaves the column families consistent with each other.
+        // RocksDB's log stays empty, so only an atomic flush leaves the column families consistent with each other.
         database.set_atomic_flush(true);
         database.set_max_manifest_file_size(MANIFEST_BYTES);
     }

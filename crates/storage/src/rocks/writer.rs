@@ -17,7 +17,7 @@ use super::disk_space;
 use super::log::WriteError;
 use super::open::last_write;
 use super::segments::handle;
-use super::shared::{FailOnPanic, Shared};
+use super::shared::{FailOnPanic, Shared, closed};
 use super::write_queue::{Dequeued, WriteJob};
 use crate::forecast::UsageHistory;
 
@@ -33,8 +33,14 @@ fn run(shared: &Shared, mut history: UsageHistory) {
     check_disk(shared, &mut history, Duration::ZERO);
     loop {
         match shared.write_queue.take(GROUP_COMMIT_BYTES_MAX, disk_space::CHECK_INTERVAL) {
-            Dequeued::Group(jobs) => {
-                if let Err(error) = commit(shared, &jobs) {
+            Dequeued::Group(mut jobs) => {
+                let bytes: u64 = jobs.iter().map(|job| job.bytes as u64).sum();
+                let on_wait = || check_disk(shared, &mut history, started.elapsed());
+                if shared.wait_for_space(bytes, on_wait).is_err() {
+                    jobs.extend(shared.write_queue.abandon());
+                    return complete(jobs, &Err(closed()));
+                }
+                if let Err(error) = commit(shared, &jobs, bytes) {
                     return complete(jobs, &Err(error));
                 }
                 shared.replay_limiter.record_write();
@@ -52,7 +58,7 @@ fn run(shared: &Shared, mut history: UsageHistory) {
     }
 }
 
-/// Runs the periodic checks: records the MANIFEST size and samples the disk usage.
+/// Runs the periodic checks: records the MANIFEST size, samples the disk usage and sizes the ballast.
 fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
     if let Some(integrity) = &shared.integrity {
         integrity.record_manifest();
@@ -61,18 +67,18 @@ fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
         history.record(at, disk.used);
         shared.metrics.set_disk_usage(disk, history);
         shared.disk_space.publish(disk, history.forecast(disk.above_reserve));
+        shared.update_ballast(disk);
     }
 }
 
 /// Writes the jobs' changes as one record of the write-ahead log and fsyncs it. An error fails the database.
-fn commit(shared: &Shared, jobs: &[WriteJob]) -> Result<(), StorageError> {
+fn commit(shared: &Shared, jobs: &[WriteJob], bytes: u64) -> Result<(), StorageError> {
     let began = Instant::now();
-    let bytes: usize = jobs.iter().map(|job| job.bytes).sum();
     shared.write(|database| write(shared, database, jobs))?;
     shared.metrics.commit.observe(began.elapsed().as_secs_f64());
     shared.metrics.group.observe(count(jobs.len()));
     shared.metrics.batches.inc_by(u64::try_from(jobs.len()).unwrap_or(u64::MAX));
-    shared.metrics.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
+    shared.metrics.bytes.inc_by(bytes);
     Ok(())
 }
 

@@ -82,7 +82,7 @@ impl Policy<'_> {
     pub(super) fn victims(&self, is_quiet: bool) -> Vec<u32> {
         let (active, segment_bytes) = (segments::active(self.segments), self.segment_bytes());
         let sealed = || self.candidates().filter(|(number, ..)| Some(*number) != active);
-        // Half of the free space is left to commits, because one that finds the disk full stops the process.
+        // Half of the free space is left to commits.
         let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
         let mut wanted = self.emptiest(space);
         wanted.extend(self.swept().map(|(number, ..)| number));
