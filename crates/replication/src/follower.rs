@@ -523,18 +523,26 @@ impl<L: Copy + Ord> Follower<L> {
         logs.into_iter().for_each(|log| self.step_pull(store, log, now));
     }
 
-    /// Advances the pull of a log, or ends it if no source is ahead.
+    /// Advances the pull of a log. Ends it if no source is ahead, or if its bucket is paused.
     fn step_pull(&mut self, store: &impl StoreView<L>, log: L, now: Duration) {
         let mut candidates: Vec<_> =
             self.sources.keys().filter_map(|&node| candidate(store, node, log)).collect();
         let LogInfo { id, accepted_end, closed, .. } = store.log(log);
+        let has_more = |candidate: &SourceCandidate| candidate.durable_end > accepted_end;
+        // A learner keeps the pull while it waits for a nearer source, because the others do not announce the log again
+        // if that source fails.
+        let is_incomplete = candidates.iter().any(has_more);
         if is_learning(store, log) {
+            candidates
+                .retain(|candidate| has_more(candidate) || !store.has_paused(candidate.node, id.bucket));
             retain_learner_sources(store.topology(), id.bucket, &mut candidates);
         }
-        let is_behind = candidates.iter().any(|candidate| candidate.durable_end > accepted_end);
+        let is_behind = candidates.iter().any(has_more);
         let is_relay = self.is_relay(store.topology(), id);
         let Some(pull) = self.pulls.get_mut(&log) else { return };
-        if closed.is_some_and(|end| accepted_end >= end) || (!is_behind && pull.requested().is_none()) {
+        let is_done =
+            closed.is_some_and(|end| accepted_end >= end) || (!is_incomplete && pull.requested().is_none());
+        if is_done || self.paused.contains(&id.bucket) {
             self.pulls.remove(&log);
         } else if is_behind {
             let requests = if is_learning(store, log) {

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use trunkline_types::{BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
 
 use crate::announcements::Announcements;
 use crate::message::{FollowerStatus, LogRequest, SourceOutput, is_linger_over};
@@ -221,8 +221,11 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     ///   this source starts to send it the logs that this store writes for the bucket.
     /// - If the follower can no longer reach the store that writes a log, this source announces how much of that log it
     ///   has. The follower can then request the records here instead.
+    /// - If a follower in another datacenter has paused buckets, this source announces their logs to its siblings, which
+    ///   no longer get the records through it.
     pub fn on_status(&mut self, store: &impl StoreView<L>, node: NodeId, status: FollowerStatus) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
+        let paused: BTreeSet<Bucket> = status.paused.difference(&follower.status.paused).copied().collect();
         let before = std::mem::replace(&mut follower.status, status);
         for log in store.open_logs() {
             follower.offer(store, &self.current_logs, log);
@@ -230,6 +233,12 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
             if follower.status.unreachable.contains(&origin) && !before.unreachable.contains(&origin) {
                 follower.announce(store, log);
             }
+        }
+        if !follower.peer.is_local && !paused.is_empty() {
+            let datacenter = follower.peer.datacenter;
+            self.announce_to_siblings(store, node, datacenter, |log| {
+                paused.contains(&store.log(log).id.bucket)
+            });
         }
     }
 }
@@ -255,16 +264,22 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// Notes that more records of `log` have been fsynced in this store.
     ///
     /// Other datacenters normally get those records from the log's writer. That may not happen if the writer has
-    /// stopped writing the log, or if its connection to them is down. In those cases, this source announces the records
-    /// to its followers in those datacenters, so that they can request the records here.
+    /// stopped writing the log, if its connection to them is down, or if their relay has paused the bucket. In those
+    /// cases, this source announces the records to its followers in those datacenters, so that they can request the
+    /// records here.
     ///
     /// A leaver always announces them, and learners always get announcements, because they request every log.
     pub fn on_durable(&mut self, store: &impl StoreView<L>, log: L) {
+        // Skipped and copied records are not in the cache, so they can be sent only now.
+        self.on_grown(store, log);
         let (topology, LogInfo { id, ended, .. }) = (store.topology(), store.log(log));
+        let is_receiving = |node: NodeId| {
+            self.followers.get(&node).is_some_and(|relay| !relay.status.paused.contains(&id.bucket))
+        };
         let is_leaving = topology.role(topology.me(), id.bucket) == Some(BucketRole::Leaver);
         let lacks_source = |follower: &&FollowerLink<L, R>| {
-            let lacks_relay = id.node == topology.me()
-                && follower.relay(topology, id).is_none_or(|relay| !self.followers.contains_key(&relay));
+            let lacks_relay =
+                id.node == topology.me() && !follower.relay(topology, id).is_some_and(is_receiving);
             let is_cut_off = lacks_relay || follower.status.unreachable.contains(&id.node);
             topology.is_learner(follower.peer.node, id.bucket)
                 || (!follower.peer.is_local && (ended || is_leaving || is_cut_off))
@@ -295,11 +310,22 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     /// If `from` is the next record that the follower needs, returns `true`, and the caller must notify the follower
     /// to skip the range. Sending of the log then pauses until the follower requests the rest.
     ///
-    /// Otherwise returns `false` and changes nothing. If the follower needs those records later, the caller will
-    /// again fail to load them, and calls this method again.
-    pub fn on_trimmed(&mut self, node: NodeId, log: L, from: Sequence, to: Sequence) -> bool {
-        let cursor = self.followers.get_mut(&node).and_then(|follower| follower.cursors.get_mut(&log));
-        let Some(cursor) = cursor.filter(|cursor| cursor.next == from) else { return false };
+    /// Otherwise returns `false`, and sending continues at the follower's position. If the follower needs those records
+    /// later, the caller will again fail to load them, and calls this method again.
+    pub fn on_trimmed(
+        &mut self,
+        store: &impl StoreView<L>,
+        node: NodeId,
+        log: L,
+        from: Sequence,
+        to: Sequence,
+    ) -> bool {
+        let Some(follower) = self.followers.get_mut(&node) else { return false };
+        let Some(cursor) = follower.cursors.get_mut(&log).filter(|cursor| cursor.next == from) else {
+            // The position may have moved during the failed read, which has taken the log out of its queue.
+            follower.offer(store, &self.current_logs, log);
+            return false;
+        };
         (cursor.next, cursor.awaits_skip) = (to, true);
         true
     }

@@ -1,6 +1,6 @@
 //! Read-only access to the driver's logs and cached records.
 
-use trunkline_types::{LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, LogId, NodeId, Sequence};
 
 use crate::topology::Topology;
 
@@ -40,6 +40,10 @@ pub trait StoreView<L> {
     /// Returns the sequence after the last record of `log` that `peer` reported as durable before its start
     /// (incarnation) number `counter`.
     fn acknowledged_before(&self, log: L, peer: NodeId, counter: u32) -> Sequence;
+
+    /// Returns whether `peer` has reported that it accepts no records of `bucket` now, for example because its disk is
+    /// full.
+    fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool;
 }
 
 /// The in-memory cache of records, which a store can send to other replicas without reading from disk.

@@ -210,6 +210,24 @@ fn log_is_requested_from_one_source_by_role() {
 }
 
 #[test]
+fn learner_leaves_a_local_source_that_will_not_get_the_records() {
+    for is_paused in [false, true] {
+        let mut store = Store::with_log(BACKUP, 1).with_roles(&[(ME, Learner)]);
+        let mut follower = follower(&store, &[SIBLING, RELAY]);
+        store.acks.insert((BACKUP, RELAY), 9);
+        follower.on_announced(&store, BACKUP, Sequence(9), ms(0));
+        assert_eq!(poll(&mut follower, RELAY), [], "the sibling is about to get the records");
+        if is_paused {
+            store.paused.push(SIBLING);
+        } else {
+            follower.disconnect(SIBLING, ms(0));
+        }
+        follower.check_progress(&store, ms(0));
+        assert_eq!(poll(&mut follower, RELAY), [request(BACKUP, 1, false)], "paused: {is_paused}");
+    }
+}
+
+#[test]
 fn streams_are_reopened_only_if_their_roles_or_replicas_change() {
     let before = topology(&[(THIRD, Learner)]);
     let leaving = topology(&[(THIRD, Leaver)]);

@@ -158,11 +158,52 @@ fn evicted_records_are_loaded_from_disk() {
 fn skip_pauses_a_log_until_it_is_requested() {
     let store = Store::with_log(ME, 9);
     let mut source = source(&store, &[RELAY]);
-    assert!(!source.on_trimmed(RELAY, ME, Sequence(2), Sequence(5)), "record 1 must be sent first");
-    assert!(source.on_trimmed(RELAY, ME, Sequence(1), Sequence(5)));
+    assert!(!source.on_trimmed(&store, RELAY, ME, Sequence(2), Sequence(5)), "record 1 must be sent first");
+    assert!(source.on_trimmed(&store, RELAY, ME, Sequence(1), Sequence(5)));
     assert_eq!(drain(&mut source, &store, RELAY), []);
     request(&mut source, &store, RELAY, ME, 5, false);
     assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 5..9)]);
+}
+
+#[test]
+fn request_during_a_failed_read_is_served() {
+    let mut store = Store::with_log(ME, 9);
+    store.cached_from = 5;
+    let mut source = source(&store, &[RELAY]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Load(ME, 1..9)]);
+    // The follower has passed the trimmed records before this store finds them missing.
+    request(&mut source, &store, RELAY, ME, 5, false);
+    source.on_loaded(RELAY, ME, Sequence(1), Vec::new());
+    assert!(!source.on_trimmed(&store, RELAY, ME, Sequence(1), Sequence(5)));
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 5..9)]);
+}
+
+#[test]
+fn learner_is_served_after_its_source_has_skipped_records() {
+    let mut store = Store::with_log(THIRD, 1).with_roles(&[(SIBLING, Learner)]);
+    let mut source = source(&store, &[SIBLING]);
+    request(&mut source, &store, SIBLING, THIRD, 1, false);
+    assert_eq!(drain(&mut source, &store, SIBLING), []);
+    // A skip lengthens the log without a new record in the cache.
+    store.set_end(THIRD, 33);
+    store.cached_from = 33;
+    source.on_durable(&store, THIRD);
+    assert_eq!(drain(&mut source, &store, SIBLING), [Load(THIRD, 1..33)]);
+}
+
+#[test]
+fn backup_gets_announcements_while_the_relay_is_paused() {
+    let mut store = Store::with_log(ME, 4);
+    let mut source = source(&store, &[RELAY, BACKUP]);
+    assert_eq!(drain(&mut source, &store, BACKUP), [Announce(ME)]);
+    let status = FollowerStatus { can_relay: true, paused: [Bucket(0)].into(), ..FollowerStatus::default() };
+    source.on_status(&store, RELAY, status);
+    source.check_progress(&store, ms(0));
+    assert_eq!(drain(&mut source, &store, BACKUP), [Announce(ME)], "the relay may have dropped records");
+    store.set_end(ME, 5);
+    source.on_durable(&store, ME);
+    source.check_progress(&store, ms(0));
+    assert_eq!(drain(&mut source, &store, BACKUP), [Announce(ME)]);
 }
 
 #[test]

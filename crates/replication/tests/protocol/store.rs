@@ -60,6 +60,8 @@ pub(crate) struct Store {
     pub(crate) record_bytes: usize,
     /// Records below this sequence are only on disk.
     pub(crate) cached_from: u64,
+    /// The peers that have paused the bucket.
+    pub(crate) paused: Vec<NodeId>,
 }
 
 impl Store {
@@ -71,6 +73,7 @@ impl Store {
             acks: BTreeMap::new(),
             record_bytes: 100,
             cached_from: 1,
+            paused: Vec::new(),
         };
         store.set_end(origin, end);
         store
@@ -111,6 +114,10 @@ impl StoreView<NodeId> for Store {
 
     fn acknowledged_before(&self, log: NodeId, peer: NodeId, counter: u32) -> Sequence {
         if counter > 1 { self.acknowledged_by(log, peer) } else { Sequence::FIRST }
+    }
+
+    fn has_paused(&self, peer: NodeId, _: Bucket) -> bool {
+        self.paused.contains(&peer)
     }
 }
 
