@@ -338,8 +338,8 @@ class Processes(Cluster):
         return self.directory / name / self.role(name)
 
     def disk_usage(self, name):
-        """The allocated bytes of the whole data directory of a voter or store."""
-        return sum(file_sizes(self.data(name)).values())
+        """The allocated bytes of the data directory of a voter or store, without its ballast."""
+        return sum(size for path, size in file_sizes(self.data(name)).items() if path.name != "ballast")
 
     def metric(self, name, metric):
         """The value of `trunkline_METRIC` in a process, summed over its labels."""

@@ -368,6 +368,9 @@ impl Coordinator {
         if store.catalog.topics().is_deleted(topic.base()) {
             return Err(StoreError::TopicDeleted);
         }
+        if !store.space.allows_new(store.batcher.pending_bytes()) || store.is_paused_elsewhere(bucket) {
+            return Err(StoreError::DiskFull);
+        }
         if self.is_full() {
             return Err(StoreError::Overloaded("too many pushes are waiting for results"));
         }

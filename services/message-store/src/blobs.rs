@@ -293,6 +293,12 @@ impl Blobs {
         self.awaiting.has_pending(log)
     }
 
+    /// Returns the number of durable chunks of the payloads in flight whose records `is_counted` accepts.
+    pub(crate) fn durable_chunks(&self, is_counted: impl Fn(LogNo, Sequence) -> bool) -> u64 {
+        let counted = self.in_flight.iter().filter(|((log, seq), _)| is_counted(*log, *seq));
+        counted.map(|(_, payload)| u64::from(*payload.durable_chunks.borrow())).sum()
+    }
+
     /// Requests deferred records again if there is capacity for them.
     fn request_deferred(&mut self, store: &mut StoreState) {
         for (log, node) in std::mem::take(&mut self.deferred) {

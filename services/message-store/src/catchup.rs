@@ -182,7 +182,7 @@ impl CatchUp {
         self.outgoing.send_replace(());
     }
 
-    /// Starts, restarts and ends the copies, to match the store's layout and the states of its buckets.
+    /// Starts, restarts and ends the copies, to match the store's layout, the states of its buckets and its free space.
     pub(crate) fn set_layout(&mut self, store: &mut StoreState) {
         self.cancel_log_copies();
         for bucket in store.catalog.buckets().in_state(BucketState::Gaining) {
@@ -231,6 +231,12 @@ impl CatchUp {
             return;
         }
         copy.delays_reads = copy.is_behind && buckets.iter().any(|bucket| store.layout.is_replica(*bucket));
+        // A full store still copies the index of the buckets that it has data of, to learn which of that data to delete.
+        if store.is_full && buckets.iter().all(|bucket| store.topology().is_learner(store.me(), *bucket)) {
+            copy.replace_stream(self.handle.next_stream_id());
+            self.index_tasks.remove(&group);
+            return;
+        }
         let mut sources = copy_sources(store, &buckets);
         if self.index_tasks.contains_key(&group) && buckets == copy.buckets && sources == copy.sources {
             return;

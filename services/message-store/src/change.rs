@@ -15,6 +15,7 @@ use trunkline_types::Bucket;
 use trunkline_types::limits::DISK_FILL_PERCENT_MAX;
 use trunkline_wire::internal::{BucketSize, PollStoreResponse};
 
+use crate::blobs::Blobs;
 use crate::state::StoreState;
 
 /// The map version, `complete` and `drained` of a response.
@@ -25,6 +26,8 @@ pub(crate) struct ChangeProgress {
     storage: Arc<dyn Storage>,
     /// The records that the store lacked when it was first polled after the current fence.
     backlog: Option<Backlog>,
+    /// The fewest records that the store has lacked at a poll since it had the backlog.
+    records_missing_min: u64,
     /// The ID of the running change.
     change: Option<u64>,
     /// The buckets of which the store has been a learner in that change.
@@ -35,12 +38,19 @@ pub(crate) struct ChangeProgress {
 
 impl ChangeProgress {
     pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
-        Self { storage, backlog: None, change: None, gained: BTreeSet::new(), reported: None }
+        Self {
+            storage,
+            backlog: None,
+            records_missing_min: u64::MAX,
+            change: None,
+            gained: BTreeSet::new(),
+            reported: None,
+        }
     }
 
     /// Starts to evaluate the conditions of a new layout.
     pub(crate) fn on_layout(&mut self, store: &StoreState) {
-        self.backlog = None;
+        (self.backlog, self.records_missing_min) = (None, u64::MAX);
         let change = store.layout.map.change.as_ref().map(|change| change.id);
         if std::mem::replace(&mut self.change, change) != change {
             self.gained.clear();
@@ -48,7 +58,7 @@ impl ChangeProgress {
         self.gained.extend(learned(store));
     }
 
-    /// Returns the response to a poll, without `drained` and `buckets`. `sizes` has the measured size of each bucket.
+    /// Returns the response to a poll, without `drained`, `progress` and `buckets`. `sizes` has the measured size of each bucket.
     pub(crate) fn poll(
         &mut self,
         store: &StoreState,
@@ -72,10 +82,31 @@ impl ChangeProgress {
             deleting: catalog.buckets().in_state(BucketState::Deleting).next().is_some(),
             copied_bytes: stored_bytes(store, sizes, copied),
             copy_paused: store.is_copy_paused,
+            disk_full: store.is_full,
             capacity_bytes: disk.capacity_bytes,
             used_bytes: disk.used_bytes,
             ..PollStoreResponse::default()
         }
+    }
+
+    /// Returns a number that changes whenever the store gets closer to being complete and caught up. New messages do not
+    /// change it, because a store that is stuck in one log still receives them. `index_rows` counts the copied rows of
+    /// the index, and `response` is the result of [`Self::poll`].
+    pub(crate) fn progress(
+        &mut self,
+        store: &StoreState,
+        blobs: &Blobs,
+        index_rows: u64,
+        response: &PollStoreResponse,
+    ) -> u64 {
+        let Some(backlog) = &self.backlog else { return index_rows };
+        if response.complete {
+            self.records_missing_min = self.records_missing_min.min(response.records_missing);
+        }
+        let chunks = blobs.durable_chunks(|log, seq| backlog.covers(log, seq));
+        (index_rows + chunks)
+            .wrapping_sub(backlog.remaining(&store.catalog))
+            .wrapping_sub(self.records_missing_min)
     }
 
     /// Sends `response` once the state that its conditions describe is durable. Repeating them costs no write.

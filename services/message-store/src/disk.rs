@@ -12,4 +12,5 @@ pub(crate) mod recent;
 pub(crate) mod recover;
 pub(crate) mod rows;
 pub(crate) mod saved_roles;
+pub(crate) mod space;
 pub(crate) mod write_batcher;

@@ -88,6 +88,7 @@ use blobs::chunks::ChunkDisk;
 use copy_limit::CopyLimit;
 use delay::Schedulers;
 use disk::saved_roles::SavedRoles;
+use disk::space::MessageSpace;
 use diverged::DivergedGroups;
 use handle::WorkerHandle;
 use layout::Layout;
@@ -136,7 +137,8 @@ pub async fn start(
         registry,
     )
     .await?;
-    let chunk_disk = ChunkDisk::new(storage.clone());
+    let space = MessageSpace::new(storage.clone(), ctx.map.clone());
+    let chunk_disk = ChunkDisk::new(storage.clone(), space.clone());
     let diverged = DivergedGroups::new(ctx.clone(), metrics.groups_diverged.clone(), &recovered.diverged);
     let copy_limit = CopyLimit::new(ctx.map.clone());
     let rpc = RpcContext {
@@ -146,6 +148,7 @@ pub async fn start(
         handle: handle.clone(),
         storage: storage.clone(),
         chunk_disk: chunk_disk.clone(),
+        space,
         cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
         repairer: repairer.clone(),
         scrubber: scrubber.clone(),

@@ -38,6 +38,10 @@ use crate::state::StoreState;
 const LOST_MAX: usize = 1_024;
 /// The number of concurrent repairs of [`Repairer::repair_all`]. They share fsyncs, and each holds about 1 MiB at most.
 const BULK_IN_FLIGHT_MAX: usize = 64;
+/// A background repair also checks this many of the records that follow, because damage usually affects neighbors.
+const NEIGHBORS_MAX: usize = 1_024;
+/// That check ends after this many consecutive records that are not corrupt.
+const INTACT_NEIGHBORS_MAX: usize = 64;
 /// How long a series of repairs skips a replica that has failed.
 const OUTAGE: Duration = Duration::from_secs(10);
 
@@ -92,6 +96,10 @@ struct Inner {
     storage: Arc<dyn Storage>,
     metrics: Metrics,
     waiting: Semaphore,
+    /// Limits the background repairs of records that wait for their turn.
+    background: Semaphore,
+    /// Serializes them, so that each finds the neighbors repaired that an earlier one has checked.
+    background_turn: Mutex<()>,
     /// The records that are known to be lost. The lock also serializes the repairs that reads start.
     lost: Mutex<BTreeSet<(LogNo, Sequence)>>,
 }
@@ -110,7 +118,8 @@ impl Repairer {
         metrics: Metrics,
     ) -> Self {
         let (waiting, lost) = (Semaphore::new(REPAIRS_WAITING_MAX), Mutex::default());
-        Self(Arc::new(Inner { ctx, handle, storage, metrics, waiting, lost }))
+        let (background, background_turn) = (Semaphore::new(REPAIRS_WAITING_MAX), Mutex::default());
+        Self(Arc::new(Inner { ctx, handle, storage, metrics, waiting, background, background_turn, lost }))
     }
 
     /// Repairs a record, and returns it once it is durable again.
@@ -154,15 +163,31 @@ impl Repairer {
         below.is_ok_and(|below| id < below)
     }
 
-    /// Starts repairing a record in a background task.
+    /// Starts repairing a record that another store is copying, and the corrupt records that follow it, in a background
+    /// task.
     pub(crate) fn in_background(&self, log: LogNo, seq: Sequence) {
         let repairer = self.clone();
         let repair = async move {
-            if let Err(error) = repairer.repair(log, seq).await {
+            if let Err(error) = repairer.repair_with_neighbors(log, seq).await {
                 tracing::debug!(log = log.0, %seq, %error, "failed to repair a record");
             }
         };
         self.0.ctx.process.spawn("store-repair", repair);
+    }
+
+    async fn repair_with_neighbors(&self, log: LogNo, seq: Sequence) -> Result<(), RepairError> {
+        let inner = &*self.0;
+        let _permit = inner.background.try_acquire().map_err(|_| RepairError::Busy)?;
+        let _turn = inner.background_turn.lock().await;
+        let neighbors = async { self.repair_all(&inner.corrupt_after(log, seq).await).await };
+        let (first, neighbors) = futures::join!(self.repair(log, seq), neighbors);
+        let records = neighbors.iter().filter(|(_, result)| result.is_ok()).count();
+        if records > 0 {
+            tracing::warn!(log = log.0, after = %seq, records, "repaired further unreadable records from other replicas");
+        }
+        first?;
+        // The record may have been rewritten before a follower began to wait for it.
+        inner.handle.send(RepairInput::Repaired(log)).await.map_err(|_| RepairError::Deleted)
     }
 
     /// Repairs a chunk, and returns it once it is durable again.
@@ -228,6 +253,23 @@ impl Repairer {
 }
 
 impl Inner {
+    /// Returns the corrupt records that closely follow the record `seq`.
+    async fn corrupt_after(&self, log: LogNo, seq: Sequence) -> Vec<Item> {
+        let (mut corrupt, mut intact) = (Vec::new(), 0);
+        for seq in seq.saturating_add(1).up_to(Sequence::MAX).take(NEIGHBORS_MAX) {
+            if rows::is_corrupt(&*self.storage, log, seq).await {
+                corrupt.push(Item::Record { log: log.0, seq: seq.0 });
+                intact = 0;
+            } else {
+                intact += 1;
+            }
+            if intact == INTACT_NEIGHBORS_MAX {
+                break;
+            }
+        }
+        corrupt
+    }
+
     async fn restore_item(
         &self,
         item: Item,
@@ -425,6 +467,11 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
         RepairInput::Rewrite { log, at: (log_no, seq), order, record, reply } => {
             if is_kept(store, &log, seq, order.as_deref()) {
                 store.batcher.rewrite(log_no, seq, &record, (log, reply));
+            }
+        }
+        RepairInput::Repaired(log) => {
+            if store.catalog.logs().get(log).is_some() {
+                store.mark_grown(log);
             }
         }
     }

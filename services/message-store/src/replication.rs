@@ -196,13 +196,14 @@ impl Replication {
     /// Recounts the copies of the buckets whose holders have changed, and reopens the streams that this concerns.
     pub(crate) fn on_topology_changed(&mut self, store: &mut StoreState, before: &Topology) {
         recount_copies(store, before);
-        let topology = &store.layout.topology;
-        let peers: BTreeSet<NodeId> =
-            before.peers().iter().chain(topology.peers()).map(|peer| peer.node).collect();
-        for node in peers.into_iter().filter(|&node| !topology.keeps_streams(before, node)) {
+        let peers = before.peers().iter().chain(store.topology().peers()).map(|peer| peer.node);
+        let reopened: BTreeSet<NodeId> =
+            peers.filter(|&node| !store.topology().keeps_streams(before, node)).collect();
+        for node in reopened {
             self.remove_follower(store, node);
             self.reconnect_source(store, node);
         }
+        let topology = &store.layout.topology;
         for peer in before.peers() {
             let is_lost =
                 |bucket| before.is_holder(peer.node, bucket) && !topology.is_holder(peer.node, bucket);
@@ -215,7 +216,7 @@ impl Replication {
     }
 
     /// Reports to the sources which buckets this store should fetch but cannot accept, and requests the buckets again
-    /// that it can accept now. Called once a second.
+    /// that it can accept now. Called once a second, and when the disk becomes full.
     pub(crate) fn update_paused(&mut self, store: &StoreState) {
         let is_paused = |bucket: &Bucket| {
             matches!(store.layout.role(*bucket), Some(BucketRole::Replica | BucketRole::Learner))
@@ -281,7 +282,7 @@ impl Replication {
     }
 
     /// Looks for stalled sources and followers, and schedules pending announcements.
-    pub(crate) fn check_progress(&mut self, store: &StoreState) {
+    pub(crate) fn check_progress(&mut self, store: &mut StoreState) {
         self.try_become_relay(store);
         self.follower.check_progress(store, store.now());
         self.remove_closed_followers(store);
@@ -412,7 +413,7 @@ impl Replication {
         } else if let Some(state) = store.catalog.logs().get(log)
             && let Some(follower) = self.followers.get_mut(&node)
             && follower.connection.stream == stream
-            && self.source.on_trimmed(node, log, from, to)
+            && self.source.on_trimmed(store, node, log, from, to)
         {
             follower.skips.push(messages::skip(state, from, to));
             follower.backlogs.on_skip(log);
@@ -420,13 +421,14 @@ impl Replication {
     }
 
     /// Removes the followers whose streams have ended.
-    pub(crate) fn remove_closed_followers(&mut self, store: &StoreState) {
+    pub(crate) fn remove_closed_followers(&mut self, store: &mut StoreState) {
         let closed: Vec<NodeId> =
             self.followers.keys().copied().filter(|&node| !is_open(&self.followers, node)).collect();
         closed.into_iter().for_each(|node| self.remove_follower(store, node));
     }
 
-    fn remove_follower(&mut self, store: &StoreState, node: NodeId) {
+    fn remove_follower(&mut self, store: &mut StoreState, node: NodeId) {
+        store.paused_by_peers.remove(&node);
         self.followers.remove(&node);
         if self.source.disconnect(store, node).is_some_and(|peer| peer.is_local) {
             self.update_status();
@@ -519,7 +521,13 @@ impl Replication {
             }
         }
         if let Some(status) = frame.status {
-            self.source.on_status(store, node, messages::follower_status(status)?);
+            let status = messages::follower_status(status)?;
+            if status.paused.is_empty() {
+                store.paused_by_peers.remove(&node);
+            } else {
+                store.paused_by_peers.insert(node, status.paused.clone());
+            }
+            self.source.on_status(store, node, status);
             self.update_status();
         }
         if frame.cursors_done {

@@ -14,6 +14,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 use crate::blobs::chunks::ChunkDisk;
 use crate::copy_limit::CopyLimit;
+use crate::disk::space::MessageSpace;
 use crate::diverged::DivergedGroups;
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
@@ -31,6 +32,7 @@ pub(crate) struct RpcContext {
     pub(crate) diverged: DivergedGroups,
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) chunk_disk: ChunkDisk,
+    pub(crate) space: MessageSpace,
     /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
     pub(crate) copy_limit: CopyLimit,
@@ -41,8 +43,11 @@ pub(crate) struct RpcContext {
 
 impl RpcContext {
     /// Stops the process after a failed write, because the state of the disk is unknown. Returns the error
-    /// for the caller.
+    /// for the caller. A chunk that was rejected for lack of space was not written, and does not stop the process.
     pub(crate) fn on_write_error(&self, error: StorageError) -> StoreError {
+        if matches!(error, StorageError::Full(_)) {
+            return StoreError::DiskFull.not_stored();
+        }
         tracing::error!(%error, "a write failed");
         self.ctx.process.fail(&format!("the store cannot write: {error}"));
         StoreError::WriteFailed(error)

@@ -1,6 +1,6 @@
 //! The state that all components of the worker share, and the effects through which they notify each other.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use trunkline_wire::internal::Record;
 use crate::change::received::ReceivedBytes;
 use crate::disk::loader::Loader;
 use crate::disk::recent::RecentRecords;
+use crate::disk::space::MessageSpace;
 use crate::disk::write_batcher::WriteBatcher;
 use crate::layout::Layout;
 
@@ -65,6 +66,11 @@ pub(crate) struct StoreState {
     pub(crate) loader: Loader,
     /// The disk is too full to copy the buckets of which this store is a learner.
     pub(crate) is_copy_paused: bool,
+    pub(crate) space: MessageSpace,
+    /// The disk is too full to copy any bucket.
+    pub(crate) is_full: bool,
+    /// The buckets that connected followers have paused. Followers without such a bucket have no entry.
+    pub(crate) paused_by_peers: BTreeMap<NodeId, BTreeSet<Bucket>>,
     pub(crate) received: ReceivedBytes,
     /// Logs that have received records since the last flush.
     grown: BTreeSet<LogNo>,
@@ -81,6 +87,7 @@ impl StoreState {
         catalog: Catalog,
         catalog_effects: Vec<CatalogEffect>,
         storage: &Arc<dyn Storage>,
+        space: MessageSpace,
         cache_bytes: usize,
     ) -> Self {
         Self {
@@ -91,6 +98,9 @@ impl StoreState {
             loader: Loader::new(storage.clone()),
             received: ReceivedBytes::default(),
             is_copy_paused: false,
+            space,
+            is_full: false,
+            paused_by_peers: BTreeMap::new(),
             grown: BTreeSet::new(),
             catalog_effects,
             effects: VecDeque::new(),
@@ -123,7 +133,16 @@ impl StoreState {
             Some(BucketRole::Learner) => !self.is_copy_paused,
             Some(BucketRole::Leaver) | None => false,
         };
-        by_role && self.catalog.holds(bucket)
+        by_role && !self.is_full && self.catalog.holds(bucket)
+    }
+
+    /// Returns whether `bucket` has other replicas and all of them have paused it, so that a new record would not get a
+    /// second copy.
+    pub(crate) fn is_paused_elsewhere(&self, bucket: Bucket) -> bool {
+        let mut others = self.topology().replicas(bucket).filter(|replica| replica.node != self.me());
+        !self.paused_by_peers.is_empty()
+            && !self.layout.is_only_replica(bucket)
+            && others.all(|replica| self.has_paused(replica.node, bucket))
     }
 
     /// Queues an effect for the worker to route.
@@ -267,5 +286,9 @@ impl StoreView<LogNo> for StoreState {
 
     fn acknowledged_before(&self, log: LogNo, peer: NodeId, counter: u32) -> Sequence {
         self.catalog.log(log).acknowledged_before(peer, counter)
+    }
+
+    fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool {
+        self.paused_by_peers.get(&peer).is_some_and(|buckets| buckets.contains(&bucket))
     }
 }

@@ -27,12 +27,14 @@ use crate::blobs::Blobs;
 use crate::blobs::chunks::ChunkDisk;
 use crate::blobs::fetch::PayloadFetcher;
 use crate::catchup::CatchUp;
+use crate::catchup::input::CatchUpInput;
 use crate::catchup::progress::CatchUpLog;
 use crate::change::ChangeProgress;
 use crate::copy_limit::CopyLimit;
 use crate::delay::Schedulers;
 use crate::disk::loader::{LoadPurpose, LoadResult};
 use crate::disk::recover::Recovered;
+use crate::disk::space::MessageSpace;
 use crate::disk::write_batcher::BatchCompletion;
 use crate::diverged::DivergedGroups;
 use crate::flush_timer::FlushTimer;
@@ -44,6 +46,7 @@ use crate::publish;
 use crate::read::{Readers, describe};
 use crate::repair::{self, Repairer};
 use crate::replication::Replication;
+use crate::replication::input::ReplicationInput;
 use crate::retention::deleter::BucketDeleter;
 use crate::retention::purge::Purger;
 use crate::retention::sizes::TopicSizes;
@@ -119,8 +122,9 @@ impl Worker {
             init.recovered;
         let fetcher = PayloadFetcher::new(ctx.clone(), handle.clone(), init.chunk_disk);
         let buckets = layout.topology.buckets().count();
-        let mut store =
-            StoreState::new(layout, catalog, effects, &storage, options.record_cache_bytes.as_usize());
+        let space = MessageSpace::new(storage.clone(), ctx.map.clone());
+        let cache_bytes = options.record_cache_bytes.as_usize();
+        let mut store = StoreState::new(layout, catalog, effects, &storage, space, cache_bytes);
         let mut worker = Self {
             coordinator: Coordinator::new(
                 ctx.clone(),
@@ -230,6 +234,15 @@ impl Worker {
     }
 
     fn on_input(&mut self, input: Input) {
+        let has_copies = matches!(
+            input,
+            Input::Replication(ReplicationInput::SourceFrame { .. })
+                | Input::CatchUp(CatchUpInput::CopiedRecords { .. } | CatchUpInput::CopyPart { .. })
+        );
+        // Only the check of each second ends a pause, because that reopens the replication streams.
+        if has_copies && !self.store.is_full {
+            self.check_space();
+        }
         let (store, blobs) = (&mut self.store, &mut self.blobs);
         match input {
             Input::Append(input) => self.coordinator.on_input(store, blobs, input),
@@ -437,7 +450,7 @@ impl Worker {
         self.catch_up.end_late_pauses(&mut self.store, now);
         self.route_effects();
         if self.next_fast_tick_at.take_if(|at| *at <= now).is_some() {
-            self.replication.check_progress(&self.store);
+            self.replication.check_progress(&mut self.store);
         }
         if self.next_second_at <= now {
             self.next_second_at = align_timer(now + PROGRESS_INTERVAL);
@@ -447,10 +460,11 @@ impl Worker {
 
     fn each_second(&mut self) {
         self.coordinator.each_second(&self.store);
-        self.replication.remove_closed_followers(&self.store);
+        self.replication.remove_closed_followers(&mut self.store);
         self.sequencer.each_second(&mut self.store);
         self.route_effects();
         self.store.batcher.save_peer_progress();
+        self.check_space();
         self.check_disk_fill();
         self.catch_up.each_second(&self.store);
         self.sequencer.check_unknown_topics(&self.store);

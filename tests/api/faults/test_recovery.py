@@ -1,12 +1,11 @@
 """Failures cost one timeout, and a supervisor can restart a node once the cause is gone."""
 
-import contextlib
 import re
 import signal
 import socket
 import time
 
-from client import payloads, wait_until
+from client import wait_until
 from cluster import DATACENTERS, ORDERING_GROUP, ROOT
 
 FAILURE_TIMEOUT = 2
@@ -15,22 +14,6 @@ FAILURE_TIMEOUT = 2
 def is_retried_by_systemd(exit_code):
     unit = (ROOT / "deploy/systemd/trunkline@.service").read_text()
     return exit_code != 0 and str(exit_code) not in re.search(r"RestartPreventExitStatus=(.*)", unit)[1].split()
-
-
-def test_start_on_a_full_disk_is_retried(small_disk, processes):
-    client = processes.launch(["nyc"]).client()
-    client.push(*[b"x" * 5000] * 100)
-    processes.kill("nyc-store1")
-    with contextlib.suppress(OSError), open(small_disk / "filler", "wb", buffering=0) as filler:
-        while True:
-            filler.write(bytes(1 << 20))
-    processes.start("nyc-store1")
-    assert is_retried_by_systemd(wait_until(lambda: processes.exit_code("nyc-store1")))
-
-    (small_disk / "filler").unlink()
-    processes.restart("nyc-store1")
-    processes.kill("nyc-store2")
-    assert payloads(client.read(100)) == [b"x" * 5000] * 100
 
 
 def test_start_on_a_busy_port_is_retried(processes):

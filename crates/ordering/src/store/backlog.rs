@@ -44,4 +44,14 @@ impl Backlog {
     pub fn is_durable(&self, catalog: &Catalog) -> bool {
         self.ends.iter().all(|(&log, &end)| catalog.logs().durable_end(log) >= end)
     }
+
+    /// Returns the number of these records that are not on disk yet.
+    pub fn remaining(&self, catalog: &Catalog) -> u64 {
+        self.ends.iter().map(|(&log, &end)| end.saturating_since(catalog.logs().durable_end(log))).sum()
+    }
+
+    /// Returns whether the record `seq` of `log` is one of these records, or precedes them.
+    pub fn covers(&self, log: LogNo, seq: Sequence) -> bool {
+        self.ends.get(&log).is_some_and(|end| seq < *end)
+    }
 }

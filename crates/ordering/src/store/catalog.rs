@@ -9,6 +9,7 @@ mod logs;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
 
@@ -628,6 +629,18 @@ impl Catalog {
             plan.next_page(runs, all, |snapshot, log, end| self.logs.was_durable(snapshot, log, end));
         self.topics.record_purged(plan.topic, purged_below, page.whole_topic);
         Some(page)
+    }
+
+    /// Returns the records of `runs` that `plan` may delete and that are on disk, and the message ID at which the next
+    /// page starts. A store that cannot receive the missing records uses this to delete those that follow them.
+    ///
+    /// Nothing counts as deleted, so [`Catalog::next_purge_batch`] selects the same records again later.
+    pub fn stored_records(
+        &self,
+        plan: &PurgePlan,
+        runs: &[IndexRun],
+    ) -> (Vec<(LogNo, Range<Sequence>)>, MessageId) {
+        plan.stored_records(runs, |snapshot, log| self.logs.deletable_end(snapshot, log))
     }
 
     /// Returns the number of the topic's messages that may be deleted from disk, and have not been deleted yet.

@@ -130,6 +130,23 @@ impl PurgePlan {
         page.whole_topic = whole_topic && is_last;
         (page, if is_last && !whole_topic { until.max(upto) } else { upto })
     }
+
+    /// Like [`Self::next_page`], but continues past the records that are not on disk, and selects only records. Returns
+    /// them, and the message ID at which the next page starts. `durable_end` returns the end of a log's records on disk.
+    pub(super) fn stored_records(
+        &self,
+        runs: &[IndexRun],
+        durable_end: impl Fn(&DurableEnds, LogNo) -> Sequence,
+    ) -> (Vec<(LogNo, Range<Sequence>)>, MessageId) {
+        let (mut records, mut next) = (Vec::new(), self.from);
+        for run in runs.iter().filter(|run| run.end() > self.from).take_while(|run| run.first < self.until) {
+            next = run.end().min(self.until);
+            let start = run.seq_of(run.first.max(self.from));
+            let end = run.seq_of(next).min(durable_end(&self.snapshot, run.log));
+            records.extend((start < end).then_some((run.log, start..end)));
+        }
+        (merge_ranges(records), next)
+    }
 }
 
 /// Sorts the ranges and merges adjacent ones.
@@ -143,4 +160,27 @@ fn merge_ranges(mut ranges: Vec<(LogNo, Range<Sequence>)>) -> Vec<(LogNo, Range<
         }
     }
     merged
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_records_pass_those_that_are_missing() {
+        let (from, until, snapshot) = (MessageId(2), MessageId(11), DurableEnds::default());
+        let plan = PurgePlan { topic: TopicId(1), from, until, whole_topic: false, snapshot };
+        let run = |first, log, seq| IndexRun {
+            first: MessageId(first),
+            log: LogNo(log),
+            seq: Sequence(seq),
+            count: 4,
+        };
+        // Log 0 has two records on disk, and log 1 has all.
+        let durable_end =
+            |_: &DurableEnds, log: LogNo| if log == LogNo(0) { Sequence(3) } else { Sequence::MAX };
+        let (records, next) = plan.stored_records(&[run(1, 0, 1), run(5, 0, 5), run(9, 1, 1)], durable_end);
+        assert_eq!(records, [(LogNo(0), Sequence(2)..Sequence(3)), (LogNo(1), Sequence(1)..Sequence(3))]);
+        assert_eq!(next, until);
+    }
 }

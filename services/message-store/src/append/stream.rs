@@ -77,7 +77,7 @@ async fn admit_records(
         is_valid
     });
     let bytes = records.iter().filter_map(|append| append.record.as_ref()).map(|r| r.body.len() + 64).sum();
-    let permit = if rpc.storage.has_free_space() {
+    let permit = if rpc.space.allows_new(0) {
         rpc.handle.try_reserve_append(bytes).ok_or(StoreError::Overloaded("the store's append queue is full"))
     } else {
         Err(StoreError::DiskFull)

@@ -13,6 +13,7 @@ use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_types::limits::{PAYLOAD_CHUNKS_IN_FLIGHT_MAX, UPLOAD_CHUNKS_AHEAD, UPLOADS_MAX};
 
 use crate::disk::keys::{self, PayloadNo};
+use crate::disk::space::MessageSpace;
 
 /// If an incoming payload makes no progress for this long, its readers get an error and try another store.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(5);
@@ -33,6 +34,7 @@ const _: () = assert!(
 #[derive(Clone)]
 pub(crate) struct ChunkDisk {
     pub(crate) storage: Arc<dyn Storage>,
+    space: MessageSpace,
     pace: Arc<Mutex<ChunkPace>>,
 }
 
@@ -49,14 +51,23 @@ impl fmt::Debug for ChunkDisk {
 }
 
 impl ChunkDisk {
-    pub(crate) fn new(storage: Arc<dyn Storage>) -> Self {
+    pub(crate) fn new(storage: Arc<dyn Storage>, space: MessageSpace) -> Self {
         let pace = ChunkPace { next_at: Instant::now(), interval: Duration::ZERO };
-        Self { storage, pace: Arc::new(Mutex::new(pace)) }
+        Self { storage, space, pace: Arc::new(Mutex::new(pace)) }
     }
 
+    /// Returns whether the disk has space for a chunk.
+    pub(super) fn has_space(&self) -> bool {
+        self.space.allows_copies(0)
+    }
+
+    /// Writes a chunk. Fails with [`StorageError::Full`], and writes nothing, if the disk has no space for it.
     async fn write(self, batch: Batch) -> Result<(), StorageError> {
         while let Some(next_at) = self.try_claim_slot() {
             sleep_until(next_at).await;
+        }
+        if !self.has_space() {
+            return Err(StorageError::Full("only the reserve is free".to_owned()));
         }
         let started = Instant::now();
         let written = self.storage.write(batch).await;
@@ -143,7 +154,9 @@ mod tests {
 
     /// Returns a disk whose last chunk write took [`SYNC`], and the current time.
     async fn used_disk() -> (ChunkDisk, Instant) {
-        let disk = ChunkDisk::new(Arc::new(MemoryStorage::new().with_sync_latency(SYNC)));
+        let storage: Arc<dyn Storage> = Arc::new(MemoryStorage::new().with_sync_latency(SYNC));
+        let (_, map) = tokio::sync::watch::channel(Arc::default());
+        let disk = ChunkDisk::new(storage.clone(), MessageSpace::new(storage, map));
         write(&disk, 1).await;
         (disk, Instant::now())
     }

@@ -87,9 +87,9 @@ impl PayloadFetcher {
         let _ = self.handle.send(BlobInput::PayloadFetched { log, seq, complete }).await;
     }
 
-    /// Tries each source once. Returns whether the payload is complete.
+    /// Tries each source once, unless the disk is full. Returns whether the payload is complete.
     async fn try_sources(&self, plan: &FetchPlan) -> bool {
-        for address in &plan.sources {
+        for address in plan.sources.iter().take_while(|_| self.disk.has_space()) {
             match self.fetch_from(address, plan).await {
                 Ok(()) => return true,
                 Err(error) => {
@@ -166,9 +166,12 @@ impl PayloadFetcher {
         Ok(source)
     }
 
-    /// Stops the process after a failed write, because the state of the disk is unknown.
+    /// Stops the process after a failed write, because the state of the disk is unknown. A chunk that was rejected
+    /// for lack of space was not written.
     fn on_write_error(&self, error: StorageError) -> TransferError {
-        self.ctx.process.fail(&format!("the store cannot write: {error}"));
+        if !matches!(error, StorageError::Full(_)) {
+            self.ctx.process.fail(&format!("the store cannot write: {error}"));
+        }
         error.into()
     }
 }

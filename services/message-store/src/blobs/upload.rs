@@ -52,7 +52,7 @@ pub(crate) async fn serve(
     rpc.ctx.check_sender(first.hello.as_ref())?;
     check_sizes(first.bytes, first.chunk_bytes)
         .map_err(|malformed| StoreError::from(malformed).not_stored())?;
-    if !rpc.storage.has_free_space() {
+    if !rpc.space.allows_new(first.bytes) {
         return Err(StoreError::DiskFull.not_stored());
     }
     let header =

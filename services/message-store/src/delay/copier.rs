@@ -173,7 +173,7 @@ async fn copy_large(
 ) -> Result<(), DelayError> {
     let rpc = &log.context.rpc;
     let turn = log.context.large_turns.acquire().await.expect("the semaphore is never closed");
-    if !rpc.storage.has_free_space() {
+    if !rpc.space.allows_new(0) {
         return Err(StoreError::DiskFull.into());
     }
     let from = MessageAddress { topic_id: log.id.0, message_id: id.0 };
@@ -196,7 +196,7 @@ async fn append(
     upload: u64,
 ) -> Result<AppendedBatch, StoreError> {
     let rpc = &log.context.rpc;
-    if !rpc.storage.has_free_space() {
+    if !rpc.space.allows_new(0) {
         return Err(StoreError::DiskFull);
     }
     let bytes = copies.iter().map(|copy| copy.record.body.len()).sum();

@@ -245,6 +245,14 @@ pub(crate) async fn read_intact(
     Ok(records.into_iter().next())
 }
 
+/// Returns whether a record is on disk, but does not match its checksum.
+pub(crate) async fn is_corrupt(storage: &dyn Storage, log: LogNo, seq: Sequence) -> bool {
+    match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
+        Ok(value) => value.is_some_and(|value| decode_intact(value).is_none()),
+        Err(error) => matches!(error, StorageError::Corrupt(_)),
+    }
+}
+
 /// Returns the first ID and the commit time of the row that covers `id`.
 pub(crate) async fn commit_time(
     storage: &dyn Storage,

@@ -374,6 +374,12 @@ impl WriteBatcher {
         !self.sealed.is_empty()
     }
 
+    /// Returns the approximate size of the writes that have been added and are not durable yet.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        let closed = self.sealed.iter().map(|(_, completion)| completion).chain(&self.in_flight);
+        closed.chain([&self.open.completion]).map(|completion| completion.bytes as u64).sum()
+    }
+
     /// Lets `edit` add operations, usually deletions, to the next write.
     pub(crate) fn edit_batch(&mut self, edit: impl FnOnce(&mut Batch)) {
         let before = self.open.batch.changes.len();

@@ -19,6 +19,8 @@ pub(crate) struct RunOnDisk {
 /// A request from a task that repairs a record or a chunk.
 #[derive(Debug)]
 pub(crate) enum RepairInput {
+    /// A record of this log, for which a follower may be waiting, is readable again.
+    Repaired(LogNo),
     /// Returns the addresses of the replicas to repair a record from, or `None` if the record was dropped or has expired.
     Replicas {
         log: LogId,

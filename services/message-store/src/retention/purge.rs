@@ -2,8 +2,11 @@
 //! deleted topics, and discarded records. The storage then frees the disk space by itself.
 //!
 //! Topics take turns, so that the deletion of a large topic does not delay the others.
+//!
+//! A topic is purged in ID order, and its purge waits at a record that has not arrived. No record arrives at a full store,
+//! so such a store *purges ahead*: it deletes the later records that it has, and leaves their index rows for the purge.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -40,6 +43,10 @@ pub(crate) struct Purger {
     last_topic: TopicId,
     /// Topics whose trimmed records have not all been written here yet. They are retried every second.
     deferred_topics: BTreeSet<TopicId>,
+    /// For each topic that is being purged ahead, the ID at which its next page starts.
+    ahead: BTreeMap<TopicId, MessageId>,
+    /// The page in flight is one of those.
+    is_page_ahead: bool,
 
     /// Discarded runs may be ready to purge, so another pass over them is needed.
     discarded: bool,
@@ -65,6 +72,8 @@ impl Purger {
             topics: BTreeSet::new(),
             last_topic: TopicId(0),
             deferred_topics: BTreeSet::new(),
+            ahead: BTreeMap::new(),
+            is_page_ahead: false,
             discarded: false,
             discarded_from: None,
             deferred_discarded: false,
@@ -94,6 +103,9 @@ impl Purger {
 
     /// Schedules the deferred work, and updates the gauge. Called once a second.
     pub(crate) fn each_second(&mut self, store: &StoreState) {
+        if !store.is_full {
+            self.ahead.clear();
+        }
         self.topics.append(&mut self.deferred_topics);
         self.discarded |= std::mem::take(&mut self.deferred_discarded);
         self.merge |= std::mem::take(&mut self.deferred_merge);
@@ -123,7 +135,9 @@ impl Purger {
             let Some(&topic) = later.next().or(self.topics.first()) else { return false };
             self.topics.remove(&topic);
             self.last_topic = topic;
-            if let Some(purge) = store.catalog.begin_purge(topic) {
+            if let Some(mut purge) = store.catalog.begin_purge(topic) {
+                let ahead = self.ahead.get(&topic).copied();
+                (self.is_page_ahead, purge.from) = (ahead.is_some(), ahead.unwrap_or(purge.from));
                 store.loader.purge_page(purge);
                 return true;
             }
@@ -153,6 +167,9 @@ impl Purger {
     /// Deletes the records and index rows of one page of a topic.
     pub(crate) fn purge_page(&mut self, store: &mut StoreState, loaded: &PurgePage) {
         self.is_busy = false;
+        if self.is_page_ahead {
+            return self.purge_ahead(store, loaded);
+        }
         let topic = loaded.purge.topic;
         let Some(page) = store.catalog.next_purge_batch(&loaded.purge, &loaded.runs, loaded.is_last) else {
             return;
@@ -186,10 +203,28 @@ impl Purger {
         }
         if page.must_retry {
             self.deferred_topics.insert(topic);
+            self.ahead.extend(store.is_full.then_some((topic, purged_below)));
         }
         if page.whole_topic {
             store.emit(Effect::TopicPurged(topic));
             tracing::debug!(%topic, "finished purging a deleted topic");
+        }
+    }
+
+    /// Deletes the records of one page that are on disk. The topic stays scheduled, because its purge is not complete.
+    fn purge_ahead(&mut self, store: &mut StoreState, loaded: &PurgePage) {
+        let topic = loaded.purge.topic;
+        let (records, next) = store.catalog.stored_records(&loaded.purge, &loaded.runs);
+        store.batcher.edit_batch(|batch| {
+            for (log, range) in records {
+                delete_records(batch, log, range.start, range.end, &loaded.payloads);
+            }
+        });
+        self.ahead.entry(topic).and_modify(|from| *from = next);
+        if loaded.is_last {
+            self.deferred_topics.insert(topic);
+        } else {
+            self.schedule_topic(topic);
         }
     }
 

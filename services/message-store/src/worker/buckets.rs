@@ -84,7 +84,10 @@ impl Worker {
         match input {
             ChangeInput::Poll { with_buckets, reply } => {
                 let (drained, mut buckets) = (self.is_drained(), self.sizes.by_bucket(&self.store));
-                let response = PollStoreResponse { drained, ..self.change.poll(&self.store, &buckets) };
+                let response = self.change.poll(&self.store, &buckets);
+                let index_rows = self.metrics.index_rows_copied.get();
+                let progress = self.change.progress(&self.store, &self.blobs, index_rows, &response);
+                let response = PollStoreResponse { drained, progress, ..response };
                 buckets.retain(|_, size| with_buckets && size.bytes > 0);
                 let response = PollStoreResponse { buckets: buckets.into_values().collect(), ..response };
                 self.change.reply_when_durable(&mut self.store, response, reply);
@@ -94,6 +97,17 @@ impl Worker {
                 // More buckets may have been dropped in the meantime, or the layout may assign these again.
                 self.apply_buckets(|_| false);
             }
+        }
+    }
+
+    /// Pauses all copies to this store when only the reserve of its disk is free, and resumes them when more is.
+    pub(super) fn check_space(&mut self) {
+        let is_full = !self.store.space.allows_copies(self.store.batcher.pending_bytes());
+        if std::mem::replace(&mut self.store.is_full, is_full) != is_full {
+            tracing::debug!(is_full, "the free space has crossed the reserve");
+            self.replication.update_paused(&self.store);
+            self.catch_up.set_layout(&mut self.store);
+            self.route_effects();
         }
     }
 

@@ -11,6 +11,7 @@ mod reader;
 mod catch_up;
 mod chaos;
 mod copies;
+mod full_disk;
 mod identity;
 mod large;
 mod load;

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_api::v1::TopicOptions;
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_ports::ColumnFamily;
+use trunkline_testkit::network::Side;
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, Random, eventually};
 use trunkline_types::TopicId;
@@ -161,6 +163,31 @@ async fn store_starts_with_damaged_last_record() {
             cluster.assert_no_store_exited();
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_from_a_damaged_store_repairs_many_records_per_round_trip() {
+    const DAMAGED: u64 = 500;
+    let map = MapBuilder::with_datacenters(&["nyc", "mci"]).round_trips(70);
+    let (mut cluster, topic) = cluster_with_ten_messages(map, &[ONE, MCI]).await;
+    cluster.pusher(ONE).await.push(topic, &bodies("damaged", 0..DAMAGED)).await;
+    cluster.read_all(MCI, topic, 10 + DAMAGED).await;
+    cluster.crash(ONE);
+    assert_eq!(cluster.disk(ONE).damage(records(), b"damaged-", Damage::Flipped) as u64, DAMAGED);
+    cluster.start(ONE).await;
+    // Only the damaged store can supply the new one.
+    cluster.network.cut(&Side::node(TWO), &Side::datacenter("mci"));
+    cluster.start(TWO).await;
+    let has_repaired = async |records: u64| {
+        eventually(LONG, "the repairs", async || {
+            (cluster.stat(ONE, "records_repaired") >= records as f64).then(Instant::now)
+        })
+        .await
+    };
+    let first = has_repaired(1).await;
+    let elapsed = has_repaired(DAMAGED).await - first;
+    assert!(elapsed < cluster.map.round_trip_worst() * 50, "{elapsed:?}");
+    assert_eq!(cluster.read_all(TWO, topic, 10 + DAMAGED).await[10..], bodies("damaged", 0..DAMAGED));
 }
 
 #[tokio::test(start_paused = true)]

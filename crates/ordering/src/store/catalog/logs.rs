@@ -186,10 +186,15 @@ impl LogCatalog {
     /// For a log of large payloads, the records must already have been on disk when `snapshot` was taken.
     /// [`DurableEnds`] explains why.
     pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
+        end <= self.deletable_end(snapshot, log)
+    }
+
+    /// Returns the highest `end` for which [`Self::was_durable`] holds.
+    pub(super) fn deletable_end(&self, snapshot: &DurableEnds, log: LogNo) -> Sequence {
         let is_large = self.get(log).is_some_and(|log| log.log_id.lane == Lane::LARGE);
         let snapshot_end =
             snapshot.get(log).unwrap_or(if is_large { Sequence::FIRST } else { Sequence::MAX });
-        end <= snapshot_end.min(self.durable_end(log))
+        snapshot_end.min(self.durable_end(log))
     }
 
     /// Returns the progress report for a group whose events are durable up to `event_index`.
