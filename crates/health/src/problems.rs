@@ -9,8 +9,8 @@ use trunkline_placement::{ImbalanceCause, replicas_in};
 use trunkline_types::{BACKUP_STATUS_TOPIC, Bucket, ClusterMap, Datacenter, NodeId, Phase, Role};
 use trunkline_wire::internal::ProblemSeverity::{self, Critical, Notice, Warning};
 use trunkline_wire::internal::{
-    DiskStatus, GetStatusResponse, NodeState, NodeStatus, PollStoreResponse, Problem, SloVerdict,
-    StatusResponse,
+    DiskStatus, GetChangeResponse, GetStatusResponse, NodeState, NodeStatus, PollStoreResponse, Problem,
+    SloVerdict, StatusResponse,
 };
 
 use crate::resize::{holds_moving_bucket, notable_imbalances};
@@ -24,6 +24,8 @@ pub const DISK_TIME_LEFT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600);
 /// The capacity plan fills a disk to 85%.
 const DISK_PERCENT: u64 = 90;
 const DISK_DAYS_CRITICAL: f64 = 1.0;
+/// A change that has made no progress for this long is a problem.
+const CHANGE_STALLED_SECONDS: f64 = 60.0;
 /// The number of names that a summary lists before it counts the rest.
 const NAMES_MAX: usize = 3;
 
@@ -311,7 +313,8 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Reports the running change: as a warning if it waits for a node that is down, and otherwise as a notice.
+    /// Reports the running change: as a warning if it waits for a node that is down or makes no progress, and otherwise as
+    /// a notice.
     fn change(&self) -> Option<Problem> {
         let change = self.map.change.as_ref()?;
         let (id, phase) = (change.id, change.phase);
@@ -329,6 +332,9 @@ impl<'a> Cluster<'a> {
         let down = down.filter(|(_, status)| is_needed(status) && is_awaited(status));
         let names: Vec<&str> = down.map(|(node, _)| node.name.as_str()).collect();
         if names.is_empty() {
+            if let Some(stalled) = self.stalled_change(id, phase, progress) {
+                return Some(stalled);
+            }
             let percent = progress.filter(|_| phase == Phase::Copy).and_then(copied_percent);
             let copied = percent.map(|percent| format!(" and has copied {percent}%")).unwrap_or_default();
             let summary = format!("change {id} is in phase {phase}{copied}");
@@ -341,13 +347,32 @@ impl<'a> Cluster<'a> {
             list(&names),
             inflect(&names, "is", "are")
         );
-        let can_cancel = matches!(phase, Phase::Copy | Phase::Vote);
-        let cancel = if can_cancel { " To give up, run `trunkline cluster change cancel`." } else { "" };
         let next_step = format!(
-            "Start {}. If a disk is lost, run `trunkline nodes replace`.{cancel}",
-            inflect(&names, "it", "them")
+            "Start {}. If a disk is lost, run `trunkline nodes replace`.{}",
+            inflect(&names, "it", "them"),
+            cancel_step(phase)
         );
         Some(problem(Warning, "change_waiting", summary, next_step))
+    }
+
+    /// Reports a change that makes no progress, with the nodes and Raft groups that it waits for.
+    fn stalled_change(&self, id: u64, phase: Phase, progress: Option<&GetChangeResponse>) -> Option<Problem> {
+        // Only the leader of the map group reports more than 0.
+        let stalls =
+            self.running().filter_map(|status| status.stats.get("message_id_change_stalled_seconds"));
+        let seconds =
+            stalls.copied().reduce(f64::max).filter(|seconds| *seconds >= CHANGE_STALLED_SECONDS)?;
+        let waits = progress.iter().flat_map(|progress| &progress.waiting_for);
+        let waits: Vec<String> = waits.map(|wait| format!("{} {}", wait.name, wait.reason)).collect();
+        let cause = if waits.is_empty() { String::new() } else { format!(": {}", list(&waits)) };
+        let summary = format!("change {id} has made no progress in phase {phase} for {seconds:.0} s{cause}");
+        let next_step = format!(
+            "If a disk is full, free space on it. If the copy's rate limit is very low, raise it with `trunkline \
+             cluster change set-rate`. Otherwise, check the log of the node that the change waits for, and restart \
+             that node.{}",
+            cancel_step(phase)
+        );
+        Some(problem(Warning, "change_stalled", summary, next_step))
     }
 
     fn backup(&self) -> Option<Problem> {
@@ -387,6 +412,12 @@ impl<'a> Cluster<'a> {
     fn names_where(&self, condition: impl Fn(&GetStatusResponse) -> bool) -> Vec<&'a str> {
         self.running().filter(|status| condition(status)).map(|status| status.name.as_str()).collect()
     }
+}
+
+/// Returns a sentence on how to cancel a change, with a leading space. It is empty if `phase` is too late for that.
+fn cancel_step(phase: Phase) -> &'static str {
+    let can_cancel = matches!(phase, Phase::Copy | Phase::Vote);
+    if can_cancel { " To give up, run `trunkline cluster change cancel`." } else { "" }
 }
 
 /// Returns how much a store has copied and how much is left, or `None` if the node is not a store that is catching up.
@@ -494,7 +525,7 @@ fn disk_problem(is_critical: bool, mut nodes: Vec<(&GetStatusResponse, &DiskStat
     };
     let (noun, is) = (inflect(&names, "disk", "disks"), inflect(&names, "is", "are"));
     let summary = format!("the {noun} of {} {is} {condition}", list(&names));
-    let next_step = "A store rejects pushes while its disk is full. Delete other files, enlarge the disk, or shorten \
+    let next_step = "A store accepts no messages while its disk is full. Delete topics or other files, enlarge the disk, or shorten \
                      retention with `trunkline topics update TOPIC --retention-age AGE`. \
                      `trunkline topics list` shows the size of each topic.";
     let is_local = nodes.iter().all(|(status, _)| status.datacenter == first.datacenter);

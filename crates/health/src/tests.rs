@@ -362,6 +362,23 @@ fn change_names_the_node_that_it_waits_for() {
 }
 
 #[test]
+fn stalled_change_names_the_node_that_it_waits_for() {
+    let (mut fixture, mut change) = (adding_store(), progress("nyc-message-store-3").unwrap());
+    change.waiting_for[0].reason = "is copying, and lacks 32 records".to_owned();
+    fixture.response.change = Some(change);
+    let stalled = "Warning: change 2 has made no progress in phase copy for 60 s: nyc-message-store-3 is copying, and \
+                   lacks 32 records";
+    for (seconds, expected) in
+        [(59.0, "Notice: change 2 is in phase copy and has copied 25%"), (60.0, stalled)]
+    {
+        fixture.edit("nyc-message-id-1", |status| {
+            status.stats.insert("message_id_change_stalled_seconds".to_owned(), seconds);
+        });
+        fixture.assert_problems(&[expected]);
+    }
+}
+
+#[test]
 fn successor_that_is_down_needs_no_replacement() {
     let map = Fixture::seen_from("nyc").map;
     let old = fixture::node(Role::MessageId, &"sea".into(), 1);

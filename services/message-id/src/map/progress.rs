@@ -37,6 +37,31 @@ impl Participants {
     }
 }
 
+/// Detects whether a phase gets closer to its end from one poll to the next.
+///
+/// The copied bytes do not show that, because they also grow with new messages while a store is stuck in an old log.
+#[derive(Debug, Default)]
+pub(super) struct ProgressDetector {
+    /// The latest `progress` that each store has reported.
+    stores: BTreeMap<NodeId, u64>,
+    /// The fewest unmet conditions of any poll.
+    unmet_min: Option<usize>,
+}
+
+impl ProgressDetector {
+    /// Records a poll that has left `unmet` conditions. Returns whether it shows progress.
+    pub(super) fn record(&mut self, responses: &Responses, unmet: usize) -> bool {
+        let mut has_progressed = self.unmet_min.is_none_or(|min| unmet < min);
+        if has_progressed {
+            self.unmet_min = Some(unmet);
+        }
+        for (node, store) in &responses.stores {
+            has_progressed |= self.stores.insert(*node, store.progress) != Some(store.progress);
+        }
+        has_progressed
+    }
+}
+
 /// The state that a phase requires of one store. Each includes having the current map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StoreCondition {
@@ -125,6 +150,8 @@ fn check_store(
         None
     } else if condition == StoreCondition::Drained {
         Some("has records that are not ordered yet".to_owned())
+    } else if store.disk_full {
+        Some("has paused its copy, because its disk is full".to_owned())
     } else if store.copy_paused {
         Some(format!("has paused its copy, because its disk is more than {DISK_FILL_PERCENT_MAX} % full"))
     } else if store.records_missing > 0 {
@@ -287,6 +314,19 @@ pub(super) mod tests {
         assert_eq!(copied_bytes(&map, &responses), 0);
         responses.stores.values_mut().for_each(|store| store.complete = false);
         assert_eq!(copied_bytes(&map, &responses), 100);
+    }
+
+    #[test]
+    fn new_messages_and_flapping_stores_are_not_progress() {
+        let (mut responses, mut detector) = (healthy(&map_in(Phase::Copy)), ProgressDetector::default());
+        assert!(detector.record(&responses, 2));
+        responses.stores.values_mut().for_each(|store| store.copied_bytes += 100);
+        assert!(!detector.record(&responses, 2));
+        assert!(!detector.record(&Responses::default(), 5));
+        assert!(!detector.record(&responses, 2));
+        assert!(detector.record(&responses, 1));
+        responses.stores.get_mut(&store("nyc", 3).id).unwrap().progress += 1;
+        assert!(detector.record(&responses, 1));
     }
 
     #[test]

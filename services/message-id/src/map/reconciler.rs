@@ -15,7 +15,7 @@ use trunkline_types::{ClusterMap, Phase};
 
 use super::group::{CommittedMap, MapGroup, PROPOSAL_DEADLINE};
 use super::poll::Poller;
-use super::progress::{Participants, copied_bytes, unmet_conditions};
+use super::progress::{Participants, ProgressDetector, copied_bytes, unmet_conditions};
 
 /// The pause between two polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -125,7 +125,7 @@ impl Reconciler {
     async fn complete_phase(&self, map: &ClusterMap) {
         let (participants, leadership) = (Participants::of(map), self.group.raft().leadership());
         let is_current = || self.group.map().is_some_and(|committed| committed.version == map.version);
-        let (mut copied, mut progressed_at) = (0, Instant::now());
+        let (mut copied, mut detector, mut progressed_at) = (0, ProgressDetector::default(), Instant::now());
         loop {
             // The first pause lets the nodes receive the map.
             sleep(POLL_INTERVAL).await;
@@ -134,9 +134,9 @@ impl Reconciler {
             }
             let responses = self.poller.progress(map).await;
             let unmet = unmet_conditions(map, &participants, &responses);
-            let reported = copied_bytes(map, &responses);
-            if reported > copied {
-                (copied, progressed_at) = (reported, Instant::now());
+            copied = copied_bytes(map, &responses).max(copied);
+            if detector.record(&responses, unmet.len()) {
+                progressed_at = Instant::now();
             }
             self.metrics.set(copied, unmet.len(), progressed_at.elapsed());
             if unmet.is_empty() {
