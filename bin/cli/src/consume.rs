@@ -64,6 +64,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     };
     let mut consumer = client.consume(&args.topic, &args.consumer, options);
     let (mut printed, mut acks, mut all_acked) = (0, Vec::new(), true);
+    let mut cut_off = Box::pin(client.next_cut_off());
     let result = loop {
         if args.max.is_some_and(|max| printed >= max) {
             break Ok(());
@@ -71,6 +72,11 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         let event = tokio::select! {
             biased;
             () = &mut interrupted => break Err(Failure::Interrupted),
+            datacenter = &mut cut_off => {
+                context.note(&format!("warning: datacenter {datacenter} is cut off from the others, and receives no new messages"));
+                cut_off = Box::pin(client.next_cut_off());
+                continue;
+            }
             event = consumer.next() => event,
         };
         let outcome = match event {

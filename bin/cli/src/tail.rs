@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trunkline_api::cause::Cause;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 use trunkline_wire::convert::timestamp;
 
@@ -45,12 +46,24 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     };
     let mut from_time = args.from.at_ms(context.process.wall_clock_ms()).map(timestamp::from_ms);
     let mut remaining = args.max.unwrap_or(u64::MAX);
+    let mut is_cut_off = false;
     while remaining > 0 {
         let batch_max = u32::try_from(remaining.min(READ_MESSAGES_MAX as u64)).unwrap_or(u32::MAX);
-        let page = match from_time {
-            Some(time) => client.read_from_time(&args.topic, time, batch_max, WAIT).await?,
-            None => client.read(&args.topic, next, batch_max, WAIT).await?,
+        let result = match from_time {
+            Some(time) => client.read_from_time(&args.topic, time, batch_max, WAIT).await,
+            None => client.read(&args.topic, next, batch_max, WAIT).await,
         };
+        let page = match result {
+            // The client has no other datacenter. The server delays this error, so the loop needs no pause.
+            Err(error) if Cause::of(&error) == Cause::CutOff => {
+                if !std::mem::replace(&mut is_cut_off, true) {
+                    context.note(&format!("warning: {}", error.message()));
+                }
+                continue;
+            }
+            result => result?,
+        };
+        is_cut_off = false;
         from_time = None;
         for range in &page.expired {
             messages::print_expired(context, args.connection.json, &args.topic, range)?;

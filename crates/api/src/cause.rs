@@ -28,6 +28,8 @@ pub enum Cause {
     Stale,
     /// The server is shutting down.
     Draining,
+    /// The server's datacenter is cut off from the others, and receives no new messages.
+    CutOff,
     /// The principal or the topic prefix has reached a quota.
     QuotaExceeded,
     /// Any other error.
@@ -54,6 +56,7 @@ impl Cause {
             (reason::OPTIONS_DIFFER, _) => Self::OptionsDiffer,
             (reason::STALE, _) => Self::Stale,
             (reason::DRAINING, _) => Self::Draining,
+            (reason::CUT_OFF, _) => Self::CutOff,
             (reason::QUOTA_EXCEEDED, _) => Self::QuotaExceeded,
             _ => Self::Other,
         }

@@ -62,6 +62,9 @@ pub mod reason {
     /// `UNAVAILABLE`: A Raft group has no reachable quorum. In a datacenter that is cut off, this affects the
     /// creation of topics and subscriptions, commits of acknowledgements, and ORDERED pushes.
     pub const NO_QUORUM: &str = "NO_QUORUM";
+    /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so a call that waits for new messages would
+    /// wait in vain. Use another datacenter. This one still returns the messages that it has.
+    pub const CUT_OFF: &str = "CUT_OFF";
     /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level
     /// that it reached, and a receipt if the message is stored.
     pub const LEVEL_NOT_REACHED: &str = "LEVEL_NOT_REACHED";

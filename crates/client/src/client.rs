@@ -122,6 +122,18 @@ impl Client {
         if self.can_fail_over() { self.inner.failovers() } else { 0 }
     }
 
+    /// Waits until this client or one of its clones next learns that a datacenter is cut off from the others, and returns
+    /// the name of that datacenter.
+    ///
+    /// The client then prefers the other datacenters. Without one that it can reach, a [`Consumer`](crate::Consumer)
+    /// keeps reconnecting, and receives no new messages until the partition ends.
+    pub async fn next_cut_off(&self) -> String {
+        let mut datacenter = self.inner.cut_off.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _ = datacenter.changed().await;
+        datacenter.borrow().clone()
+    }
+
     /// Returns the deadline for a call that starts now and long-polls for `wait`.
     pub(crate) fn deadline(&self, wait: Duration) -> Instant {
         Instant::now() + (self.inner.options.deadline + wait).min(DEADLINE_MAX)
@@ -246,12 +258,18 @@ impl Client {
                 }
                 rounds.map_or(Duration::ZERO, |&failures| self.inner.backoff(failures))
             }
+            RetryDecision::CutOff if !self.can_fail_over() => return false,
+            RetryDecision::CutOff => {
+                self.inner.record_cut_off(endpoint);
+                rounds.map_or(Duration::ZERO, |&failures| self.inner.backoff(failures))
+            }
             RetryDecision::After(delay) => delay + self.inner.backoff(1) / 2,
         };
         // When a datacenter fails, all calls in flight fail together. Moving each to an untried one adds no load.
-        let is_first_failover = decision == (RetryDecision::FailOver { suspect: true })
-            && rounds == Some(&0)
-            && attempts[endpoint] == 1;
+        let is_first_failover =
+            matches!(decision, RetryDecision::FailOver { suspect: true } | RetryDecision::CutOff)
+                && rounds == Some(&0)
+                && attempts[endpoint] == 1;
         // Do not retry if the server would not have enough time to respond.
         if now + pause + DEADLINE_MARGIN >= deadline || !(is_first_failover || self.inner.withdraw()) {
             return false;

@@ -3,6 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_rpc::{Backoff, Network, Peer, Process, TrafficClass};
 
@@ -23,6 +24,8 @@ pub(crate) struct Inner {
     pub(crate) options: Options,
     endpoints: Vec<Endpoint>,
     state: Mutex<State>,
+    /// The datacenter that was last found to be cut off.
+    pub(crate) cut_off: watch::Sender<String>,
 }
 
 #[derive(Debug)]
@@ -49,7 +52,14 @@ impl Inner {
             has_responded: vec![false; endpoints.len()],
             refuses: vec![false; endpoints.len()],
         };
-        Self { network, process, options, endpoints, state: Mutex::new(state) }
+        Self {
+            network,
+            process,
+            options,
+            endpoints,
+            state: Mutex::new(state),
+            cut_off: watch::Sender::default(),
+        }
     }
 
     pub(crate) fn peer(&self, endpoint: usize, class: TrafficClass) -> Peer {
@@ -93,6 +103,19 @@ impl Inner {
     /// Records a failure, which moves the endpoint to the end of the ranking for a while.
     pub(crate) fn record_failure(&self, endpoint: usize) {
         self.state().ranking.record_failure(endpoint, Instant::now());
+    }
+
+    /// Records that the datacenter of `endpoint` is cut off, so that calls prefer the other endpoints for a while.
+    pub(crate) fn record_cut_off(&self, endpoint: usize) {
+        let is_news = self.state().ranking.record_cut_off(endpoint, Instant::now());
+        if is_news {
+            let datacenter = self.datacenter(endpoint);
+            tracing::warn!(
+                datacenter,
+                "a datacenter is cut off from the others, and receives no new messages"
+            );
+            self.cut_off.send_replace(datacenter.to_owned());
+        }
     }
 
     /// Records a successful call. A call that `could_fail_over` counts as a failover if the previous such call was

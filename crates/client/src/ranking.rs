@@ -8,12 +8,23 @@ use tokio::time::Instant;
 const LATENCY_RESOLUTION: Duration = Duration::from_millis(5);
 /// The time for which a failed endpoint is ranked last, unless a ping or call succeeds earlier.
 const FAILURE_PENALTY: Duration = Duration::from_secs(5);
+/// The time for which an endpoint whose datacenter is cut off is ranked behind the healthy ones. Such an endpoint still
+/// responds to pings and to most calls, so they do not end this time.
+const CUT_OFF_PENALTY: Duration = Duration::from_secs(30);
 
 /// The smoothed round-trip time and last failure of one endpoint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct EndpointStats {
     round_trip: Option<Duration>,
     failed_at: Option<Instant>,
+    /// When the endpoint last reported that its datacenter is cut off.
+    cut_off_at: Option<Instant>,
+}
+
+impl EndpointStats {
+    fn is_cut_off(&self, now: Instant) -> bool {
+        self.cut_off_at.is_some_and(|at| now.saturating_duration_since(at) < CUT_OFF_PENALTY)
+    }
 }
 
 /// The measurements of all endpoints, indexed in configuration order.
@@ -44,16 +55,29 @@ impl EndpointRanking {
         self.0[endpoint].failed_at = Some(now);
     }
 
-    /// Returns the endpoint indexes, best first: healthy endpoints by round-trip time, then unmeasured ones,
-    /// then recently failed ones with the oldest failure first.
+    /// Records that an endpoint's datacenter is cut off. Returns whether that is news.
+    pub(crate) fn record_cut_off(&mut self, endpoint: usize, now: Instant) -> bool {
+        let stats = &mut self.0[endpoint];
+        let was_cut_off = stats.is_cut_off(now);
+        stats.cut_off_at = Some(now);
+        !was_cut_off
+    }
+
+    /// Returns the endpoint indexes, best first: healthy endpoints by round-trip time, then unmeasured ones, then those
+    /// that are cut off, then recently failed ones with the oldest failure first.
     pub(crate) fn order(&self, now: Instant) -> Vec<usize> {
+        // The client may be on the same side of the partition, where LOCAL pushes work only at the endpoint that is cut
+        // off. The others must then respond before they rank ahead of it.
+        let is_partitioned = self.0.iter().any(|stats| stats.is_cut_off(now));
         let mut order: Vec<usize> = (0..self.0.len()).collect();
         order.sort_by_key(|&endpoint| {
             let stats = &self.0[endpoint];
-            let failed = stats.failed_at.filter(|&at| now.saturating_duration_since(at) < FAILURE_PENALTY);
+            let failed = stats
+                .failed_at
+                .filter(|&at| is_partitioned || now.saturating_duration_since(at) < FAILURE_PENALTY);
             let steps =
                 stats.round_trip.map_or(u128::MAX, |trip| trip.as_micros() / LATENCY_RESOLUTION.as_micros());
-            (failed, steps)
+            (failed, stats.is_cut_off(now), steps)
         });
         order
     }
@@ -82,6 +106,18 @@ mod tests {
             ranking.record_ping(0, ms(70));
         }
         assert_eq!(ranking.order(now)[0], 1);
+    }
+
+    #[test]
+    fn cut_off_endpoint_ranks_between_healthy_and_failed_ones() {
+        let now = Instant::now();
+        let mut ranking = EndpointRanking::new(3);
+        assert!(ranking.record_cut_off(0, now));
+        assert!(!ranking.record_cut_off(0, now));
+        ranking.record_ping(0, ms(1));
+        ranking.record_failure(1, now);
+        assert_eq!(ranking.order(now + FAILURE_PENALTY), [2, 0, 1]);
+        assert_eq!(ranking.order(now + CUT_OFF_PENALTY), [0, 1, 2]);
     }
 
     #[test]

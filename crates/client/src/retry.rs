@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::cause::Cause;
 use trunkline_api::retry::{ErrorClass, classify};
 use trunkline_api::status::{is_not_stored, reason_of, unavailable};
 use trunkline_api::v1::Message;
@@ -40,6 +41,8 @@ pub(crate) enum RetryDecision {
     After(Duration),
     /// Fail over, unless the client's own settings seem to be wrong. See `Client::is_misconfigured`.
     TlsFailed,
+    /// The endpoint's datacenter is cut off. Retry at another endpoint, and let other calls prefer those too.
+    CutOff,
 }
 
 /// Removes the "not stored" marker from an error, because an earlier attempt may have stored the messages.
@@ -64,6 +67,7 @@ pub(crate) fn retry_decision(safety: RetrySafety, error: &Status) -> RetryDecisi
         ErrorClass::Unreachable | ErrorClass::NoResponse | ErrorClass::Draining => {
             RetryDecision::FailOver { suspect: true }
         }
+        ErrorClass::Unavailable if Cause::of(error) == Cause::CutOff => RetryDecision::CutOff,
         ErrorClass::Unavailable | ErrorClass::DiskFull => RetryDecision::FailOver { suspect: false },
         ErrorClass::Overloaded(delay) => RetryDecision::After(delay),
         ErrorClass::Unsupported | ErrorClass::Permanent => RetryDecision::Final,

@@ -13,8 +13,11 @@
 //!
 //! The feed of an ordering group also carries the group's commit time, so that servers need not trust their own wall clocks.
 //!
+//! The polls also show whether a server's datacenter is cut off from the others. See [`Watcher::is_cut_off`].
+//!
 //! Leases use the monotonic clock and affect only freshness. No invariant depends on them.
 
+mod contact;
 mod feed;
 mod lease;
 mod log;

@@ -15,8 +15,10 @@
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
 //! - `delay`: bugs in releasing delayed messages.
+//! - `cut_off`: bugs in detecting that a datacenter is cut off.
 
 mod access;
+mod cut_off;
 mod delay;
 mod delivery;
 mod destroyed_disks;
@@ -131,6 +133,10 @@ crate::named_enum! {
         StreamsAuthorizedOnce = "authorize a stream only when it opens",
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
+        /// A server counts as connected while its local voter responds, so its readers are never told of a partition.
+        LocalVoterHidesPartition = "take a response of the local voter for contact with the cluster",
+        /// A server counts a voter without a leader as unreachable, so its readers get errors during an election.
+        ElectionTakenForPartition = "take an election for a partition",
         /// A new dispatcher knows only the position, and not the acknowledgements after it.
         TakeoverKeepsOnlyPosition = "job queue: keep only the position at a takeover",
         /// The position group does not store retry delays.
@@ -252,6 +258,8 @@ impl MutantHooks {
             Mutant::FencingTokenIgnored => Some(Arc::new(delivery::CommitsWithoutToken::default())),
             Mutant::TokensWithoutGeneration => Some(Arc::new(delivery::ForgetsGenerations::default())),
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
+            Mutant::LocalVoterHidesPartition => Some(Arc::new(cut_off::AlwaysCurrent)),
+            Mutant::ElectionTakenForPartition => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
             Mutant::TakeoverKeepsOnlyPosition => Some(Arc::new(delivery::EditsAcquired(|stored| {
                 stored.acknowledged.retain(|range| range.from == stored.start_id);
             }))),

@@ -4,3 +4,4 @@ pub(crate) mod access;
 pub(crate) mod decoded;
 pub(crate) mod outbox;
 pub(crate) mod validate;
+pub(crate) mod waiting;

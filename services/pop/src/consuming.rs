@@ -3,6 +3,7 @@
 
 pub(crate) mod stream;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
+use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 use crate::routing::DispatchRouter;
@@ -65,7 +67,11 @@ impl DeliveryHandler {
             let call = validate::pop_call(request, subscriber.principal, round, key, deadline)?;
             Ok(RoutedPop { call: PopCall { report: report.clone(), ..call }, request })
         };
-        let response = self.call_dispatcher(subscriber, deadline, make_call).await?;
+        let wait = validate::wait(request.wait)?;
+        let call = pin!(self.call_dispatcher(subscriber, deadline, make_call));
+        let is_empty =
+            |response: &v1::PopResponse| response.deliveries.is_empty() && response.expired.is_empty();
+        let response = unless_cut_off(self.topics.client(), &subscriber.topic, wait, call, is_empty).await?;
         if is_full(meter) && self.release_unsent(subscriber, &response).await {
             return Err(PopError::ConnectionFull);
         }

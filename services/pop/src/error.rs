@@ -87,6 +87,10 @@ pub(crate) enum PopError {
     #[error("this pop server has reached pop.subscriptions-max; use another server, or raise the limit")]
     TooManySubscriptions,
 
+    #[error(
+        "this datacenter is cut off from the others, and receives no new messages; use another datacenter, or retry later"
+    )]
+    CutOff,
     /// The message names no node, because the client did not choose one.
     #[error("no replica is reachable; retry, or use another datacenter")]
     NoReplicaReachable,
@@ -199,6 +203,7 @@ impl PopError {
             Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),
             // `UNAVAILABLE` makes clients retry at another server instead of waiting for this one.
             Self::TooManySubscriptions => status::unavailable(reason::OVERLOADED, message),
+            Self::CutOff => status::unavailable(reason::CUT_OFF, message),
             Self::NoReplicaReachable
             | Self::StoresUnreachable
             | Self::StoresUnreadable

@@ -1,7 +1,7 @@
 //! The pop service: delivers the messages of subscriptions and serves reads.
 //!
 //! One pop server at a time dispatches a subscription. It tracks deliveries in memory and commits
-//! acknowledgements asynchronously. It stores nothing on disk, so after a takeover the new dispatcher starts
+//! acknowledgements asynchronously. It stores none of that on disk, so after a takeover the new dispatcher starts
 //! from the committed state.
 //!
 //! # The path of a Pop
@@ -26,7 +26,7 @@
 //! | `worker` | Runs one task per dispatched subscription. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
-//! | `calls` | Validates requests, checks permissions and quotas, and queues responses. |
+//! | `calls` | Validates requests, checks permissions and quotas, ends waits in a partition, and queues responses. |
 //! | `stores` | The client of the message stores. |
 //! | `positions` | The client of the position groups. |
 

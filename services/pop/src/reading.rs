@@ -3,16 +3,19 @@
 pub(crate) mod fetching;
 pub(crate) mod starts;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
+use trunkline_runtime::respond_by;
 use trunkline_types::{MessageId, TopicId};
 
 use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, ReadStart};
+use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
 use crate::reading::starts::StartResolver;
 use crate::stores::memory::response_bytes;
@@ -57,8 +60,21 @@ impl ReadHandler {
         request: &v1::ReadRequest,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
+        let (name, .., wait) = validate::read(request)?;
+        let is_empty =
+            |response: &v1::ReadResponse| response.messages.is_empty() && response.expired.is_empty();
+        let call = pin!(self.read_stores(request, deadline));
+        unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
+    }
+
+    async fn read_stores(
+        &self,
+        request: &v1::ReadRequest,
+        deadline: Instant,
+    ) -> Result<v1::ReadResponse, PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
-        let until = (Instant::now() + wait).min(deadline);
+        // After the wait, a store must still return the bounds of the topic.
+        let until = (Instant::now() + wait).min(respond_by(deadline));
         loop {
             let mut topic = self.topics.resolve(&name, deadline).await?;
             if topic.is_some_and(|topic| request.topic_id > topic.0) {

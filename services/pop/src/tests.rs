@@ -4,6 +4,7 @@ mod access;
 mod cluster;
 mod commits;
 mod consume;
+mod cut_off;
 mod dead_letters;
 mod diagnosis;
 mod expiry;

@@ -372,7 +372,8 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Delivers messages. The stream stays open while the cluster cannot deliver, for example in a partition.
+    /// Delivers messages. The stream stays open while the cluster cannot deliver, for example during an election. It ends
+    /// if this datacenter is cut off, so that the client can connect to another one.
     async fn deliver(&self) -> Result<Infallible, Status> {
         let (subscriptions, mut backoff) = (&self.puller.subscriptions, RETRY);
         loop {
@@ -381,7 +382,7 @@ impl Stream<'_> {
                 subscriptions.bind_again(self.context, &self.name).await?;
             } else if is_permanent(&error)
                 || error.code() == Code::Cancelled
-                || matches!(Cause::of(&error), Cause::Draining | Cause::QuotaExceeded)
+                || matches!(Cause::of(&error), Cause::Draining | Cause::CutOff | Cause::QuotaExceeded)
             {
                 return Err(error);
             }

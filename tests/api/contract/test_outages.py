@@ -2,7 +2,8 @@
 
 import contextlib
 
-from client import ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
+from client import TIMEOUT, ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
+from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_ORDERED, RECEIPT_STATE_PENDING
 
@@ -30,6 +31,45 @@ def test_cut_off_datacenter_accepts_only_local_pushes(dev):
     dev.cli("heal", "sea")
     wait_until(lambda: nyc.GetReceipt(receipt=result.receipt).state == RECEIPT_STATE_ORDERED)
     assert payloads(nyc.read(3)) == [b"before", b"during", b"local"]
+
+
+def test_only_the_readers_in_a_cut_off_datacenter_are_told(dev):
+    nyc, _, sea = dev.clients()
+    sea.subscribe()
+    sea.push(b"before", level=ACK_LEVEL_EVERYWHERE)
+    sea.Ack(tokens=tokens(sea.pop()))
+    waiting = [sea.begin("Pop", wait=seconds(TIMEOUT)), sea.begin("Read", from_=2, wait=seconds(TIMEOUT))]
+    elsewhere = nyc.begin("Read", from_=2, wait=seconds(TIMEOUT))
+    with sea.consume() as stream:
+        dev.cli("cut", "sea")
+        with fails("UNAVAILABLE", "CUT_OFF"):
+            stream.wait_for_end()
+    assert [ApiError.from_rpc(call.exception()).reason for call in waiting] == ["CUT_OFF"] * 2
+    assert payloads(sea.Read(wait=seconds(5)).messages) == [b"before"]
+    assert not sea.Read(from_=2).messages
+    nyc.push(b"during")
+    assert payloads(elsewhere.result().messages) == [b"during"]
+
+    dev.cli("heal", "sea")
+    assert payloads(sea.pop()) == [b"during"]
+
+
+def test_cli_reports_a_cut_off_datacenter(dev):
+    sea = dev.client("sea")
+    sea.subscribe()
+    for name, *arguments in (["consume", "t", "c"], ["tail", "t", "--from", "earliest"]):
+        dev.spawn(name, [BINARY, name, *arguments, "--dc", "sea"], dev.cli_env())
+    sea.push(b"first-message", level=ACK_LEVEL_EVERYWHERE)
+
+    def both_print(text):
+        return wait_until(lambda: text in dev.log("consume") and text in dev.log("tail"))
+
+    both_print("first-message")
+    dev.cli("cut", "sea")
+    both_print("is cut off from the others")
+    dev.cli("heal", "sea")
+    sea.push(b"second-message")
+    both_print("second-message")
 
 
 def test_lost_coordinator_ends_a_push_stream(processes):

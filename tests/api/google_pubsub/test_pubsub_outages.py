@@ -5,7 +5,7 @@ import threading
 import pytest
 from client import TIMEOUT, stays, wait_until
 from google.api_core import exceptions
-from pubsub import PubSub, ack_ids
+from pubsub import PubSub, Rest, ack_ids
 
 
 class Recorder:
@@ -55,12 +55,6 @@ def test_subscriber_survives_a_partition(dev, partition_seconds):
     def after_the_cut(recorder):
         return lambda message: (is_cut.wait(), recorder(message))
 
-    def ended_streams():
-        samples = dev.metrics(dev.admins["sea"]).items()
-        counts = [value for name, value in samples if name.startswith("trunkline_pubsub_calls") and "StreamingPull" in name]
-        assert counts, "the metric is missing"
-        return sum(counts)
-
     with sea.subscribed(ordinary, after_the_cut(recorders[0])) as first, sea.subscribed(exactly_once, after_the_cut(recorders[1])) as second:
         nyc.publish(topic, b"before")
         held = sea.pull(pulled)
@@ -76,4 +70,17 @@ def test_subscriber_survives_a_partition(dev, partition_seconds):
         dev.cli("heal", "sea")
         nyc.publisher.publish(topic, b"after").result(3 * TIMEOUT)
         wait_until(lambda: all(recorder.received == {b"before", b"during", b"after"} for recorder in recorders), 3 * TIMEOUT)
-        assert ended_streams() == 0
+
+
+def test_waiting_pulls_fail_in_a_cut_off_datacenter(dev):
+    sea = PubSub(dev.endpoints["sea"])
+    _, subscription = sea.pair()
+    assert sea.poll(subscription) == []
+    with sea.stream(subscription) as stream:
+        dev.cli("cut", "sea")
+        assert stream.final_code() == "UNAVAILABLE" and "cut off" in stream.call.details()
+    with pytest.raises(exceptions.ServiceUnavailable, match="cut off"):
+        sea.subscriber.pull(subscription=subscription, max_messages=1, retry=None, timeout=TIMEOUT)
+    code, page = Rest(dev.endpoints["sea"]).call("POST", f"subscriptions/{subscription.split('/')[-1]}:pull", {"maxMessages": 1})
+    assert code == 503 and "cut off" in page["error"]["message"]
+    assert sea.poll(subscription) == []

@@ -106,9 +106,7 @@ def test_consumer_outlives_its_token(secured, topic, tmp_path, caplog):
         assert next(messages).payload == b"after"
 
 
-def test_reads_leave_a_cut_off_datacenter(dev, monkeypatch, caplog):
-    monkeypatch.setattr("trunkline._connection.QUORUM_CHECK_INTERVAL", 0.5)
-    monkeypatch.setattr("trunkline._client.POP_WAIT_MAX", 0.5)
+def test_reads_leave_a_cut_off_datacenter(dev, caplog):
     endpoints, mci = list(dev.endpoints.values()), dev.client("mci")
     # Separate clients, so that each has to detect the cut. The last one cannot reach another datacenter.
     with trunkline.connect(endpoints) as popper, trunkline.connect(endpoints) as streamer, trunkline.connect([endpoints[0], "127.0.0.1:1"]) as local:
@@ -122,10 +120,11 @@ def test_reads_leave_a_cut_off_datacenter(dev, monkeypatch, caplog):
             wait_until(lambda: mci.position() == 1)
             dev.cli("cut", "nyc")
             streamed = pool.submit(next, messages)
-            wait_until(lambda: local.pop("t", "local", wait=0.1) or local._connection._endpoints[0].is_cut_off)
+            with pytest.raises(trunkline.TrunklineError, match="cut off"):
+                wait_until(lambda: local.pop("t", "local", wait=0.1))
             with trunkline.connect(endpoints[1]) as producer:
                 producer.push("t", b"during", ack_level="ordered")
-            assert popper.pop("t", "pop", wait=2 * TIMEOUT, ack=True).payload == b"during"
+            assert wait_until(lambda: popper.pop("t", "pop", wait=0, ack=True), 2 * TIMEOUT).payload == b"during"
             assert streamed.result(2 * TIMEOUT).payload == b"during"
         assert local.pop("t", "local", wait=0) is None
     assert f"{endpoints[0]} is cut off" in caplog.text

@@ -86,6 +86,12 @@ pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     name: "corruption is repaired",
     description: "The next scrubbing pass repairs corrupt records that no client reads, if a replica has them.",
 };
+/// Checked by [`crate::cut_off`], because it needs readers that are idle.
+pub(crate) const PARTITIONS_ARE_REPORTED: Invariant = Invariant {
+    id: "G19",
+    name: "partitions are reported",
+    description: "Waiting readers get CUT_OFF within the failure timeout if and only if their datacenter is cut off.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -140,6 +146,7 @@ pub fn is_violation(finding: &str) -> bool {
         &GLOBAL_NAMES_ARE_UNIQUE,
         &LEASES_HOLD,
         &CORRUPTION_IS_REPAIRED,
+        &PARTITIONS_ARE_REPORTED,
         &RESTORE_MATCHES_BACKUP,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))

@@ -22,8 +22,8 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! Three scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! and the messages of [`bit_rot`] must not be read.
+//! Four scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! [`cut_off`] needs idle readers, and the messages of [`bit_rot`] must not be read.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -35,6 +35,7 @@ compile_error!(
 pub mod bit_rot;
 pub mod check;
 pub mod cluster;
+pub mod cut_off;
 pub mod faults;
 pub mod features;
 pub mod history;

@@ -237,12 +237,17 @@ class Client:
             return min(max(deadline - time.monotonic(), 0), POP_WAIT_MAX)
 
         def run(attempt: Attempt) -> Any:
-            self._connection.check_quorum(attempt, topic)
-            fields = {"topic": topic, "consumer": consumer, "client_id": client_id, "wait": duration(remaining())}
+            # Only a pop that waits learns that its datacenter is cut off.
+            wait_min = 0.001 if wait or self._connection.has_healthy_endpoint(other_than=attempt.endpoint) else 0
+            seconds = max(remaining(), wait_min)
+            fields = {"topic": topic, "consumer": consumer, "client_id": client_id, "wait": duration(seconds)}
             return attempt.invoke("Pop", message_class("PopRequest")(**fields))
 
+        def may_retry(error: TrunklineError) -> bool:
+            return error.reason != "CUT_OFF" or not wait or remaining() > 0 or self._connection.has_healthy_endpoint()
+
         while True:
-            response = self._connection.retry(run, remaining())
+            response = self._connection.retry(run, remaining(), may_retry)
             for expired in response.expired:
                 subscription.report_expired(expired)
                 subscription.settle(expired, "Ack")

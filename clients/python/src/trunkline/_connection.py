@@ -21,8 +21,8 @@ log = logging.getLogger("trunkline")
 ATTEMPT_TIMEOUT = 10.0
 # Seconds between the health checks of an endpoint that has failed.
 PROBE_INTERVAL = 30.0
-# Seconds between the checks of whether a datacenter that serves reads is cut off from the others.
-QUORUM_CHECK_INTERVAL = 5.0
+# Seconds for which an endpoint counts as cut off after it has reported that. Health checks do not show it.
+CUT_OFF_DURATION = 30.0
 # An encoded grpc.health.v1.HealthCheckResponse with the status SERVING.
 SERVING = b"\x08\x01"
 CHANNEL_OPTIONS = [
@@ -51,34 +51,19 @@ class Endpoint:
         # The time of the last failure, or 0 if the endpoint is healthy.
         self.failed_at = 0.0
         self._probe: Any = None
-        self._cut_off_until = self._next_quorum_check = 0.0
-        self._quorum_check: Any = None
+        self._cut_off_until = 0.0
 
     @property
     def is_cut_off(self) -> bool:
         return time.monotonic() < self._cut_off_until
 
-    def check_quorum(self, topic: str, token: str | None) -> None:
-        """Updates `is_cut_off` in the background, at most once per QUORUM_CHECK_INTERVAL.
-
-        A datacenter that is cut off passes health checks, and its reads wait without an error. This check looks up a
-        subscription that does not exist, because the server needs a quorum to report that.
-        """
-        if time.monotonic() < self._next_quorum_check or (self._quorum_check and not self._quorum_check.done()):
+    def record_failure(self, error: TrunklineError) -> None:
+        if error.reason != "CUT_OFF":
+            self.failed_at = time.monotonic()
             return
-        self._next_quorum_check = time.monotonic() + QUORUM_CHECK_INTERVAL
-        request = message_class("GetSubscriptionRequest")(topic=topic, consumer="quorum-check", without_status=True)
-        self._quorum_check = self.methods["GetSubscription"].future(request, ATTEMPT_TIMEOUT, _metadata(token))
-        self._quorum_check.add_done_callback(self._record_quorum)
-
-    def _record_quorum(self, call: Any) -> None:
-        if call.code() == grpc.StatusCode.NOT_FOUND:
-            self._cut_off_until = 0.0
-        elif call.code() == grpc.StatusCode.UNAVAILABLE and from_rpc(call).reason == "NO_QUORUM":
-            if not self.is_cut_off:
-                log.warning("%s is cut off from the other datacenters; preferring other endpoints", self.address)
-            # The result expires, because the checks end when the client stops reading.
-            self._cut_off_until = time.monotonic() + PROBE_INTERVAL
+        if not self.is_cut_off:
+            log.warning("%s is cut off from the other datacenters; preferring other endpoints", self.address)
+        self.failed_at, self._cut_off_until = 0.0, time.monotonic() + CUT_OFF_DURATION
 
     def check_health(self) -> None:
         """Probes a failed endpoint in the background, so that no call has to wait for it."""
@@ -152,7 +137,7 @@ class Connection:
                 error = raised
             log.debug("a call to %s failed: %s", endpoint.address, error)
             if should_fail_over(error):
-                endpoint.failed_at = time.monotonic()
+                endpoint.record_failure(error)
                 failures[endpoint] += 1
                 # The backoff starts when every endpoint has been tried.
                 rounds = min(failures.values())
@@ -164,18 +149,9 @@ class Connection:
             if not may_retry(error) or time.monotonic() + delay >= deadline or self._closed.wait(delay):
                 raise error
 
-    def check_quorum(self, attempt: Attempt, topic: str) -> None:
-        """Checks in the background whether the endpoint of a read is cut off, and whether others have reconnected."""
-        with self._lock:
-            if len(self._endpoints) > 1 and not self._closed.is_set():
-                for endpoint in self._endpoints:
-                    endpoint.check_health()
-                    if endpoint is attempt.endpoint or endpoint.is_cut_off:
-                        endpoint.check_quorum(topic, attempt.token)
-
-    def should_leave(self, endpoint: Endpoint) -> bool:
-        """Returns whether `endpoint` is cut off while another one is healthy."""
-        return endpoint.is_cut_off and any(not (other.failed_at or other.is_cut_off) for other in self._endpoints)
+    def has_healthy_endpoint(self, other_than: Endpoint | None = None) -> bool:
+        """Returns whether an endpoint has not failed and is not cut off."""
+        return any(not (one is other_than or one.failed_at or one.is_cut_off) for one in self._endpoints)
 
     def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
         if os.getpid() != self._pid:

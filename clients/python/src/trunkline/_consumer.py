@@ -22,8 +22,6 @@ TOKENS_MAX = 1_000
 RENEWALS_PER_DEADLINE = 3
 # Seconds before a rejected ack is sent again, if the server suggests no delay.
 ACK_RETRY_DELAY = 0.2
-# Seconds that an idle stream takes at most to notice the result of a quorum check.
-WAKE_INTERVAL = 1.0
 
 
 @dataclass
@@ -201,7 +199,7 @@ class Consumer:
                 return
             stream = self._stream = _Stream(deque(self._unconfirmed_acks))
             self._opened_at = time.monotonic()
-            self._call = replace(attempt, timeout=None).invoke("Consume", self._requests(stream, attempt))
+            self._call = replace(attempt, timeout=None).invoke("Consume", self._requests(stream))
         try:
             for response in self._call:
                 with self._changed:
@@ -247,16 +245,12 @@ class Consumer:
         if error.reason != "PROCESSING_TIME_EXCEEDED":
             self._unconfirmed_acks.discard(token)
 
-    def _requests(self, stream: _Stream, attempt: Attempt) -> Iterator[Any]:
+    def _requests(self, stream: _Stream) -> Iterator[Any]:
         """Yields the requests of one stream. grpcio runs this in a thread of its own."""
-        start, connection = self._start, self._subscription.connection
+        start = self._start
         while True:
             with self._changed:
                 if stream.has_ended:
-                    return
-                connection.check_quorum(attempt, self._start.topic)
-                if connection.should_leave(attempt.endpoint):
-                    self._call.cancel()
                     return
                 request = self._next_request(stream, start)
                 if not request.ListFields():
@@ -264,7 +258,7 @@ class Consumer:
                         return
                     now = time.monotonic()
                     wake_at = min(stream.renew_at, stream.acks_paused_until) if stream.unsent_acks else stream.renew_at
-                    self._changed.wait(min(wake_at - now, WAKE_INTERVAL))
+                    self._changed.wait(wake_at - now)
                     continue
             start = None
             yield request

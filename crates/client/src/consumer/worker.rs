@@ -117,6 +117,10 @@ impl Worker {
                     }
                     attempts[endpoint] += 1;
                 }
+                RetryDecision::CutOff => {
+                    self.client.inner.record_cut_off(endpoint);
+                    attempts[endpoint] += 1;
+                }
                 RetryDecision::TlsFailed => {
                     self.client.inner.record_failure(endpoint);
                     attempts[endpoint] += 1;

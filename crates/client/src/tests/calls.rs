@@ -186,6 +186,26 @@ async fn all_calls_in_flight_fail_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn calls_stay_away_from_a_datacenter_that_is_cut_off() {
+    let fixture = Fixture::new();
+    let (mut subscriber, cut_off) =
+        (fixture.client.subscriber("t", "c"), unavailable(reason::CUT_OFF, "cut off"));
+    sleep_ms(100).await;
+    fixture.server("nyc").fail_calls([cut_off.clone()]);
+    let (datacenter, popped) =
+        futures::join!(fixture.client.next_cut_off(), subscriber.pop(1, Duration::ZERO));
+    assert_eq!((datacenter.as_str(), popped.is_ok()), ("nyc", true));
+    // Several pings succeed in this time.
+    sleep_ms(10_000).await;
+    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    assert_eq!(["nyc", "mci"].map(|name| fixture.server(name).pop_tokens().len()), [1, 2]);
+
+    fixture.server("nyc").fail_calls([cut_off]);
+    let mut pinned = fixture.client.only("nyc").expect("an endpoint").subscriber("t", "c");
+    pinned.pop(1, Duration::ZERO).await.expect_err("a pinned client returns the error");
+}
+
+#[tokio::test(start_paused = true)]
 async fn subscriber_resends_unconfirmed_tokens() {
     let fixture = Fixture::new();
     let mut subscriber = fixture.client.subscriber("t", "c");

@@ -1,6 +1,6 @@
 //! The push or pop server's side: follows the voters' feeds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use trunkline_wire::internal::{
     AwaitVisibleRequest, GroupChanges, MetadataChange, WatchChangesRequest, WatchCursor,
 };
 
+use super::contact::{Contact, PollResult};
 use super::lease::{LEASE, POLL_WAIT};
 use super::log::{ChangeLog, WATCHER_CHANGES_MAX};
 
@@ -41,6 +42,8 @@ pub enum Invalidated<'a> {
 pub struct Watcher {
     ctx: NodeContext,
     groups: watch::Sender<BTreeMap<GroupId, GroupView>>,
+    /// The groups from which this server is cut off. Unlike `groups`, this does not wake its receivers at every poll.
+    cut_off: watch::Sender<BTreeSet<GroupId>>,
 }
 
 #[derive(Debug, Default)]
@@ -55,6 +58,7 @@ struct GroupView {
     current_until: BTreeMap<NodeId, Instant>,
     /// The last reported commit time in Unix milliseconds, and when it arrived.
     commit_time: Option<(u64, Instant)>,
+    contact: Contact,
 }
 
 impl GroupView {
@@ -85,8 +89,17 @@ impl GroupView {
     }
 }
 
-/// The groups that one node votes in, each with the voters that are nearer to this server.
-type Memberships = Vec<(GroupId, Vec<NodeId>)>;
+/// One of the groups that a node votes in.
+#[derive(Debug)]
+struct Membership {
+    group: GroupId,
+    /// All voters of the group, nearest first.
+    voters: Vec<NodeId>,
+    /// The index of the node in `voters`.
+    rank: usize,
+    /// Whether one of `voters` is in another datacenter than this server.
+    spans_datacenters: bool,
+}
 
 impl Watcher {
     /// Starts a task that polls the voters of `groups` for changes to topics or subscriptions, for the life of the
@@ -100,7 +113,7 @@ impl Watcher {
         invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
     ) -> Self {
         let groups = watch::Sender::new(groups.map(|group| (group, GroupView::default())).collect());
-        let watcher = Self { ctx: ctx.clone(), groups };
+        let watcher = Self { ctx: ctx.clone(), groups, cut_off: watch::Sender::default() };
         let (running, mut maps) = (watcher.clone(), ctx.map.clone());
         ctx.process.spawn("metadata-watcher", async move {
             loop {
@@ -144,6 +157,21 @@ impl Watcher {
     /// `group`, and returns its result.
     pub fn read<R>(&self, group: GroupId, read: impl FnOnce(&ChangeLog) -> R) -> R {
         self.view(group, |view| read(&view.log))
+    }
+
+    /// Returns whether this server's datacenter is cut off from `group`: the server reaches no voter that follows a
+    /// leader, and too few voters to elect one. After a partition, this becomes true within about the failure timeout.
+    ///
+    /// It stays false during an election, while a majority of the voters is reachable, and in a cluster whose voters are
+    /// all in this datacenter. Makes no network call.
+    pub fn is_cut_off(&self, group: GroupId) -> bool {
+        self.cut_off.borrow().contains(&group)
+    }
+
+    /// Waits until [`Watcher::is_cut_off`] is true. Cancel safe.
+    pub async fn wait_until_cut_off(&self, group: GroupId) {
+        // This cannot fail, because `self` holds a sender.
+        let _ = self.cut_off.subscribe().wait_for(|groups| groups.contains(&group)).await;
     }
 
     /// Returns the last commit time that a voter of `group` has reported, plus the monotonic time since then, in Unix
@@ -201,13 +229,16 @@ impl Watcher {
     }
 
     async fn poll_voters(&self, map: &ClusterMap, invalidate: &impl Fn(Invalidated<'_>)) {
-        let mut nodes: BTreeMap<NodeId, (&Node, Memberships)> = BTreeMap::new();
+        let mut nodes: BTreeMap<NodeId, (&Node, Vec<Membership>)> = BTreeMap::new();
         let groups: Vec<GroupId> = self.groups.borrow().keys().copied().collect();
+        let local = &self.ctx.identity.datacenter;
         for group in groups {
-            let mut nearer = Vec::new();
-            for voter in voters_by_distance(map, group, &self.ctx.identity.datacenter) {
-                nodes.entry(voter.id).or_insert((voter, Vec::new())).1.push((group, nearer.clone()));
-                nearer.push(voter.id);
+            let by_distance = voters_by_distance(map, group, local);
+            let voters: Vec<NodeId> = by_distance.iter().map(|voter| voter.id).collect();
+            let spans_datacenters = by_distance.iter().any(|voter| voter.datacenter != *local);
+            for (rank, voter) in by_distance.into_iter().enumerate() {
+                let membership = Membership { group, voters: voters.clone(), rank, spans_datacenters };
+                nodes.entry(voter.id).or_insert((voter, Vec::new())).1.push(membership);
             }
         }
         let mut polls = Vec::new();
@@ -222,7 +253,7 @@ impl Watcher {
     async fn poll_voter(
         &self,
         voter: &Node,
-        memberships: &Memberships,
+        memberships: &[Membership],
         round_trip: Duration,
         invalidate: &impl Fn(Invalidated<'_>),
     ) {
@@ -256,6 +287,7 @@ impl Watcher {
                     (view.lease_until, view.renewal_deadline) = (view.lease_until.max(Some(until)), None);
                 }
             });
+            self.record_contact(voter.id, memberships, succeeded);
             if succeeded {
                 last = Some((polled, until));
                 backoff.reset();
@@ -265,12 +297,38 @@ impl Watcher {
         }
     }
 
+    /// Updates the groups from which this server is cut off, after the result of a poll of `voter` has been merged.
+    fn record_contact(&self, voter: NodeId, memberships: &[Membership], has_responded: bool) {
+        // The polls that must fail first take a lease.
+        let (timeout, now) = (self.ctx.process.failure_timeout().saturating_sub(LEASE), Instant::now());
+        let mut states = Vec::new();
+        self.groups.send_if_modified(|groups| {
+            for Membership { group, voters, spans_datacenters, .. } in memberships {
+                let Some(view) = groups.get_mut(group) else { continue };
+                let result = match (has_responded, view.current_until.contains_key(&voter)) {
+                    (true, true) => PollResult::Current,
+                    (true, false) => PollResult::Responded,
+                    (false, _) => PollResult::Failed,
+                };
+                view.contact.record(voter, result, now);
+                states.push((*group, *spans_datacenters && view.contact.is_lost(voters, timeout, now)));
+            }
+            false
+        });
+        for (group, is_cut_off) in states {
+            self.cut_off.send_if_modified(|groups| {
+                if is_cut_off { groups.insert(group) } else { groups.remove(&group) }
+            });
+        }
+    }
+
     /// Waits until some of `memberships` have no nearer voter that is current, and returns their cursors.
-    async fn uncovered(&self, memberships: &Memberships) -> Vec<WatchCursor> {
+    async fn uncovered(&self, memberships: &[Membership]) -> Vec<WatchCursor> {
         let mut updates = self.groups.subscribe();
         loop {
             let (mut cursors, mut check_at) = (Vec::new(), Instant::now() + LEASE);
-            for (group, nearer) in memberships {
+            for Membership { group, voters, rank, .. } in memberships {
+                let nearer = &voters[..*rank];
                 self.view(*group, |view| match view.covered_until(nearer) {
                     Some(until) => check_at = check_at.min(until),
                     None => cursors.push(WatchCursor {

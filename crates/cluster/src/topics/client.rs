@@ -115,6 +115,17 @@ impl TopicClient {
         self.changes.read(self.group_of_id(topic), read)
     }
 
+    /// Returns whether new messages of the topic cannot reach this datacenter, because it is cut off from the topic's
+    /// ordering group. See [`Watcher::is_cut_off`].
+    pub fn is_cut_off(&self, name: &TopicName) -> bool {
+        self.changes.is_cut_off(self.group(name))
+    }
+
+    /// Waits until [`Self::is_cut_off`] is true. Cancel safe.
+    pub async fn wait_until_cut_off(&self, name: &TopicName) {
+        self.changes.wait_until_cut_off(self.group(name)).await;
+    }
+
     /// Returns the index up to which the change log of the name's group has been discarded.
     pub(super) fn floor(&self, name: &TopicName) -> u64 {
         self.changes.read(self.group(name), ChangeLog::floor)

@@ -285,7 +285,7 @@ pub(crate) fn at_most(field: &str, value: usize, max: usize, unit: &str) -> Resu
     }
 }
 
-fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, PopError> {
+pub(crate) fn wait(wait: Option<prost_types::Duration>) -> Result<Duration, PopError> {
     duration::checked(wait.unwrap_or_default()).map_err(|problem| invalid("wait", problem))
 }
 

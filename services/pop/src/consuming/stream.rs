@@ -308,7 +308,7 @@ impl<'a> ConsumeStream<'a> {
             Err(error) => {
                 let since = *self.failing_since.get_or_insert_with(Instant::now);
                 let is_transient = matches!(error.code(), Code::Unavailable | Code::ResourceExhausted);
-                if !is_transient || since.elapsed() >= RETRY_TIMEOUT {
+                if !is_transient || matches!(error, PopError::CutOff) || since.elapsed() >= RETRY_TIMEOUT {
                     return Err(error);
                 }
                 let pause = self.backoff.next(&self.handler.ctx.process);

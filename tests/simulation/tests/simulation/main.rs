@@ -2,6 +2,7 @@
 
 mod backup;
 mod bit_rot;
+mod cut_off;
 mod dead_letters;
 mod delays;
 mod drain;

@@ -1,0 +1,37 @@
+//! Bugs in detecting that a datacenter is cut off.
+
+use bytes::Bytes;
+use trunkline_api::Status;
+use trunkline_wire::internal::{WatchChangesResponse, metadata_service};
+
+use super::tamper::{Tamper, edit};
+
+/// Makes every voter report that it follows a leader, so that a server takes any response for contact with the cluster.
+pub(super) struct AlwaysCurrent;
+
+impl Tamper for AlwaysCurrent {
+    fn response(&self, path: &'static str, _: &Bytes, body: Result<Bytes, Status>) -> Result<Bytes, Status> {
+        if path != metadata_service::WATCH_CHANGES.path() {
+            return body;
+        }
+        Ok(edit(body?, |response: &mut WatchChangesResponse| {
+            response.groups.iter_mut().for_each(|changes| changes.current = true);
+        }))
+    }
+}
+
+/// Fails the polls of every voter that follows no leader, so that a server cannot tell an election from a partition.
+pub(super) struct LeaderlessIsUnreachable;
+
+impl Tamper for LeaderlessIsUnreachable {
+    fn response(&self, path: &'static str, _: &Bytes, body: Result<Bytes, Status>) -> Result<Bytes, Status> {
+        if path != metadata_service::WATCH_CHANGES.path() {
+            return body;
+        }
+        let mut is_current = true;
+        let body = edit(body?, |response: &mut WatchChangesResponse| {
+            is_current = response.groups.iter().all(|changes| changes.current);
+        });
+        if is_current { Ok(body) } else { Err(Status::unavailable("no leader")) }
+    }
+}

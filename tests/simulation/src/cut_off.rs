@@ -1,0 +1,143 @@
+//! Checks G19: readers that wait in a datacenter get `CUT_OFF` within the failure timeout if it is cut off, and no error
+//! if another datacenter is.
+//!
+//! Each datacenter is cut off in turn, so one of the partitions causes an election. Then only the voters are cut off
+//! from each other, which the servers cannot tell from a long election. Meanwhile, a Read, a Pop and a Consume stream wait in
+//! every datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_api::Status;
+use trunkline_api::cause::Cause;
+use trunkline_api::v1::{AckLevel, ConsumeRequest, ConsumeStart, PopRequest, ReadRequest, pop_service};
+use trunkline_testkit::network::Side;
+use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
+
+use crate::check::PARTITIONS_ARE_REPORTED;
+use crate::cluster::Cluster;
+use crate::oracle::Violation;
+use crate::services::{Options, PortHooks};
+use crate::simulation::World;
+
+/// Has one message. Each datacenter has its own subscription, which is named after it and has acknowledged that message.
+const TOPIC: &str = "idle";
+const WAIT: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The last poll of a voter may take a round trip longer than the failure timeout allows.
+const SLACK: Duration = Duration::from_millis(150);
+/// The time for all nodes to reconnect after a partition.
+const RECOVERY: Duration = Duration::from_secs(8);
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    Read,
+    Pop,
+    Consume,
+}
+
+/// Runs the scenario and returns its violations.
+///
+/// # Panics
+/// Panics if the cluster fails before the first partition.
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+    let map = MapBuilder::three_datacenters().groups(1, 1).build();
+    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
+    cluster.start_all().await;
+    let clients = cluster.clients_everywhere();
+    consume_one_message(&clients).await;
+
+    let mut findings = Vec::new();
+    for isolated in clients.iter().map(Some).chain([None]) {
+        let calls = clients
+            .iter()
+            .flat_map(|client| [Call::Read, Call::Pop, Call::Consume].map(|call| (client, call)));
+        let waits = calls.map(|(client, call)| async move {
+            let result = wait(client, call, 2).await;
+            (client.name(), call, result, Instant::now())
+        });
+        let partition = async {
+            sleep(Duration::from_millis(500 + world.random.below(1_000))).await;
+            match isolated {
+                Some(client) => cluster.cut_off(client.name()),
+                None => separate_voters(&world, &clients),
+            }
+            Instant::now()
+        };
+        let (results, cut_at) = tokio::join!(join_all(waits), partition);
+        let name = isolated.map_or("each voter", Client::name);
+        for (datacenter, call, result, ended_at) in results {
+            let after = ended_at.saturating_duration_since(cut_at);
+            let is_told = result.as_ref().is_err_and(|error| Cause::of(error) == Cause::CutOff);
+            let is_correct = if datacenter == name {
+                is_told && ended_at > cut_at && after <= DEFAULT_FAILURE_TIMEOUT + SLACK
+            } else {
+                result.is_ok()
+            };
+            if !is_correct {
+                findings.push(format!(
+                    "{call:?} in {datacenter} ended {after:?} after {name} was cut off: {result:?}"
+                ));
+            }
+        }
+        if let Some(client) = isolated
+            && let Err(error) = wait(client, Call::Read, 1).await
+        {
+            findings.push(format!("{name} does not return the message that it has: {error}"));
+        }
+        cluster.heal();
+        sleep(RECOVERY).await;
+    }
+    cluster.assert_alive();
+    let violation = |description| Violation { invariant: PARTITIONS_ARE_REPORTED, description }.to_string();
+    findings.into_iter().map(violation).collect()
+}
+
+/// Cuts the links between the message-id nodes of the clients' datacenters.
+fn separate_voters(world: &World, clients: &[Client]) {
+    let voter = |client: &Client| Side::node(format!("{}-message-id-1", client.name()));
+    for (index, one) in clients.iter().enumerate() {
+        for other in &clients[..index] {
+            world.network.cut(&voter(one), &voter(other));
+        }
+    }
+}
+
+/// Pushes the topic's message, and acknowledges it in every datacenter. Each then has the dispatcher of its subscription.
+async fn consume_one_message(clients: &[Client]) {
+    clients[0].create_topic(TOPIC).await.expect("there are no faults");
+    clients[0].push(TOPIC, "message", AckLevel::Everywhere, TIMEOUT).await.expect("there are no faults");
+    for client in clients {
+        client.subscribe(TOPIC, client.name()).await.expect("there are no faults");
+        let pop = async || client.pop(TOPIC, client.name(), Vec::new()).await.ok()?.deliveries.pop();
+        let delivery = eventually(TIMEOUT, "the message", pop).await;
+        client.pop(TOPIC, client.name(), vec![delivery.token]).await.expect("there are no faults");
+    }
+}
+
+/// Waits up to [`WAIT`] for a message. A Read starts at the ID `from`.
+async fn wait(client: &Client, call: Call, from: u64) -> Result<(), Status> {
+    let (topic, consumer, wait) = (TOPIC.to_owned(), client.name().to_owned(), WAIT.try_into().ok());
+    match call {
+        Call::Read => {
+            let request = ReadRequest { topic, from, wait, ..ReadRequest::default() };
+            client.call(pop_service::READ, &request).await.map(drop)
+        }
+        Call::Pop => {
+            let request =
+                PopRequest { topic, consumer, client_id: "pop".to_owned(), wait, ..PopRequest::default() };
+            client.call(pop_service::POP, &request).await.map(drop)
+        }
+        Call::Consume => {
+            let (sender, mut receiver) = client.open(pop_service::CONSUME).await?;
+            let start = Some(ConsumeStart { topic, consumer, ..ConsumeStart::default() });
+            let request =
+                ConsumeRequest { start, credit_messages: 1, credit_bytes: 1_000, ..Default::default() };
+            sender.send(&request).await.map_err(|_| Status::unknown("the stream has ended"))?;
+            timeout(WAIT, receiver.next()).await.unwrap_or(Ok(None)).map(drop)
+        }
+    }
+}
