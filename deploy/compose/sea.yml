@@ -6,6 +6,7 @@ services:
   sea-push-1:
     extends: { file: nodes.yml, service: push }
     environment: { TRUNKLINE_NODE__NAME: sea-push-1, TRUNKLINE_ADVERTISE__PUSH: "sea-push-1:7102" }
+    volumes: ["push-1:/var/lib/trunkline"]
   sea-push-2:
     extends: { file: nodes.yml, service: push }
     profiles: [full]
@@ -13,10 +14,12 @@ services:
       TRUNKLINE_NODE__NAME: sea-push-2
       TRUNKLINE_LISTEN__PUSH: "0.0.0.0:7202"
       TRUNKLINE_ADVERTISE__PUSH: "sea-push-2:7202"
+    volumes: ["push-2:/var/lib/trunkline"]
 
   sea-pop-1:
     extends: { file: nodes.yml, service: pop }
     environment: { TRUNKLINE_NODE__NAME: sea-pop-1, TRUNKLINE_ADVERTISE__POP: "sea-pop-1:7103" }
+    volumes: ["pop-1:/var/lib/trunkline"]
   sea-pop-2:
     extends: { file: nodes.yml, service: pop }
     profiles: [full]
@@ -24,6 +27,7 @@ services:
       TRUNKLINE_NODE__NAME: sea-pop-2
       TRUNKLINE_LISTEN__POP: "0.0.0.0:7203"
       TRUNKLINE_ADVERTISE__POP: "sea-pop-2:7203"
+    volumes: ["pop-2:/var/lib/trunkline"]
 
   sea-message-id-1:
     extends: { file: nodes.yml, service: message-id }
@@ -109,6 +113,10 @@ services:
     depends_on: [sea-push-1, sea-pop-1]
 
 volumes:
+  push-1:
+  push-2:
+  pop-1:
+  pop-2:
   message-id-1:
   message-id-2:
   message-id-3:

@@ -32,13 +32,9 @@ def others(datacenter):
 class State:
     """The faults that were in effect from `start` to `end`."""
 
-    def __init__(self, event, end, previous):
+    def __init__(self, event, end):
         self.start, self.end, self.down = event["end"], end, set(event["down"])
         self.cut = {tuple(pair) for pair in event["cut"]}
-        # A push server has no disk. After a restart, it counts as down until it can get the cluster map from a voter.
-        for front in {f"{datacenter}-front" for datacenter in DATACENTERS} & (previous.down if previous else set()):
-            if not any(self.connected(front, f"{datacenter}-id") for datacenter in DATACENTERS):
-                self.down.add(front)
 
     def connected(self, a, b):
         return not {a, b} & self.down and not {(a, b), (b, a)} & self.cut
@@ -77,7 +73,7 @@ class History:
         ends = [event["end"] for event in states[1:]] + [math.inf]
         self.states = []
         for event, end in zip(states, ends):
-            self.states.append(State(event, end, self.states[-1] if self.states else None))
+            self.states.append(State(event, end))
 
         # By topic ID: the first value that was seen under each message ID, and the reverse.
         self.value_at, self.id_of = collections.defaultdict(dict), collections.defaultdict(dict)

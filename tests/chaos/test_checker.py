@@ -131,8 +131,8 @@ EXAMPLES = [
     ),
     (
         checker.local_pushes_stay_available,
-        history(*FAILING_PUSHES, state(5, down=["nyc-front"]), state(10, down=["nyc-id", "mci-id"])),
         history(*FAILING_PUSHES, state(5, down=["nyc-front"]), state(10, down=["nyc-id", "mci-id", "sea-id"])),
+        history(*FAILING_PUSHES, state(5, down=["nyc-front"])),
     ),
     (
         checker.streams_keep_their_order,

@@ -32,6 +32,8 @@ pub(crate) struct NodeSpec {
     pub(crate) advertise: String,
     /// The data directory. `None` for stateless roles.
     pub(crate) data: Option<std::path::PathBuf>,
+    /// The folder in which a push or pop node saves the cluster map for its next start.
+    pub(crate) map_folder: Option<std::path::PathBuf>,
 }
 
 /// The settings and resources that all nodes of a process share.

@@ -1,11 +1,12 @@
 //! Caches a node's newest cluster map, persists it, and publishes it to the node's service.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
-use trunkline_storage::{Directory, DirectoryError};
+use trunkline_storage::{CachedDocument, Directory, DirectoryError};
 use trunkline_types::{ClusterId, ClusterMap, DatacenterName};
 
 use crate::startup_error::StartupError;
@@ -23,6 +24,8 @@ pub(crate) struct MapCache {
     /// The node's name, for log lines.
     owner: String,
     directory: Option<Directory>,
+    /// Where a node without a data directory saves the map for its next start.
+    fallback: Option<CachedDocument>,
     cluster_name: String,
     round_trips: Option<RoundTrips>,
     save_lock: Mutex<()>,
@@ -44,6 +47,7 @@ impl MapCache {
             current: watch::Sender::new(Arc::default()),
             owner: owner.to_owned(),
             directory,
+            fallback: None,
             cluster_name: cluster_name.to_owned(),
             round_trips,
             save_lock: Mutex::default(),
@@ -53,6 +57,24 @@ impl MapCache {
             cache.current.send_replace(Arc::new(cache.with_round_trips(map)));
         }
         Ok(cache)
+    }
+
+    /// Saves each map in `folder`, if there is one. A failure to do so is only logged.
+    pub(crate) fn with_fallback_in(self, folder: Option<&Path>) -> Self {
+        Self { fallback: folder.map(|folder| CachedDocument::new(folder, DOCUMENT)), ..self }
+    }
+
+    /// Returns the map that an earlier run has saved in the fallback folder, without publishing it.
+    pub(crate) fn load_fallback(&self) -> Option<ClusterMap> {
+        let parse = |bytes: Vec<u8>| serde_json::from_slice::<ClusterMap>(&bytes).map_err(StartupError::new);
+        let loaded = self.fallback.as_ref()?.load().map_err(StartupError::from).transpose()?.and_then(parse);
+        loaded
+            .inspect_err(|error| tracing::warn!(node = self.owner, %error, "rejected the saved cluster map"))
+            .ok()
+    }
+
+    pub(crate) fn remove_fallback(&self) {
+        self.fallback.iter().for_each(CachedDocument::remove);
     }
 
     pub(crate) fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
@@ -74,9 +96,14 @@ impl MapCache {
             return Ok(());
         }
         let map = self.with_round_trips(map);
+        let encode = || serde_json::to_vec_pretty(&map).map_err(StartupError::new);
         if let Some(directory) = &self.directory {
-            let bytes = serde_json::to_vec_pretty(&map).map_err(StartupError::new)?;
-            directory.save_in_background(DOCUMENT, bytes).await?;
+            directory.save_in_background(DOCUMENT, encode()?).await?;
+        }
+        if let Some(fallback) = &self.fallback
+            && let Err(error) = fallback.save(encode()?).await
+        {
+            tracing::warn!(node = self.owner, %error, "cannot save the cluster map; the next start needs a message-id node");
         }
         tracing::info!(node = self.owner, version = map.version, policy_version = map.policy.version, cluster = %map.cluster, "received a new cluster map");
         self.current.send_replace(Arc::new(map));

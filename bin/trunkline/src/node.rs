@@ -3,6 +3,7 @@
 
 mod hooks;
 mod open;
+mod saved_map;
 mod services;
 mod starting;
 
@@ -255,7 +256,7 @@ async fn launch(
         seeds: env.seeds.clone(),
         caller: stateless_nodes::announcement(&ctx.identity),
     };
-    process.process().spawn("follow map", poller.run(cache.sink()));
+    process.process().spawn("follow map", follow_map(poller, cache.clone()));
 
     let (stage_tx, stage) = watch::channel(StartupStage::Starting);
     let start = ServiceStarter {
@@ -292,13 +293,20 @@ async fn launch(
     })
 }
 
+/// Keeps the node's cluster map current. Never returns.
+async fn follow_map(poller: MapPoller, cache: Arc<MapCache>) {
+    saved_map::use_until_a_voter_responds(&poller, &cache).await;
+    poller.run(cache.sink()).await;
+}
+
 /// Loads the node's cluster map. Fails if the map lists the node as retired.
 async fn open_map_cache(
     spec: &NodeSpec,
     env: &Environment,
     directory: Option<&Directory>,
 ) -> Result<Arc<MapCache>, StartupError> {
-    let cache = MapCache::open(&spec.name, directory.cloned(), &env.cluster_name, env.round_trips.clone())?;
+    let cache = MapCache::open(&spec.name, directory.cloned(), &env.cluster_name, env.round_trips.clone())?
+        .with_fallback_in(spec.map_folder.as_deref());
     if let Some(newest) = &env.newest_map {
         cache.offer((**newest).clone()).await?;
     }

@@ -3,10 +3,13 @@
 //! A node with an old map delays every change of the cluster, so it must not stay with a source that responds but
 //! receives no commits. A source that is not ready therefore ends the poll early, and the node tries the next one.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
@@ -46,7 +49,39 @@ pub struct MapPoller {
     pub caller: Option<StatelessNode>,
 }
 
+/// The result of [`MapPoller::fetch`].
+#[derive(Debug)]
+pub enum Fetched {
+    /// The map of the first source that has returned one.
+    Map(Box<ClusterMap>),
+    /// Most sources have responded, and none of those has a map.
+    NoCluster,
+    /// No source has returned a map, and at least half of them have not responded.
+    Unreachable,
+}
+
 impl MapPoller {
+    /// Requests the current map from the seeds and from the voters of `known`, all at once. Takes at most the failure
+    /// timeout.
+    pub async fn fetch(&self, known: &ClusterMap) -> Fetched {
+        let sources: BTreeSet<String> = self.sources(known).into_iter().collect();
+        let request = GetMapRequest { caller: self.caller.clone(), ..GetMapRequest::default() };
+        let (until, mut responses) =
+            (Instant::now() + self.process.failure_timeout(), FuturesUnordered::new());
+        for source in &sources {
+            responses.push(self.call(source, &request, until));
+        }
+        let mut without_map = 0;
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(Some(map)) => return Fetched::Map(Box::new(map)),
+                Ok(None) => without_map += 1,
+                Err(error) => tracing::debug!(%error, "cannot fetch the cluster map"),
+            }
+        }
+        if 2 * without_map > sources.len() { Fetched::NoCluster } else { Fetched::Unreachable }
+    }
+
     /// Polls other nodes for newer cluster maps until the process ends.
     ///
     /// Calls `offer` with each newer map. `offer` must either publish the map to the channel [`Self::map`] or fail.
@@ -107,11 +142,20 @@ impl MapPoller {
             wait_ms,
             caller: self.caller.clone(),
         };
-        let options = CallOptions::until(Instant::now() + wait + MARGIN);
-        let peer = Peer::new(source, TrafficClass::Calls);
-        let response = self.network.call(&peer, node_service::GET_MAP, &request, options).await?;
-        let newer = decode(&response.map)?;
+        let newer = self.call(source, &request, Instant::now() + wait + MARGIN).await?;
         Ok(newer.filter(|newer| newer.is_newer_than(map.versions())))
+    }
+
+    async fn call(
+        &self,
+        source: &str,
+        request: &GetMapRequest,
+        until: Instant,
+    ) -> Result<Option<ClusterMap>, Status> {
+        let peer = Peer::new(source, TrafficClass::Calls);
+        let response =
+            self.network.call(&peer, node_service::GET_MAP, request, CallOptions::until(until)).await?;
+        decode(&response.map)
     }
 }
 

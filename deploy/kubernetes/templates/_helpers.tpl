@@ -83,6 +83,10 @@ volumes:
         {{- if eq $role "probe" }}
         - secret: { name: probe-token }
         {{- end }}
+  {{- if has $role (list "push" "pop") }}
+  # Holds a copy of the cluster map, so that the container can restart while no message-id node is reachable.
+  - { name: map, emptyDir: {} }
+  {{- end }}
 {{- end }}
 
 {{/* The settings of all containers. Arguments: the root context, the image's repository, and the role's values. */}}

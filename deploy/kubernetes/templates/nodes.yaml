@@ -46,6 +46,9 @@ spec:
       containers:
         - name: node
           {{- include "trunkline.container" (list $ $.Values.image.repository $values) | nindent 10 }}
+            {{- if $node.clients }}
+            - { name: map, mountPath: /var/lib/trunkline }
+            {{- end }}
           args: [serve, {{ $role }}, --config, /etc/trunkline/node.toml]
           env:
             - { name: TRUNKLINE_NODE__NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }

@@ -169,3 +169,15 @@ def test_policy_survives_a_full_restart(secured_dev, new_tenant):
         assert outcome(lambda: push_local(denied)) == "PERMISSION_DENIED"
     with fails("RESOURCE_EXHAUSTED", "QUOTA_EXCEEDED"):
         allowed.CreateTopic(topic=f"{tenant.prefix}second")
+
+
+def test_restarted_push_node_keeps_the_policy_without_a_voter(processes, new_tenant):
+    tenant = new_tenant(processes.launch(["nyc"], secure=True))
+    granted, revoked = tenant.user("push"), tenant.user("push")
+    tenant.admin.push(b"first")
+    processes.change_policy(f"acl revoke {revoked.name} --all")
+    processes.kill("nyc-id")
+    processes.restart("nyc-front")
+    wait_until(lambda: push_local(granted))
+    with fails("PERMISSION_DENIED", not_stored=True):
+        push_local(revoked)

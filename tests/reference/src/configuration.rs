@@ -96,9 +96,10 @@ fn per_role_description(section: &str, role: &str) -> Option<String> {
         ("advertise", _) => Some(format!(
             "The address at which other nodes reach the {role} role. Defaults to `listen.{role}`."
         )),
-        ("data", "push" | "pop" | "probe") => {
-            Some(format!("Unused, because the {role} role stores nothing."))
-        }
+        ("data", "probe") => Some(format!("Unused, because the {role} role stores nothing.")),
+        ("data", "push" | "pop") => Some(format!(
+            "The directory in which the {role} role keeps a copy of the cluster map. Defaults to `{role}` in `node.data-dir`."
+        )),
         ("data", _) => {
             Some(format!("The data directory of the {role} role. Defaults to `{role}` in `node.data-dir`."))
         }

@@ -142,6 +142,8 @@ impl Layout {
             role,
             datacenter: datacenter.clone(),
             data: role.is_stateful().then(|| directory(&self.data)),
+            // A node that restarts gets the newest map of this process.
+            map_folder: None,
             listen: address.clone(),
             advertise: address,
             name,

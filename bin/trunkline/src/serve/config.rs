@@ -49,7 +49,7 @@ pub struct Config {
     /// The `HOST:PORT` at which other nodes reach each role. Defaults to the role's listen address.
     pub advertise: PerRole<String>,
     /// The data directory of each role. Defaults to a subdirectory of `node.data-dir`, named after the role.
-    /// The roles push, pop and probe store nothing.
+    /// The roles push and pop keep only a copy of the cluster map there, and probe stores nothing.
     pub data: PerRole<PathBuf>,
     /// The certificate of this process. With it, all listeners use TLS, and every call is authenticated and
     /// authorized. The files are reloaded when they change. `trunkline certs init` creates them.
@@ -423,6 +423,7 @@ impl Config {
             listen: self.listen.of(role).to_owned(),
             advertise: self.advertised(role).to_owned(),
             data: role.is_stateful().then(directory),
+            map_folder: role.serves_clients().then(directory),
         }
     }
 
