@@ -107,8 +107,8 @@ impl Inner {
 
     /// Records that the datacenter of `endpoint` is cut off, so that calls prefer the other endpoints for a while.
     pub(crate) fn record_cut_off(&self, endpoint: usize) {
-        let is_news = self.state().ranking.record_cut_off(endpoint, Instant::now());
-        if is_news {
+        let is_new = self.state().ranking.record_cut_off(endpoint, Instant::now());
+        if is_new {
             let datacenter = self.datacenter(endpoint);
             tracing::warn!(
                 datacenter,

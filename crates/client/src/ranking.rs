@@ -55,7 +55,7 @@ impl EndpointRanking {
         self.0[endpoint].failed_at = Some(now);
     }
 
-    /// Records that an endpoint's datacenter is cut off. Returns whether that is news.
+    /// Records that an endpoint's datacenter is cut off. Returns `false` if it already counted as cut off.
     pub(crate) fn record_cut_off(&mut self, endpoint: usize, now: Instant) -> bool {
         let stats = &mut self.0[endpoint];
         let was_cut_off = stats.is_cut_off(now);

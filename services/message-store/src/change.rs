@@ -58,7 +58,8 @@ impl ChangeProgress {
         self.gained.extend(learned(store));
     }
 
-    /// Returns the response to a poll, without `drained`, `progress` and `buckets`. `sizes` has the measured size of each bucket.
+    /// Returns the response to a poll, without `drained`, `progress` and `buckets`. `sizes` has the measured size of each
+    /// bucket.
     pub(crate) fn poll(
         &mut self,
         store: &StoreState,

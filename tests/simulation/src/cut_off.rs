@@ -2,8 +2,8 @@
 //! if another datacenter is.
 //!
 //! Each datacenter is cut off in turn, so one of the partitions causes an election. Then only the voters are cut off
-//! from each other, which the servers cannot tell from a long election. Meanwhile, a Read, a Pop and a Consume stream wait in
-//! every datacenter.
+//! from each other, which the servers cannot tell from a long election. Meanwhile, a Read, a Pop and a Consume stream
+//! wait in every datacenter.
 
 use std::sync::Arc;
 use std::time::Duration;

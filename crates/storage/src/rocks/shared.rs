@@ -206,7 +206,7 @@ impl Shared {
         memtable_bytes.unwrap_or(0) / 2
     }
 
-    /// Sizes the ballast for what freeing space needs: a flush, and the copy of one segment.
+    /// Sizes the ballast for the writes that free space: a flush, and the copy of one segment.
     pub(super) fn update_ballast(&self, disk: DiskUsage) {
         let Some(ballast) = &self.ballast else { return };
         let segments = self.disk_space.status().and_then(|status| status.segments).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A store whose disk is full accepts no more records, and still deletes those that it has.
+//! A store whose disk is full stops accepting records, and still deletes those that it has.
 
 use std::time::Duration;
 
