@@ -90,6 +90,10 @@ pub(crate) enum PopError {
     )]
     TooManySubscriptions,
 
+    #[error(
+        "this datacenter is cut off from the others, and receives no new messages; use another datacenter, or retry later"
+    )]
+    CutOff,
     /// The message names no node, because the client did not choose one.
     #[error("no replica is reachable; retry, or use another datacenter")]
     NoReplicaReachable,
@@ -202,6 +206,7 @@ impl PopError {
             Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),
             // `UNAVAILABLE` makes clients retry at another server instead of waiting for this one.
             Self::TooManySubscriptions => status::unavailable(reason::OVERLOADED, message),
+            Self::CutOff => status::unavailable(reason::CUT_OFF, message),
             Self::NoReplicaReachable
             | Self::StoresUnreachable
             | Self::StoresUnreadable
