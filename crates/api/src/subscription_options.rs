@@ -27,7 +27,7 @@ use crate::v1::{
 };
 
 /// The options that an update may state only with their current values. It may not state `start` at all.
-pub const IMMUTABLE: &[&str] = &["filter", "key_delivery"];
+pub const IMMUTABLE: &[&str] = &["key_delivery"];
 
 /// The name under which [`SubscriptionOptions::describe`] lists the dead-letter policy.
 pub const DEAD_LETTERS: &str = "dead letters";

@@ -11,8 +11,8 @@
 //! - A client presents its delivery token, or an anonymous client makes its next Pop.
 //! - The message has been pushed to the dead-letter topic.
 //! - The message has expired, and a client has acknowledged the expired range.
-//! - The subscription skips the message, because it was redriven to another one, does not match the filter, or is past
-//!   its TTL. The module `skips` decides that.
+//! - The subscription skips the message, because it was redriven to another one, is a copy of a message that the
+//!   subscription replays, does not match the filter, or is past its TTL. The module `skips` decides that.
 //!
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
@@ -72,10 +72,10 @@ pub use diagnosis::{
 };
 pub use effect::{
     AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens,
-    Ownership, Pop, PopRejection, SkipCounts, StoreRead,
+    Ownership, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
 };
 pub use locality::Locality;
-pub use payload::{Payload, Recipient};
+pub use payload::{Payload, Redrive};
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
 use crate::position::AckSummary;

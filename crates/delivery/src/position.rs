@@ -9,14 +9,19 @@
 //! - [`apply_result`]: the results that proposers receive.
 //! - [`subscription`]: the state of one subscription.
 //! - [`idle`]: decides when an idle subscription is deleted.
+//! - [`History`]: the part of a subscription's state that outlasts a seek, with [`FilterHistory`] and [`Redrives`].
 
 pub mod apply_result;
 pub mod entry;
 pub mod idle;
 pub mod subscription;
 
+mod filters;
 mod format;
+mod history;
+mod ids;
 mod options;
+mod redrives;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
 mod tests;
@@ -24,13 +29,16 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-use trunkline_types::limits::SUBSCRIPTIONS_PER_GROUP_MAX;
+use trunkline_types::limits::{DELETED_WITH_REDRIVES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
 use trunkline_types::{ConsumerName, FencingToken, MessageId, TopicId, TopicName};
 
 pub use apply_result::ApplyResult;
-pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, Seek, Update};
+pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedrives, Seek, Update};
+pub use filters::{FilterChange, FilterHistory, Filters};
 pub use format::DecodeError;
+pub use history::History;
 pub use options::Options;
+pub use redrives::Redrives;
 pub use subscription::{
     AckSummary, AttemptCounts, DeadLetterDedupKeys, DispatcherNode, RetryDelay, Subscription,
 };
@@ -54,6 +62,8 @@ pub struct Positions {
     global_names: BTreeMap<ConsumerName, TopicId>,
     /// The subscriptions that are deleted when they are idle.
     with_idle_limit: BTreeSet<SubscriptionKey>,
+    /// The unacknowledged redrives of deleted subscriptions. The next subscription with the same name inherits them.
+    orphaned: BTreeMap<SubscriptionKey, Redrives>,
     subscriptions_max: usize,
 }
 
@@ -81,6 +91,7 @@ impl Positions {
             by_name: BTreeSet::new(),
             global_names: BTreeMap::new(),
             with_idle_limit: BTreeSet::new(),
+            orphaned: BTreeMap::new(),
             subscriptions_max,
         }
     }
@@ -160,13 +171,14 @@ impl Positions {
             Entry::Delete(delete) => self.delete(delete),
             Entry::TopicDeleted(topic) => self.topic_deleted(topic),
             Entry::DeleteIdle(idle) => self.delete_idle(idle),
+            Entry::RecordRedrives(record) => self.record_redrives(record),
         }
     }
 
     /// Encodes all subscriptions in key order, for a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
-        format::encode_large(&subscriptions, subscriptions.len() * SUBSCRIPTION_BYTES)
+        format::encode_large(&(&subscriptions, &self.orphaned), subscriptions.len() * SUBSCRIPTION_BYTES)
     }
 
     /// Replaces the state with the output of [`Self::snapshot`].
@@ -174,8 +186,8 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let subscriptions: Vec<Subscription> = format::decode(bytes)?;
-        let mut restored = Self::new(self.subscriptions_max);
+        let (subscriptions, orphaned): (Vec<Subscription>, _) = format::decode(bytes)?;
+        let mut restored = Self { orphaned, ..Self::new(self.subscriptions_max) };
         for subscription in subscriptions {
             restored.insert(subscription);
         }
@@ -199,7 +211,8 @@ impl Positions {
         if self.subscriptions.len() >= self.subscriptions_max {
             return ApplyResult::Full;
         }
-        let subscription = create.into_subscription(index);
+        let mut subscription = create.into_subscription(index);
+        subscription.history.redrives.add(self.orphaned.remove(&key).unwrap_or_default());
         self.insert(subscription.clone());
         ApplyResult::Created(Box::new(subscription))
     }
@@ -213,6 +226,7 @@ impl Positions {
         }
         subscription.fencing_token = FencingToken(subscription.fencing_token.0.saturating_add(1));
         subscription.dispatcher = Some(acquire.dispatcher);
+        subscription.filter_change = None;
         subscription.record_activity();
         ApplyResult::Acquired(Box::new(subscription.clone()))
     }
@@ -228,9 +242,12 @@ impl Positions {
         if !subscription.merge_acknowledged(&commit.acknowledged) {
             return ApplyResult::TooManyRanges;
         }
-        commit.released.iter().for_each(|range| subscription.acknowledged.remove(range));
+        subscription.release(&commit.released);
         subscription.merge_counts(commit.counts);
         subscription.merge_dead_letter_keys(commit.dead_letter_keys);
+        subscription.history.redrives.remove(&subscription.acknowledged);
+        subscription.revisit();
+        subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
         ApplyResult::Committed
     }
@@ -251,7 +268,7 @@ impl Positions {
         if !is_same || subscription.generation != seek.generation_seen {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
-        let previous_dispatcher = subscription.start_generation(seek.start_id, seek.seek_id);
+        let previous_dispatcher = subscription.start_generation(seek.start_id, seek.end_id, seek.seek_id);
         ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
     }
 
@@ -259,12 +276,15 @@ impl Positions {
         let key = (update.topic_id, update.consumer);
         let Some(subscription) = self.subscriptions.get_mut(&key) else { return ApplyResult::NotFound };
         subscription.record_activity();
-        let is_same = subscription.instance == update.instance;
-        if is_same && subscription.options == update.options {
-            return ApplyResult::Updated(Box::new(subscription.clone()));
-        }
-        if !is_same || subscription.options != update.options_seen {
+        let has_options = subscription.options == update.options;
+        let is_expected = has_options || subscription.options == update.options_seen;
+        if subscription.instance != update.instance || !is_expected {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
+        }
+        let filter = &update.options.values.filter;
+        let changes_filter = update.filter_from.is_some_and(|from| subscription.change_filter(filter, from));
+        if has_options && !changes_filter {
+            return ApplyResult::Updated(Box::new(subscription.clone()));
         }
         subscription.options = update.options;
         subscription.revision = subscription.revision.saturating_add(1);
@@ -278,10 +298,45 @@ impl Positions {
 
     fn delete(&mut self, delete: Delete) -> ApplyResult {
         let key: SubscriptionKey = (delete.topic_id, delete.consumer);
-        if self.subscriptions.get(&key).is_none_or(|current| current.instance != delete.instance) {
-            return ApplyResult::NotFound;
+        let is_same = self.subscriptions.get(&key).is_some_and(|current| current.instance == delete.instance);
+        let removed = if is_same { self.remove(&key) } else { None };
+        let Some(removed) = removed else { return ApplyResult::NotFound };
+        self.keep_orphaned(key, removed.history.redrives);
+        ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
+    }
+
+    fn record_redrives(&mut self, record: RecordRedrives) -> ApplyResult {
+        let RecordRedrives { topic_id, consumer, mut copies, replaced, first_redrives } = record;
+        let key = (topic_id, consumer);
+        if let Some(subscription) = self.subscriptions.get_mut(&key) {
+            subscription.history.record_redrives(copies, first_redrives);
+            subscription.history.redrives.remove(&replaced);
+            subscription.history.redrives.remove(&subscription.acknowledged);
+            subscription.record_activity();
+        } else {
+            copies.add(self.orphaned.remove(&key).unwrap_or_default());
+            copies.remove(&replaced);
+            self.keep_orphaned(key, copies);
         }
-        ApplyResult::Deleted { previous_dispatcher: self.remove(&key).and_then(|removed| removed.dispatcher) }
+        ApplyResult::Committed
+    }
+
+    /// Keeps the redrives of a deleted subscription. At the limit, those of another subscription to the same topic make
+    /// room.
+    fn keep_orphaned(&mut self, key: SubscriptionKey, redrives: Redrives) {
+        if redrives.is_empty() {
+            return;
+        }
+        let others = self.orphaned_of(key.0);
+        if others.len() >= DELETED_WITH_REDRIVES_MAX {
+            self.orphaned.remove(&others[0]);
+        }
+        self.orphaned.insert(key, redrives);
+    }
+
+    fn orphaned_of(&self, topic: TopicId) -> Vec<SubscriptionKey> {
+        let keys = self.orphaned.range((topic, least_consumer())..).map(|(key, _)| key);
+        keys.take_while(|(id, _)| *id == topic).cloned().collect()
     }
 
     fn delete_idle(&mut self, DeleteIdle { delete, activity_seen }: DeleteIdle) -> ApplyResult {
@@ -300,6 +355,9 @@ impl Positions {
         for key in &removed {
             self.remove(key);
         }
+        for key in self.orphaned_of(topic) {
+            self.orphaned.remove(&key);
+        }
         ApplyResult::TopicDeleted(removed.len())
     }
 
@@ -308,14 +366,17 @@ impl Positions {
         from.take_while(move |((id, _), _)| *id == topic)
     }
 
-    /// Returns the IDs of the topics that have subscriptions in this group, in ascending order. Only IDs greater
+    /// Returns the IDs of the topics that have any state in this group, in ascending order. Only IDs greater
     /// than `after` are returned, so that a caller can resume a scan.
     pub fn topics(&self, after: TopicId) -> impl Iterator<Item = TopicId> + '_ {
         let mut next = TopicId(after.0.saturating_add(1));
         std::iter::from_fn(move || {
-            let ((found, _), _) = self.subscriptions.range((next, least_consumer())..).next()?;
+            let subscribed =
+                self.subscriptions.range((next, least_consumer())..).next().map(|(key, _)| key.0);
+            let orphaned = self.orphaned.range((next, least_consumer())..).next().map(|(key, _)| key.0);
+            let found = subscribed.into_iter().chain(orphaned).min()?;
             next = TopicId(found.0.saturating_add(1));
-            Some(*found)
+            Some(found)
         })
     }
 

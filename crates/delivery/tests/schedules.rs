@@ -136,6 +136,7 @@ impl World {
             options,
             start_id: MessageId(1),
             token_key: TokenKey(7, 8),
+            history: Default::default(),
         };
         positions.apply(1, Entry::Create(create));
         let mut world = Self {

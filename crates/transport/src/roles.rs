@@ -59,6 +59,7 @@ const RULES: &[Rule] = &[
     (position::SEEK_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::UPDATE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::DELETE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
+    (position::RECORD_REDRIVES.path(), &[POP], &[POSITION]),
     (position::LOWEST_POSITIONS.path(), &[ID], &[POSITION]),
     (order::SESSION.path(), &[STORE], &[ID]),
     (order::FORWARD_REPORTS.path(), &[ID], &[ID]),

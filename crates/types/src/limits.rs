@@ -514,6 +514,12 @@ pub const RESERVED_MAX: u64 = 500;
 /// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
 /// unacknowledged message.
 pub const DELIVERY_COUNTS_MAX: usize = 50_000;
+/// Maximum number of ranges of IDs in each part of a subscription's history, such as its unacknowledged redrives.
+pub const HISTORY_RANGES_MAX: usize = 5_000;
+/// Maximum number of earlier filters that one subscription remembers.
+pub const EARLIER_FILTERS_MAX: usize = 8;
+/// Maximum number of deleted subscriptions of one topic whose unacknowledged redrives a position group remembers.
+pub const DELETED_WITH_REDRIVES_MAX: usize = 16;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The default number of attempts before a message is moved to a dead letter topic.

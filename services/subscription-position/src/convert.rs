@@ -87,12 +87,13 @@ pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscr
     internal::StoredSubscription {
         delivery_counts,
         dead_letter_keys,
+        history: Some(subscription.history.to_message()),
         ..with_acknowledged(subscription, acknowledged)
     }
 }
 
-/// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts or
-/// deduplication keys.
+/// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts,
+/// deduplication keys or history.
 pub(crate) fn encode_summary(subscription: &Subscription) -> internal::StoredSubscription {
     let (from, to) = (subscription.start_id.0, subscription.position().0 + 1);
     let acknowledged = if from < to { vec![internal::Range { from, to }] } else { Vec::new() };
@@ -128,6 +129,10 @@ fn with_acknowledged(
             end: summary.end.0,
             unacknowledged: summary.unacknowledged,
         }),
+        history: None,
+        filter_from: subscription.history.filters.current_from().0,
+        filter_changed: subscription.filter_change.is_some(),
+        holds_messages: subscription.holds_messages,
     }
 }
 

@@ -3,6 +3,7 @@
 //! [`trunkline_delivery::position::idle`] decides when. This task runs it for the groups that this node leads.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use tracing::info;
 use trunkline_delivery::position::idle::IdleTimers;
 use trunkline_delivery::position::{ApplyResult, DeleteIdle, Entry};
 use trunkline_ports::NodeContext;
-use trunkline_types::GroupId;
+use trunkline_types::{GroupId, MessageId, TopicId};
 
 use crate::groups::{GroupMember, PositionGroups};
-use crate::sweep::find_topic;
+use crate::sweep::{find_named_topic, find_topic};
 
 /// The time between two checks of a group.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -40,33 +41,70 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
             let timers = timers.entry(key).or_insert(before.remove(&key).unwrap_or_default());
             let now_ms = u64::try_from(origin.elapsed().as_millis()).unwrap_or(u64::MAX);
             let due = timers.check(now_ms, &member.state.read());
-            let deletions =
-                due.into_iter().take(DELETIONS_MAX).map(|idle| delete(&ctx, &groups, member, idle));
-            join_all(deletions).await.into_iter().flatten().for_each(|instance| timers.restart(instance));
+            let lookups = due.into_iter().take(DELETIONS_MAX).map(|idle| look_up(&ctx, member, idle));
+            let mut deletions = Vec::new();
+            for Candidate { idle, topic, is_restoring, dead_letters } in
+                join_all(lookups).await.into_iter().flatten()
+            {
+                let instance = idle.delete.instance;
+                if is_restoring
+                    || dead_letters
+                        .is_some_and(|(id, retained)| timers.retains_dead_letters(instance, id, retained))
+                {
+                    timers.restart(instance, now_ms);
+                } else {
+                    deletions.push(delete(&groups, member, idle, topic));
+                }
+            }
+            join_all(deletions).await;
         }
     }
 }
 
-/// Proposes a deletion. If that fails, the next check repeats it.
-///
-/// Returns the subscription's instance instead if its topic is being restored, because no client can use it yet.
-async fn delete(
-    ctx: &NodeContext,
-    groups: &PositionGroups,
-    member: &GroupMember,
+/// A subscription whose deletion is due, with the state of its topics.
+struct Candidate {
     idle: DeleteIdle,
-) -> Option<u64> {
+    /// The name of its topic.
+    topic: String,
+    /// Whether one of its topics is being restored, so that no client can use it yet.
+    is_restoring: bool,
+    /// The topic that may have waiting dead letters of the subscription, and the IDs that it retains.
+    dead_letters: Option<(TopicId, Range<MessageId>)>,
+}
+
+/// Looks up the topics of a subscription. Returns `None` if that fails. The next check then repeats it.
+async fn look_up(ctx: &NodeContext, member: &GroupMember, idle: DeleteIdle) -> Option<Candidate> {
+    let dead_letter_topic = {
+        let positions = member.state.read();
+        positions
+            .find(idle.delete.topic_id, &idle.delete.consumer)?
+            .history
+            .topic_with_waiting_dead_letters()
+            .cloned()
+    };
     let topic = find_topic(ctx, idle.delete.topic_id, false).await?.topic.unwrap_or_default();
-    if topic.restore().is_some_and(|restore| !restore.complete) {
-        return Some(idle.delete.instance);
+    let (mut is_restoring, mut dead_letters) = (topic.is_restoring(), None);
+    if let Some(name) = dead_letter_topic {
+        let found = find_named_topic(ctx, &name).await?;
+        if let Some(dead) = &found.topic {
+            is_restoring |= dead.is_restoring();
+            dead_letters =
+                Some((TopicId(dead.topic_id), MessageId::range(found.earliest_id.max(1)..found.next_id)));
+        }
     }
+    Some(Candidate { idle, topic: topic.name, is_restoring, dead_letters })
+}
+
+/// Proposes a deletion. If that fails, the next check repeats it.
+async fn delete(groups: &PositionGroups, member: &GroupMember, idle: DeleteIdle, topic: String) {
     let (consumer, until) = (idle.delete.consumer.clone(), Instant::now() + PROPOSAL_TIMEOUT);
-    let result = groups.propose(member, "delete_idle", &Entry::DeleteIdle(idle), until).await.ok()?;
+    let Ok(result) = groups.propose(member, "delete_idle", &Entry::DeleteIdle(idle), until).await else {
+        return;
+    };
     let is_deleted = matches!(result, ApplyResult::Deleted { .. });
     groups.metrics.record_proposal("delete_idle", if is_deleted { "applied" } else { "conflict" });
     if is_deleted {
         groups.metrics.idle_deletions.inc();
-        info!(topic = %topic.name, %consumer, "deleted a subscription that was idle for longer than its delete_after_idle");
+        info!(%topic, %consumer, "deleted a subscription that was idle for longer than its delete_after_idle");
     }
-    None
 }

@@ -25,9 +25,17 @@ impl Metrics {
     pub(crate) fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         // Create the series, so that Prometheus can detect their first event.
-        for call in
-            ["create", "acquire", "commit", "seek", "update", "delete", "delete_idle", "topic_deleted"]
-        {
+        for call in [
+            "create",
+            "acquire",
+            "commit",
+            "seek",
+            "update",
+            "delete",
+            "delete_idle",
+            "topic_deleted",
+            "record_redrives",
+        ] {
             for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
                 metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
             }

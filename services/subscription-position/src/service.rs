@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status;
-use trunkline_delivery::position::{Acquire, ApplyResult, Commit, Create, Delete, Entry, Seek, Update};
+use trunkline_delivery::position::{
+    Acquire, ApplyResult, Commit, Create, Delete, Entry, History, RecordRedrives, Redrives, Seek, Update,
+};
 use trunkline_delivery::token::TokenKey;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::PositionService;
@@ -20,7 +22,8 @@ use trunkline_wire::internal::{
     CommitResponse, CreateSubscriptionRequest, CreateSubscriptionResponse, DeleteSubscriptionRequest,
     DeleteSubscriptionResponse, Envelope, FindSubscriptionRequest, FindSubscriptionResponse, LowestPosition,
     LowestPositionsRequest, LowestPositionsResponse, PositionListRequest, PositionListResponse,
-    SeekSubscriptionRequest, SeekSubscriptionResponse, UpdateSubscriptionRequest, UpdateSubscriptionResponse,
+    RecordRedrivesRequest, RecordRedrivesResponse, SeekSubscriptionRequest, SeekSubscriptionResponse,
+    UpdateSubscriptionRequest, UpdateSubscriptionResponse,
 };
 
 use crate::convert;
@@ -56,6 +59,7 @@ impl PositionService for PositionServer {
             options: convert::options(request.options, &request.dead_letter_owner)?,
             start_id: MessageId(request.start_id),
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
+            history: History::from_message(request.history.as_ref()).ok_or(Malformed("history"))?,
         });
         let (index, result) = loop {
             match self.groups.propose_indexed(member, "create", &entry, until).await? {
@@ -166,6 +170,7 @@ impl PositionService for PositionServer {
             generation_seen: Generation(request.generation_seen),
             seek_id: request.seek_id,
             start_id: MessageId(request.start_id),
+            end_id: MessageId(request.end_id),
         });
         let (index, result) = self.groups.propose_indexed(member, "seek", &entry, until).await?;
         let (applied, subscription, previous_dispatcher) = match result {
@@ -199,6 +204,7 @@ impl PositionService for PositionServer {
             instance: request.instance,
             options_seen: convert::options(request.seen, &request.dead_letter_owner_seen)?,
             options: convert::options(request.options, &request.dead_letter_owner)?,
+            filter_from: (request.filter_from > 0).then_some(MessageId(request.filter_from)),
         });
         let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
         let (updated, subscription) = match result {
@@ -235,6 +241,26 @@ impl PositionService for PositionServer {
             index,
             previous_dispatcher: previous_dispatcher.as_ref().map(convert::to_dispatcher),
         })
+    }
+
+    async fn record_redrives(
+        &self,
+        context: CallContext,
+        request: RecordRedrivesRequest,
+    ) -> Result<RecordRedrivesResponse, PositionError> {
+        let until = self.admit(&context, request.envelope.as_ref())?;
+        let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
+        let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
+        let entry = Entry::RecordRedrives(RecordRedrives {
+            topic_id,
+            consumer,
+            copies: Redrives::from_messages(&request.copies).ok_or(Malformed("copies"))?,
+            replaced: convert::ranges(&request.replaced)?,
+            first_redrives: request.first_redrives,
+        });
+        self.groups.propose(member, "record_redrives", &entry, until).await?;
+        self.groups.metrics.record_proposal("record_redrives", "applied");
+        Ok(RecordRedrivesResponse {})
     }
 
     /// Returns the lowest position of each topic. The read is linearizable, so it includes every subscription
@@ -329,6 +355,7 @@ impl PositionServer {
             counts: convert::counts(&request.delivery_counts)?,
             released: convert::ranges(&request.released)?,
             dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
+            holds_messages: request.holds_messages,
         });
         let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
             ApplyResult::Committed => None,

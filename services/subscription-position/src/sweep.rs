@@ -12,7 +12,7 @@ use trunkline_delivery::position::Entry;
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
-use trunkline_types::{GroupId, TopicId};
+use trunkline_types::{Bucket, GroupId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::{OrderFindTopicRequest, OrderFindTopicResponse};
 
@@ -51,14 +51,25 @@ pub(crate) async fn find_topic(
     topic: TopicId,
     confirmed: bool,
 ) -> Option<OrderFindTopicResponse> {
+    let request = OrderFindTopicRequest { topic_id: topic.0, confirmed, ..OrderFindTopicRequest::default() };
+    find(ctx, topic.bucket(), request).await
+}
+
+/// Like [`find_topic`], by name and with a linearizable read.
+pub(crate) async fn find_named_topic(ctx: &NodeContext, topic: &TopicName) -> Option<OrderFindTopicResponse> {
+    let (name, bucket) = (topic.as_str().to_owned(), topic.bucket(ctx.map().buckets));
+    find(ctx, bucket, OrderFindTopicRequest { name, confirmed: true, ..OrderFindTopicRequest::default() })
+        .await
+}
+
+async fn find(
+    ctx: &NodeContext,
+    bucket: Bucket,
+    request: OrderFindTopicRequest,
+) -> Option<OrderFindTopicResponse> {
     let map = ctx.map();
-    let group = map.ordering_group(topic.bucket());
-    let request = OrderFindTopicRequest {
-        envelope: Some(ctx.envelope()),
-        topic_id: topic.0,
-        confirmed,
-        ..OrderFindTopicRequest::default()
-    };
+    let group = map.ordering_group(bucket);
+    let request = OrderFindTopicRequest { envelope: Some(ctx.envelope()), ..request };
     for voter in voters_by_distance(&map, group, &ctx.identity.datacenter) {
         let peer = Peer::new(voter.address.as_str(), TrafficClass::Calls);
         let until = CallOptions::until(Instant::now() + LOOKUP_TIMEOUT);

@@ -119,7 +119,7 @@ impl Cluster {
             consumer: consumer.to_owned(),
             options: Some(options.normalize().unwrap().into()),
             start_id,
-            dead_letter_owner: String::new(),
+            ..CreateSubscriptionRequest::default()
         }
     }
 
@@ -148,8 +148,7 @@ impl Cluster {
                 delay_ms: 9,
                 delay_ends_at_ms: 77,
             }],
-            released: Vec::new(),
-            dead_letter_keys: Vec::new(),
+            ..CommitRequest::default()
         }
     }
 
@@ -168,6 +167,7 @@ impl Cluster {
             generation_seen,
             seek_id,
             start_id,
+            end_id: start_id,
         }
     }
 

@@ -47,7 +47,7 @@ INTERNAL = {
         "PositionService",
         {POSITION},
         ("CreateSubscription FindSubscription Acquire CommitAll ListSubscriptions", {POP}),
-        ("SeekSubscription UpdateSubscription DeleteSubscription", {POP}),
+        ("SeekSubscription UpdateSubscription DeleteSubscription RecordRedrives", {POP}),
         ("LowestPositions", {ID}),
     ),
     **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch SubscriptionChanged Ping", {POP})),

@@ -7,7 +7,7 @@ use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 use super::client::{Client, KeyShard};
 use super::policy::Policy;
-use crate::position::AttemptCounts;
+use crate::position::{AttemptCounts, Filters};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey};
 
 /// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
@@ -34,6 +34,21 @@ pub struct Ownership {
     pub dead_lettering: BTreeSet<MessageId>,
     /// The subscription's delivery options.
     pub policy: Policy,
+    /// The facts that decide which messages the subscription skips.
+    pub skip_rules: SkipRules,
+}
+
+/// The facts about a subscription that decide which messages it skips. They are constant while a dispatcher runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SkipRules {
+    /// The subscription's consumer name, to which redriven messages are addressed.
+    pub consumer: String,
+    /// The subscription's filters. The caller applies them; see [`Payload::is_filtered`](super::Payload::is_filtered).
+    pub filters: Filters,
+    /// See [`History::replayed`](crate::position::History::replayed).
+    pub replayed: Range<MessageId>,
+    /// See [`History::finished`](crate::position::History::finished).
+    pub finished: IntervalSet,
 }
 
 /// A request to the dispatcher for messages. The pop server creates one for each Pop call, and one each time a
@@ -260,7 +275,7 @@ pub struct ExhaustedMessage<M> {
 /// The numbers of messages that a dispatcher has not delivered, by cause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SkipCounts {
-    /// They were redriven to another subscription.
+    /// They were redriven to another subscription, or are copies of messages that this one has replayed.
     pub redriven: u64,
     /// They do not match the filter.
     pub filtered: u64,

@@ -20,7 +20,10 @@ pub(super) struct MessageState<M> {
 
 impl<M: Payload> MessageState<M> {
     pub(super) fn new(mut ownership: Ownership) -> Self {
-        let skips = Skips::new(std::mem::take(&mut ownership.dead_lettering));
+        let skips = Skips::new(
+            std::mem::take(&mut ownership.skip_rules),
+            std::mem::take(&mut ownership.dead_lettering),
+        );
         let ledger = Ledger::new(ownership);
         let prefetcher = Prefetcher::new(ledger.acks().lowest());
         Self {

@@ -1,5 +1,7 @@
 //! The properties of a message that a dispatcher needs.
 
+use trunkline_types::MessageId;
+
 use super::client::Key;
 
 /// The estimated fixed memory overhead of one cached message.
@@ -32,9 +34,13 @@ pub trait Payload: Clone {
     /// delivered in order, to one client at a time.
     fn key(&self) -> Option<Key>;
 
-    /// Returns the only subscription that may receive the message, or `None` if it is meant for all subscriptions of
-    /// its topic.
-    fn recipient(&self) -> Option<Recipient> {
+    /// Returns the origin of a redriven message, or `None` if the message is meant for all subscriptions of its topic.
+    fn redrive(&self) -> Option<Redrive<'_>> {
+        None
+    }
+
+    /// Returns the value of the attribute `name`.
+    fn attribute(&self, _name: &str) -> Option<&[u8]> {
         None
     }
 
@@ -54,13 +60,17 @@ pub trait Payload: Clone {
     fn detach(&mut self) {}
 }
 
-/// Identifies one subscription, in the same way as its ack tokens do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Recipient {
-    /// The [`subscription_check`](crate::token::subscription_check) of the subscription.
-    pub check: u32,
-    /// Distinguishes subscriptions that were created under the same name.
-    pub instance: u64,
+/// The recipient and the origin of a redriven message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Redrive<'a> {
+    /// The name of the only consumer that may receive the message.
+    pub consumer: &'a str,
+    /// The ID under which the message was first pushed.
+    pub original_id: MessageId,
+    /// The ID of the message that this copy replaces: the original or an earlier copy. 0 if it was in another topic.
+    pub previous_id: MessageId,
+    /// The end of that message's TTL, in Unix milliseconds.
+    pub previous_expire_time_ms: Option<u64>,
 }
 
 /// Returns the memory in bytes that `message` uses.

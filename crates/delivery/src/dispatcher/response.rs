@@ -237,7 +237,7 @@ fn set_aside<M: Payload>(
         Obstacle::OutOfAttempts(message) => dead_letters.add(id, message, now_ms, ledger),
         Obstacle::PastTtl(message) => {
             prefetcher.record_skip(prefetcher.reads().started());
-            if ledger.policy().dead_letters_ttl_expired {
+            if skips.dead_letters_for_ttl(id, ledger) {
                 skips.record_dead_letter(id);
                 dead_letters.add(id, message, now_ms, ledger);
             } else {

@@ -3,20 +3,24 @@
 //! A message is skipped if it was redriven to another subscription, does not match the filter, or is past its time to
 //! live (TTL).
 //!
+//! A subscription that starts before a message that was redriven to it reads both the original and the copy. It delivers
+//! the original and skips the copy, unless it cannot deliver the original.
+//!
 //! The dispatcher checks the TTL when a read returns a message, and whenever it would deliver it. A message that a
 //! client holds is left alone. Only the caller's estimate of the commit time decides, so nothing expires without one.
 //!
 //! If the dead-letter policy includes such messages, they take the same path as those that are out of attempts. The
 //! committed deduplication key then tells a later dispatcher that the message may be in the dead-letter topic. That
-//! dispatcher completes the move even if its own estimate is earlier.
+//! dispatcher completes the move even if its own estimate is earlier. A message that the subscription had acknowledged
+//! before a seek has not failed, so it is skipped instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use trunkline_types::MessageId;
 
-use super::effect::SkipCounts;
+use super::effect::{SkipCounts, SkipRules};
 use super::ledger::Ledger;
-use super::payload::{Payload, Recipient};
+use super::payload::{Payload, Redrive};
 
 /// The minimum interval between two checks of the TTLs of all pending messages.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
@@ -24,6 +28,7 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 /// The TTLs of a subscription's messages, and the counts of the skipped ones.
 #[derive(Debug, Default)]
 pub(super) struct Skips {
+    rules: SkipRules,
     /// The messages that the current step has skipped.
     counts: SkipCounts,
     /// The estimated commit time, in Unix milliseconds.
@@ -39,8 +44,8 @@ pub(super) struct Skips {
 }
 
 impl Skips {
-    pub(super) fn new(dead_lettering: BTreeSet<MessageId>) -> Self {
-        Self { dead_lettering, ..Self::default() }
+    pub(super) fn new(rules: SkipRules, dead_lettering: BTreeSet<MessageId>) -> Self {
+        Self { rules, dead_lettering, ..Self::default() }
     }
 
     pub(super) fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
@@ -62,13 +67,16 @@ impl Skips {
     /// A skipped message never enters the buffer, from which all deliveries and reservations are made. It therefore
     /// cannot use credit or hold a key.
     pub(super) fn check_new(&mut self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
-        let this = Recipient { check: ledger.signer().check, instance: ledger.signer().instance };
-        let count = match (message.recipient(), message.expire_time_ms()) {
-            (Some(recipient), _) if recipient != this => &mut self.counts.redriven,
+        let count = match (message.redrive(), message.expire_time_ms()) {
+            (Some(copy), _)
+                if copy.consumer != self.rules.consumer
+                    || self.replays_previous(id, copy, message, ledger) =>
+            {
+                &mut self.counts.redriven
+            }
             (None, _) if message.is_filtered() => &mut self.counts.filtered,
             (_, Some(end_ms))
-                if self.fails_only_by_ttl(id, end_ms, ledger)
-                    && !ledger.policy().dead_letters_ttl_expired =>
+                if self.fails_only_by_ttl(id, end_ms, ledger) && !self.dead_letters_for_ttl(id, ledger) =>
             {
                 &mut self.counts.ttl_expired
             }
@@ -81,6 +89,32 @@ impl Skips {
         true
     }
 
+    /// Returns whether the subscription has gone back to the message that the copy `id` replaces, and delivers that.
+    fn replays_previous(
+        &self,
+        id: MessageId,
+        copy: Redrive<'_>,
+        message: &impl Payload,
+        ledger: &Ledger,
+    ) -> bool {
+        let SkipRules { filters, replayed, .. } = &self.rules;
+        // A copy has the attributes of its original. An earlier copy is exempt from the filter.
+        let is_selected = || {
+            copy.previous_id != copy.original_id
+                || filters.matches(copy.previous_id, |name| message.attribute(name))
+        };
+        replayed.contains(&id)
+            && replayed.contains(&copy.previous_id)
+            && copy.previous_id >= ledger.earliest()
+            && !copy.previous_expire_time_ms.is_some_and(|end_ms| self.has_passed(end_ms))
+            && is_selected()
+    }
+
+    /// Returns whether message `id` is dead-lettered when its TTL passes, instead of being skipped.
+    pub(super) fn dead_letters_for_ttl(&self, id: MessageId, ledger: &Ledger) -> bool {
+        ledger.policy().dead_letters_ttl_expired && !self.rules.finished.contains(id.0)
+    }
+
     pub(super) fn is_past_ttl(&self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
         let is_past = |end_ms| self.has_passed(end_ms) || self.is_dead_lettered_for_ttl(id, ledger);
         message.expire_time_ms().is_some_and(is_past)
@@ -88,7 +122,7 @@ impl Skips {
 
     /// Returns whether the message may already be in the dead-letter topic because of its TTL.
     pub(super) fn is_dead_lettered_for_ttl(&self, id: MessageId, ledger: &Ledger) -> bool {
-        ledger.policy().dead_letters_ttl_expired && self.dead_lettering.contains(&id)
+        self.dead_letters_for_ttl(id, ledger) && self.dead_lettering.contains(&id)
     }
 
     /// Records that a message is dead-lettered because of its TTL. A postponed or failed push records it again.
@@ -122,7 +156,7 @@ impl Skips {
             if !self.ends_ms.get(&id).is_some_and(|&end_ms| self.fails_only_by_ttl(id, end_ms, ledger)) {
                 continue;
             }
-            if !ledger.policy().dead_letters_ttl_expired {
+            if !self.dead_letters_for_ttl(id, ledger) {
                 self.skip_for_ttl(id, now_ms, ledger);
                 on_skip(id);
             } else if !self.dead_lettering.contains(&id) {

@@ -27,9 +27,9 @@ use super::*;
 use crate::position::{AttemptCounts, RetryDelay};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey, TokenSigner};
 
-/// A message that contains its own ID, its key, its recipient, whether it is filtered out, and the end of its TTL.
+/// A message that contains its own ID, its key, its origin if it was redriven, whether it is filtered out, and the end of its TTL.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Message(u64, Option<Key>, Option<Recipient>, bool, Option<u64>);
+struct Message(u64, Option<Key>, Option<Redrive<'static>>, bool, Option<u64>);
 
 impl Payload for Message {
     fn bytes(&self) -> u64 {
@@ -40,7 +40,7 @@ impl Payload for Message {
         self.1
     }
 
-    fn recipient(&self) -> Option<Recipient> {
+    fn redrive(&self) -> Option<Redrive<'_>> {
         self.2
     }
 
@@ -76,8 +76,8 @@ struct Harness {
     released: IntervalSet,
     /// The keys of messages, by ID.
     keys: BTreeMap<u64, Key>,
-    /// The recipients of the messages that are meant for one subscription, by ID.
-    recipients: BTreeMap<u64, Recipient>,
+    /// The redriven messages, by ID.
+    redrives: BTreeMap<u64, Redrive<'static>>,
     /// Returns whether the filter excludes the message with a given ID.
     is_filtered: fn(u64) -> bool,
     /// The ends of TTLs, by ID.
@@ -102,7 +102,13 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         counts: BTreeMap::new(),
         dead_lettering: BTreeSet::new(),
         policy: Policy::default(),
+        skip_rules: SkipRules { consumer: "c".to_owned(), ..SkipRules::default() },
     }
+}
+
+/// Returns the origin of a message that was redriven to `consumer`. The tested subscription has the consumer "c".
+fn redriven_to(consumer: &'static str) -> Redrive<'static> {
+    Redrive { consumer, ..Redrive::default() }
 }
 
 fn named(name: &str) -> Client {
@@ -141,7 +147,7 @@ impl Harness {
             counts: BTreeMap::new(),
             released: IntervalSet::new(),
             keys: BTreeMap::new(),
-            recipients: BTreeMap::new(),
+            redrives: BTreeMap::new(),
             is_filtered: |_| false,
             expire_times: BTreeMap::new(),
             options: DeliveryOptions::default(),
@@ -231,8 +237,8 @@ impl Harness {
     }
 
     fn message(&self, id: u64) -> Message {
-        let (key, recipient) = (self.keys.get(&id).copied(), self.recipients.get(&id).copied());
-        Message(id, key, recipient, (self.is_filtered)(id), self.expire_times.get(&id).copied())
+        let (key, redrive) = (self.keys.get(&id).copied(), self.redrives.get(&id).copied());
+        Message(id, key, redrive, (self.is_filtered)(id), self.expire_times.get(&id).copied())
     }
 
     /// Returns the total of one count in all [`Effect::Skipped`] so far.

@@ -22,7 +22,7 @@ pub enum ApplyResult {
     Acquired(Box<Subscription>),
     /// The acquisition failed, because the fencing token has changed since the proposer read it.
     AcquireConflict(Box<Subscription>),
-    /// The commit was applied.
+    /// The commit, or the record of redrives, was applied.
     Committed,
     /// The commit was rejected, because the subscription has since been recreated, moved by a seek, or acquired by
     /// another dispatcher.

@@ -11,11 +11,12 @@ use trunkline_types::access::PrincipalName;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
     /// The normalized options of the public API. They are stored as protobuf, so a new option does not change the format
-    /// of entries and snapshots. The position group acts only on `delete_after_idle`.
+    /// of entries and snapshots. The position group acts only on `delete_after_idle`, and records the filter and the
+    /// dead-letter topic in the history.
     #[serde(serialize_with = "serialize", deserialize_with = "deserialize")]
     pub values: StoredOptions,
     /// The principal that set the dead-letter policy. Dead letters are pushed with its permissions. `None` if there is no
-    /// such policy, or if it was set by a caller that needs no grants.
+    /// such policy, or if it was set without authentication.
     pub dead_letter_owner: Option<PrincipalName>,
 }
 

@@ -8,6 +8,8 @@ use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
 };
 
+use super::filters::FilterChange;
+use super::history::History;
 use super::options::Options;
 use crate::token::TokenKey;
 
@@ -113,6 +115,12 @@ pub struct Subscription {
     /// The number of entries that have shown that the subscription is in use. It changes only while
     /// the option `delete_after_idle` is set.
     pub activity: u64,
+    /// The state that outlasts a seek.
+    pub history: History,
+    /// Set if the filter has changed since the latest acquisition.
+    pub filter_change: Option<FilterChange>,
+    /// Whether a client held a message at the latest commit.
+    pub holds_messages: bool,
 }
 
 /// The acknowledgements of a subscription, in a constant size. Used to compute its lag.
@@ -133,10 +141,18 @@ impl AckSummary {
 }
 
 impl Subscription {
-    /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher.
-    pub(super) fn start_generation(&mut self, start_id: MessageId, seek: u64) -> Option<DispatcherNode> {
+    /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher. `end_id` is the
+    /// ID after the topic's last message.
+    pub(super) fn start_generation(
+        &mut self,
+        start_id: MessageId,
+        end_id: MessageId,
+        seek: u64,
+    ) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
         (self.start_id, self.last_seek) = (start_id.max(MessageId::FIRST), seek);
+        self.history.seek(&self.acknowledged, self.start_id..end_id.max(self.start_id));
+        (self.filter_change, self.holds_messages) = (None, false);
         self.acknowledged = IntervalSet::new();
         self.counts = BTreeMap::new();
         self.dead_letter_keys = DeadLetterDedupKeys::new();
@@ -173,6 +189,30 @@ impl Subscription {
         true
     }
 
+    /// Makes IDs that were reserved in ack mode IMMEDIATE unacknowledged again.
+    pub(super) fn release(&mut self, ids: &IntervalSet) {
+        for range in ids.iter() {
+            self.history.filters.release(&range);
+            self.acknowledged.remove(range);
+        }
+    }
+
+    /// Applies the filter `new` from the ID `from` on, and returns whether that changes anything. The caller must then
+    /// store `new` in the options.
+    pub(super) fn change_filter(&mut self, new: &str, from: MessageId) -> bool {
+        let current = &self.options.values.filter;
+        let is_changed = self.history.filters.change(current, new, from, &mut self.filter_change);
+        self.revisit();
+        is_changed
+    }
+
+    /// Takes back the acknowledgements that the dispatcher has made under a filter that no longer applies.
+    pub(super) fn revisit(&mut self) {
+        if let Some(change) = &self.filter_change {
+            self.history.filters.revisit(change, &mut self.acknowledged);
+        }
+    }
+
     /// Merges the newer counts of unacknowledged messages.
     pub(super) fn merge_counts(&mut self, mut newer: BTreeMap<MessageId, AttemptCounts>) {
         newer.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
@@ -185,6 +225,12 @@ impl Subscription {
 
     /// Adds deduplication keys. A key is kept as long as its message has counts.
     pub(super) fn merge_dead_letter_keys(&mut self, added: DeadLetterDedupKeys) {
+        let is_new =
+            |id: &&MessageId| self.counts.contains_key(*id) && !self.dead_letter_keys.contains_key(*id);
+        let new_count = added.keys().filter(is_new).count() as u64;
+        if new_count > 0 {
+            self.history.record_dead_letters(new_count, self.options.values.dead_letter_topic());
+        }
         self.dead_letter_keys.extend(added);
         self.dead_letter_keys.retain(|id, _| self.counts.contains_key(id));
     }

@@ -1,6 +1,8 @@
 mod administration;
 mod dead_letter_keys;
+mod filters;
 mod idle;
+mod redrives;
 
 use trunkline_api::Message as _;
 use trunkline_api::subscription_options::StoredOptions;
@@ -38,6 +40,7 @@ fn create(name: &str, start: At, start_id: u64) -> Entry {
         options: options(start),
         start_id: MessageId(start_id),
         token_key: TokenKey(7, 8),
+        history: History::default(),
     })
 }
 
@@ -66,6 +69,7 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         counts: BTreeMap::new(),
         released: IntervalSet::new(),
         dead_letter_keys: DeadLetterDedupKeys::new(),
+        holds_messages: false,
     })
 }
 
@@ -228,6 +232,7 @@ fn lists_by_topic_then_consumer() {
                 options: options(LATEST),
                 start_id: MessageId(1),
                 token_key: TokenKey(7, 8),
+                history: History::default(),
             }),
         );
     }
@@ -282,19 +287,22 @@ fn encoding_is_stable_and_versioned() {
     delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
     let Entry::Delete(delete) = administration::delete(9) else { unreachable!() };
     for (entry, golden) in [
-        (create("c", At::MessageId(5), 5), "060085801c066f72646572730163040a02180500050708"),
-        (Entry::Commit(delayed), "060285801c0163090001010506010602010103020000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "060785801c01630903"),
+        (
+            create("c", At::MessageId(5), 5),
+            "070085801c066f72646572730163040a02180500050708000000000000000000",
+        ),
+        (Entry::Commit(delayed), "070285801c016309000101050601060201010302000000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "070785801c01630903"),
         (
             acquire(3, 1),
-            "060185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "070185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (administration::seek(9, 3, 77, 300), "060385801c016309034dac02"),
+        (administration::seek(9, 3, 77, 300), "070385801c016309034dac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "060485801c016309040a020a0000040a02120000",
+            "070485801c016309040a020a0000040a0212000000",
         ),
-        (administration::delete(9), "060585801c016309"),
+        (administration::delete(9), "070585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -302,8 +310,9 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "060185801c066f7264657273016309040a020a00000005000110303030303030303030303030303030",
-            "31036e79630e3132372e302e302e313a373130330100000007080000"
+            "070185801c066f7264657273016309040a020a00000005000110303030303030303030303030303030",
+            "31036e79630e3132372e302e302e313a373130330100000007080000",
+            "000000000000000000000000"
         )
     );
 }
@@ -313,7 +322,7 @@ fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[6, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[7, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }

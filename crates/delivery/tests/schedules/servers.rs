@@ -41,6 +41,7 @@ impl World {
                 processing_time_max_ms: u32::MAX.into(),
                 ..Policy::default()
             },
+            skip_rules: Default::default(),
         });
         self.servers[server] =
             Server { dispatcher: Some(dispatcher), subscription: Some(*subscription), ..Server::default() };
@@ -104,6 +105,7 @@ impl World {
                     counts,
                     released,
                     dead_letter_keys: [].into(),
+                    holds_messages: false,
                 };
                 state.commits.push((number, commit));
             }

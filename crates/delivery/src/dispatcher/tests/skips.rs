@@ -1,16 +1,14 @@
 //! Messages that are meant for another subscription, or do not match the filter.
 
 use super::*;
-
-const THIS: Recipient = Recipient { check: 7, instance: 9 };
-const OTHER: Recipient = Recipient { check: 8, instance: 9 };
+use crate::position::FilterHistory;
 
 /// Returns a harness whose topic has `last` messages, of which `foreign` are meant for another subscription.
 fn harness(ack_mode: AckMode, last: u64, foreign: impl IntoIterator<Item = u64>) -> Harness {
     let mut ownership = ownership(1, &[]);
     ownership.policy.ack_mode = ack_mode;
     let mut harness = Harness::with(ownership, last);
-    harness.recipients = foreign.into_iter().map(|id| (id, OTHER)).collect();
+    harness.redrives = foreign.into_iter().map(|id| (id, redriven_to("other"))).collect();
     harness
 }
 
@@ -21,12 +19,42 @@ fn skipped(harness: &Harness) -> u64 {
 #[test]
 fn only_the_recipient_receives_a_message() {
     let mut harness = harness(AckMode::Explicit, 7, [1, 3]);
-    harness.recipients.extend([(4, THIS), (5, Recipient { instance: 8, ..THIS })]);
+    harness.redrives.extend([(4, redriven_to("c")), (5, redriven_to("cc"))]);
     let deliveries = harness.pop(named("a"), &[], 3);
     assert_eq!(ids(&deliveries), [(2, 1), (4, 1), (6, 1)], "skipped messages do not count toward the limit");
     assert_eq!((skipped(&harness), harness.dispatcher.position()), (3, MessageId(1)));
     harness.ack(&tokens(&deliveries));
     assert_eq!(harness.commit(), [1..7]);
+}
+
+#[test]
+fn replay_skips_a_copy_only_if_it_delivers_the_previous_message() {
+    // Message 3 is a copy of message 1, and message 4 a copy of message 3.
+    for (replayed, filter, expire_time_ms, expected) in [
+        (1..5, "", None, &[1, 2][..]),
+        (2..5, "", None, &[2, 3]),
+        (4..5, "", None, &[4]),
+        (1..4, "", None, &[1, 2, 4]),
+        (1..5, "", Some(501), &[1, 2]),
+        (1..5, "", Some(500), &[2, 3]),
+        (1..5, "attributes:missing", None, &[3]),
+    ] {
+        let mut ownership = Ownership { start_id: MessageId(replayed.start), ..ownership(1, &[]) };
+        ownership.skip_rules.replayed = MessageId::range(replayed.clone());
+        ownership.skip_rules.filters = FilterHistory::default().parse(filter).unwrap();
+        let mut harness = Harness::with(ownership, 4);
+        let copy = |id| Redrive { original_id: MessageId(1), previous_id: MessageId(id), ..redriven_to("c") };
+        harness.redrives =
+            [(3, Redrive { previous_expire_time_ms: expire_time_ms, ..copy(1) }), (4, copy(3))].into();
+        harness.expire_times.extend(expire_time_ms.map(|end_ms| (1, end_ms)));
+        if !filter.is_empty() {
+            harness.is_filtered = |id| id <= 2;
+        }
+        harness.dispatcher.set_commit_time(Some(500));
+        let delivered: Vec<u64> =
+            ids(&harness.pop(named("a"), &[], 9)).into_iter().map(|(id, _)| id).collect();
+        assert_eq!(delivered, expected, "{replayed:?} {filter} {expire_time_ms:?}");
+    }
 }
 
 #[test]
@@ -100,7 +128,7 @@ fn pop_is_empty_if_skipping_outlasts_its_deadline() {
 fn filter_skips_all_but_messages_redriven_to_this_subscription() {
     for ack_mode in [AckMode::OnNextPop, AckMode::Explicit, AckMode::Immediate] {
         let mut harness = harness(ack_mode, 6, [1]);
-        harness.recipients.insert(3, THIS);
+        harness.redrives.insert(3, redriven_to("c"));
         harness.is_filtered = |id| id != 5;
         let pop = harness.start_pop(named("a"), &[], 2, 0);
         harness.commit_all();

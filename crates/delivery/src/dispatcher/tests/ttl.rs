@@ -76,6 +76,22 @@ fn prefetched_and_reserved_messages_expire() {
 }
 
 #[test]
+fn message_that_was_acknowledged_before_a_seek_is_not_dead_lettered() {
+    // The TTLs pass before the messages are read, or while they are prefetched.
+    for commit_time_ms in [END, END - 1] {
+        let mut ownership = with_dead_letters(true);
+        ownership.skip_rules.finished.insert(2..3);
+        let mut harness = harness(ownership, 3, &[2, 3]);
+        harness.dispatcher.set_commit_time(Some(commit_time_ms));
+        assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)]);
+        harness.dispatcher.set_commit_time(Some(END));
+        assert_eq!(ids(&harness.pop(named("a"), &[], 9)), []);
+        assert_eq!(dead_letters(&mut harness), [(3, true)]);
+        assert!(harness.dispatcher.is_acknowledged(MessageId(2)));
+    }
+}
+
+#[test]
 fn held_message_can_be_acknowledged() {
     let mut harness = harness(with_dead_letters(true), 1, &[1]);
     let held = tokens(&harness.pop(named("a"), &[], 1));

@@ -81,8 +81,7 @@ fn held_limit_allows_only_redeliveries() {
 #[test]
 fn window_counts_only_unacknowledged_messages() {
     let mut harness = explicit(1, &[], 4 * UNACKNOWLEDGED_MAX);
-    harness.recipients =
-        (1..=harness.last / 3).map(|n| (3 * n, Recipient { check: 0, instance: 0 })).collect();
+    harness.redrives = (1..=harness.last / 3).map(|n| (3 * n, redriven_to("other"))).collect();
     harness.drain(|id| id % 3 == 2);
     assert_eq!(harness.pending(), UNACKNOWLEDGED_MAX);
     assert_eq!(harness.dispatcher.messages.ledger.window_end(), MessageId(3 * UNACKNOWLEDGED_MAX));

@@ -9,6 +9,7 @@ pub(super) fn seek(instance: u64, generation_seen: u64, number: u64, start_id: u
         generation_seen,
         seek_id: number,
         start_id: MessageId(start_id),
+        end_id: MessageId(start_id),
     })
 }
 
@@ -18,7 +19,14 @@ fn with_deadline(ms: u64) -> Options {
 }
 
 pub(super) fn update(instance: u64, seen: Options, options: Options) -> Entry {
-    Entry::Update(Update { topic_id: TOPIC, consumer: consumer("c"), instance, options_seen: seen, options })
+    Entry::Update(Update {
+        topic_id: TOPIC,
+        consumer: consumer("c"),
+        instance,
+        options_seen: seen,
+        options,
+        filter_from: None,
+    })
 }
 
 pub(super) fn delete(instance: u64) -> Entry {

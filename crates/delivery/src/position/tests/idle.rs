@@ -63,3 +63,57 @@ fn deletion_spares_a_recreated_subscription() {
     assert_eq!(found(&positions).activity, due.activity_seen);
     assert_eq!(positions.apply(15, Entry::DeleteIdle(due)), ApplyResult::NotFound);
 }
+
+#[test]
+fn held_or_delayed_message_postpones_the_deletion() {
+    let Entry::Commit(plain) = commit_counts(&[(6, 1, 1)], &[]) else { unreachable!() };
+    let mut delayed = plain.clone();
+    delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(0, 7_000));
+    for (commit, busy_ms) in [(Commit { holds_messages: true, ..plain }, 600_000), (delayed, 7_000)] {
+        let (mut positions, mut timers) = idle();
+        positions.apply(13, Entry::Commit(commit));
+        let due =
+            [0, DUE_MS + busy_ms - 1, DUE_MS + busy_ms].map(|now_ms| timers.check(now_ms, &positions).len());
+        assert_eq!(due, [0, 0, 1]);
+    }
+}
+
+#[test]
+fn later_messages_of_the_dead_letter_topic_do_not_keep_a_subscription() {
+    let (_, mut timers) = idle();
+    let mut retains = |topic, ids| timers.retains_dead_letters(9, TopicId(topic), MessageId::range(ids));
+    assert_eq!([retains(1, 1..5), retains(1, 4..9), retains(1, 5..9)], [true, true, false]);
+    assert!(retains(2, 6..9), "a restored topic has another ID");
+}
+
+#[test]
+fn dead_letter_waits_until_its_copy_is_acknowledged() {
+    let (mut positions, _) = idle();
+    let dead_letter =
+        Some(trunkline_api::v1::DeadLetterPolicy { topic: "dead".to_owned(), ..Default::default() });
+    positions
+        .apply(13, update(9, limited(), stored(SubscriptionOptions { dead_letter, ..Default::default() })));
+    let fail = |id: u64| {
+        let Entry::Commit(commit) = commit_counts(&[(id, 5, 0)], &[]) else { unreachable!() };
+        let key = ProducerSeq { producer: ProducerId([1; 16]), sequence: id };
+        Entry::Commit(Commit { dead_letter_keys: [(MessageId(id), key)].into(), ..commit })
+    };
+    let redrive = |number, id: u64| Entry::RecordRedrives(redrives::record(number, id..id + 1));
+    for (entry, is_waiting) in [
+        (fail(5), true),
+        (fail(5), true),
+        (fail(6), true),
+        (redrive(1, 7), true),
+        (redrive(1, 7), true),
+        (commit(9, 0, 1, &[5..8]), true),
+        (redrive(2, 8), true),
+        (commit(9, 0, 1, &[8..9]), false),
+    ] {
+        positions.apply(14, entry.clone());
+        assert_eq!(
+            found(&positions).history.topic_with_waiting_dead_letters().is_some(),
+            is_waiting,
+            "{entry:?}"
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! The redriven messages that a subscription has not acknowledged.
+//!
+//! A redrive appends a *copy* of a dead letter to the topic. If a seek or a new subscription starts after the copy, the
+//! message is never processed. This record shows which dead letters that concerns, so that they can be redriven again.
+
+use std::ops::Range;
+
+use serde::{Deserialize, Serialize};
+use trunkline_api::v1::RedrivenMessages;
+use trunkline_types::limits::HISTORY_RANGES_MAX;
+use trunkline_types::{IntervalSet, MessageId, ProducerId, ProducerSeq};
+
+use super::ids::{decode_range, encode_range};
+
+/// Maps the IDs of copies to their dead letters. A dead letter is identified by the deduplication key of its first
+/// redrive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Redrives {
+    /// In ID order. Beyond [`HISTORY_RANGES_MAX`] runs, the oldest are forgotten.
+    runs: Vec<Run>,
+}
+
+/// Copies with consecutive IDs, whose dead letters have consecutive keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Run {
+    ids: Range<u64>,
+    first_key: ProducerSeq,
+}
+
+impl Run {
+    /// Returns the key that the copy `id` has in this run, or would have if the run were longer.
+    fn key_at(&self, id: u64) -> ProducerSeq {
+        let sequence = self.first_key.sequence.saturating_add(id.saturating_sub(self.ids.start));
+        ProducerSeq { sequence, ..self.first_key }
+    }
+}
+
+impl Redrives {
+    /// Creates the record of `copies`, each an ID and the key of its dead letter.
+    pub fn new(mut copies: Vec<(MessageId, ProducerSeq)>) -> Self {
+        copies.sort_unstable();
+        let mut runs: Vec<Run> = Vec::new();
+        for (MessageId(id), key) in copies {
+            match runs.last_mut() {
+                Some(last) if last.ids.end == id && last.key_at(id) == key => last.ids.end += 1,
+                _ => runs.push(Run { ids: id..id.saturating_add(1), first_key: key }),
+            }
+        }
+        Self { runs }
+    }
+
+    /// Returns whether there is no copy.
+    pub fn is_empty(&self) -> bool {
+        self.runs.is_empty()
+    }
+
+    /// Returns the ID of the latest copy of the dead letter with `key`.
+    pub fn copy_of(&self, key: ProducerSeq) -> Option<MessageId> {
+        self.runs.iter().rev().filter(|run| run.first_key.producer == key.producer).find_map(|run| {
+            let id = run.ids.start.checked_add(key.sequence.checked_sub(run.first_key.sequence)?)?;
+            run.ids.contains(&id).then_some(MessageId(id))
+        })
+    }
+
+    /// Returns the copies with an ID below `end`.
+    #[must_use]
+    pub fn below(mut self, end: MessageId) -> Self {
+        self.remove(&IntervalSet::from_iter(std::iter::once(end.0..u64::MAX)));
+        self
+    }
+
+    /// Returns the highest ID.
+    pub(super) fn last_id(&self) -> Option<MessageId> {
+        self.runs.last().map(|run| MessageId(run.ids.end.saturating_sub(1)))
+    }
+
+    /// Adds the copies of `other`. Idempotent.
+    pub(super) fn add(&mut self, other: Self) {
+        self.remove(&other.runs.iter().map(|run| run.ids.clone()).collect());
+        self.runs.extend(other.runs);
+        self.runs.sort_by_key(|run| run.ids.start);
+        self.forget_oldest();
+    }
+
+    /// Removes the copies with the IDs in `ids`.
+    pub(super) fn remove(&mut self, ids: &IntervalSet) {
+        for run in std::mem::take(&mut self.runs) {
+            let rest = ids.gaps(run.ids.clone());
+            self.runs.extend(rest.map(|part| Run { first_key: run.key_at(part.start), ids: part }));
+        }
+        self.forget_oldest();
+    }
+
+    fn forget_oldest(&mut self) {
+        let excess = self.runs.len().saturating_sub(HISTORY_RANGES_MAX);
+        self.runs.drain(..excess);
+    }
+
+    /// Returns the protobuf form.
+    pub fn to_messages(&self) -> Vec<RedrivenMessages> {
+        let encode = |run: &Run| RedrivenMessages {
+            ids: Some(encode_range(run.ids.clone())),
+            producer_id: run.first_key.producer.0.to_vec().into(),
+            producer_sequence: run.first_key.sequence,
+        };
+        self.runs.iter().map(encode).collect()
+    }
+
+    /// Reverses [`Self::to_messages`]. Returns `None` if a run is invalid, or there are too many.
+    pub fn from_messages(messages: &[RedrivenMessages]) -> Option<Self> {
+        if messages.len() > HISTORY_RANGES_MAX {
+            return None;
+        }
+        let decode = |message: &RedrivenMessages| {
+            let producer = ProducerId(<[u8; 16]>::try_from(&message.producer_id[..]).ok()?);
+            let first_key = ProducerSeq { producer, sequence: message.producer_sequence };
+            Some(Run { ids: decode_range(message.ids.as_ref()?)?, first_key })
+        };
+        Some(Self { runs: messages.iter().map(decode).collect::<Option<_>>()? })
+    }
+}

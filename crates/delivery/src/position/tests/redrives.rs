@@ -1,0 +1,84 @@
+//! Tests of the record of redriven copies, and of the acknowledgements that outlast a seek.
+
+use std::ops::Range;
+
+use trunkline_types::limits::HISTORY_RANGES_MAX;
+
+use super::administration::{delete, seek};
+use super::*;
+
+fn key(sequence: u64) -> ProducerSeq {
+    ProducerSeq { producer: ProducerId([7; 16]), sequence }
+}
+
+/// Records that the dead letters from number `first` on have got copies with the IDs `ids`.
+pub(super) fn record(first: u64, ids: Range<u64>) -> RecordRedrives {
+    let copies: Vec<_> = ids.map(MessageId).zip((first..).map(key)).collect();
+    RecordRedrives {
+        topic_id: TOPIC,
+        consumer: consumer("c"),
+        first_redrives: copies.len() as u64,
+        copies: Redrives::new(copies),
+        replaced: IntervalSet::new(),
+    }
+}
+
+/// Returns the skipped copy of each of the dead letters 1 to 4, or 0 if it has none.
+fn skipped(positions: &Positions) -> [u64; 4] {
+    let history = History::from_message(Some(&found(positions).history.to_message())).unwrap();
+    let skipped = history.redrives.below(found(positions).start_id);
+    [1, 2, 3, 4].map(|number| skipped.copy_of(key(number)).map_or(0, |id| id.0))
+}
+
+#[test]
+fn seek_forward_skips_only_unacknowledged_copies() {
+    let mut positions = dispatched();
+    positions.apply(11, commit(9, 0, 1, &[10..11]));
+    positions.apply(12, Entry::RecordRedrives(record(1, 10..14)));
+    positions.apply(13, commit(9, 0, 1, &[12..13]));
+    assert_eq!(skipped(&positions), [0; 4]);
+    positions.apply(14, seek(9, 0, 77, 20));
+    positions.apply(15, Entry::RecordRedrives(record(1, 10..14)));
+    assert_eq!(skipped(&positions), [0, 11, 0, 13], "a repeated record changes nothing");
+
+    let again = RecordRedrives { replaced: [11..12].into_iter().collect(), ..record(2, 20..21) };
+    positions.apply(16, Entry::RecordRedrives(again));
+    assert_eq!(skipped(&positions), [0, 0, 0, 13]);
+    positions.apply(17, seek(9, 1, 78, 13));
+    assert_eq!(skipped(&positions), [0; 4], "the subscription reaches the copy again");
+}
+
+#[test]
+fn next_subscription_with_the_name_inherits_the_copies() {
+    let (mut before, mut positions) = (dispatched(), Positions::default());
+    before.apply(11, Entry::RecordRedrives(record(1, 10..13)));
+    before.apply(12, commit(9, 0, 1, &[10..11]));
+    before.apply(13, delete(9));
+    before.apply(14, Entry::RecordRedrives(record(4, 13..14)));
+    positions.restore(&before.snapshot()).unwrap();
+    positions.apply(15, create("c", LATEST, 14));
+    assert_eq!((skipped(&positions), positions.orphaned.len()), ([0, 11, 12, 13], 0));
+}
+
+#[test]
+fn copies_of_deleted_subscriptions_are_bounded_and_end_with_their_topic() {
+    let mut positions = Positions::default();
+    for number in 0..2 * DELETED_WITH_REDRIVES_MAX {
+        let consumer = consumer(&number.to_string());
+        positions.apply(1, Entry::RecordRedrives(RecordRedrives { consumer, ..record(1, 10..11) }));
+    }
+    assert_eq!(positions.orphaned.len(), DELETED_WITH_REDRIVES_MAX);
+    assert_eq!(Vec::from_iter(positions.topics(TopicId(0))), [TOPIC]);
+    positions.apply(2, Entry::TopicDeleted(TOPIC));
+    assert!(positions.orphaned.is_empty());
+}
+
+#[test]
+fn seek_remembers_the_longest_acknowledged_ranges() {
+    let mut positions = dispatched();
+    let scattered = (0..HISTORY_RANGES_MAX as u64).map(|n| 200 + 2 * n..201 + 2 * n);
+    positions.apply(11, commit(9, 0, 1, &Vec::from_iter(scattered.chain([5..100]))));
+    positions.apply(12, seek(9, 0, 77, 1));
+    let finished = &found(&positions).history.finished;
+    assert_eq!((finished.contains_range(5..100), finished.range_count()), (true, HISTORY_RANGES_MAX));
+}
