@@ -143,6 +143,11 @@ impl ProcessSecurity {
         &found.expect("every role of the process has a certificate").1
     }
 
+    /// Returns the names in the setting `auth.superusers`.
+    pub(crate) fn superusers(&self) -> &[String] {
+        self.tokens.superusers()
+    }
+
     /// Returns whether this process connects to other nodes with TLS.
     pub(crate) fn dials_tls(&self) -> bool {
         self.mode != TlsMode::Allow

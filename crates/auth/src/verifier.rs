@@ -127,6 +127,11 @@ impl TokenVerifier {
         Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache })))
     }
 
+    /// Returns the names of the principals that need no grants.
+    pub fn superusers(&self) -> &[String] {
+        &self.0.superusers
+    }
+
     /// Reloads key files and fetches keys from identity providers. Spawn it once; it never returns.
     pub async fn run(self) {
         futures::future::join_all(self.0.issuers.iter().map(|issuer| issuer.source.run(&issuer.keys))).await;

@@ -27,10 +27,9 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_rpc::Caller;
-use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
-use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
-use trunkline_wire::internal::MessageAddress;
+use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicName};
+use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
@@ -108,12 +107,33 @@ impl DeadLetterPublisher {
         self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
+    /// Returns the caller on whose behalf the dead letters of `subscription` are pushed.
+    pub(crate) fn owner(&self, subscription: &StoredSubscription) -> Caller {
+        self.access.dead_letter_owner(&subscription.dead_letter_owner)
+    }
+
     /// Pushes a batch, and waits until each message has an ID in the dead letter topic or has failed.
     pub(crate) async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
         let mut outcome = PushOutcome::new(batch.messages.keys().copied().collect());
-        let topic = match self.resolve(batch, deadline).await {
-            Ok(topic) => topic,
-            Err(error) => return PushOutcome { error, ..outcome },
+        let append = Box::pin(self.append(batch, &mut outcome, deadline));
+        let result =
+            self.access.while_copying(&batch.owner, &batch.subscription.topic, &batch.to, append).await;
+        if let Err(error) = result {
+            outcome.error = error;
+        }
+        outcome
+    }
+
+    /// Finds or creates the dead letter topic, and appends the batch to it.
+    async fn append(
+        &self,
+        batch: &DeadLetterBatch,
+        outcome: &mut PushOutcome,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let topic = match self.topics.resolve(&batch.to, deadline).await? {
+            Some(topic) => topic,
+            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
         };
         let copy = |id: MessageId| {
             let DeadLetterMessage { dedup_key, counts, ttl_expired, message } = &batch.messages[&id];
@@ -122,8 +142,8 @@ impl DeadLetterPublisher {
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
         let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
-        let at_producer_limit = push.run(outcome.failed.clone(), &mut outcome).await;
-        Push { deduplicate: false, ..push }.run(at_producer_limit, &mut outcome).await;
+        let at_producer_limit = push.run(outcome.failed.clone(), outcome).await;
+        Push { deduplicate: false, ..push }.run(at_producer_limit, outcome).await;
         if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
             self.topics.evict(&batch.to);
@@ -132,16 +152,7 @@ impl DeadLetterPublisher {
             // payloads at any rate by nacking them.
             self.access.charge_bytes(&batch.owner, usize::try_from(bytes).unwrap_or(usize::MAX));
         }
-        outcome
-    }
-
-    /// Checks the owner's permission, and returns the ID of the dead letter topic.
-    async fn resolve(&self, batch: &DeadLetterBatch, deadline: Instant) -> Result<TopicId, PopError> {
-        self.access.check(&batch.owner, Permission::Push, &batch.to)?;
-        Ok(match self.topics.resolve(&batch.to, deadline).await? {
-            Some(topic) => topic,
-            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
-        })
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
 use trunkline_delivery::dispatcher::{AckRejection, PopRejection};
 use trunkline_delivery::filter::FilterError;
+use trunkline_types::limits::EARLIER_FILTERS_MAX;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 
@@ -73,6 +74,11 @@ pub(crate) enum PopError {
     /// A change lost too many races with concurrent changes. The call had no effect.
     #[error("the subscription is being changed concurrently; retry")]
     Contended,
+    #[error(
+        "the subscription has not passed the messages of its {EARLIER_FILTERS_MAX} earlier filters, which is the limit; \
+         let it catch up, or set filter_from to an earlier message"
+    )]
+    TooManyFilters,
 
     #[error("this pop server is shutting down, or its datacenter has been removed: try another")]
     Draining,
@@ -193,7 +199,9 @@ impl PopError {
             | Self::NoGlobalName(_)
             | Self::NoSubscription(..) => status::not_found(message),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
-            Self::NotRestoring(_) => status::failed_precondition(reason::REFUSED, message),
+            Self::NotRestoring(_) | Self::TooManyFilters => {
+                status::failed_precondition(reason::REFUSED, message)
+            }
             Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),
             Self::Draining => status::not_stored(&status::unavailable(reason::DRAINING, message)),
             Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),

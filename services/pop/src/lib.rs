@@ -89,18 +89,22 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
+/// `superusers` has the names of the principals that need no grants, or is `None` if the process authenticates no
+/// callers. The server needs them to act on behalf of a principal outside of a call, as it does for dead letters.
+///
 /// # Errors
 /// Returns [`StartError`] if the options are invalid.
 #[allow(clippy::unused_async, reason = "every service starts the same way")]
 pub async fn start(
     ctx: NodeContext,
     options: Options,
+    superusers: Option<Vec<String>>,
     shutdown: Shutdown,
     registry: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate()?;
     let metrics = Metrics::new(registry);
-    let access = AccessControl::new(ctx.clone(), metrics.quota_rejections.clone());
+    let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();

@@ -100,7 +100,8 @@ impl Metrics {
         );
         to.register(
             "skipped",
-            "Messages that a subscription passed without a delivery, because they were redriven to another one",
+            "Messages that a subscription passed without a delivery, because they were redriven to another one, or are \
+             redriven copies of messages that it has replayed",
             self.skipped.clone(),
         );
         to.register("filtered", "Messages that did not match a subscription's filter", self.filtered.clone());

@@ -18,17 +18,17 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
-use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys};
+use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives};
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
     ACQUIRE, CREATE_SUBSCRIPTION, DELETE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
-    SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
+    RECORD_REDRIVES, SEEK_SUBSCRIPTION, UPDATE_SUBSCRIPTION,
 };
 use trunkline_wire::internal::{
     self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest, Dispatcher,
-    FindSubscriptionRequest, PositionListRequest, SeekSubscriptionRequest, StoredSubscription,
-    UpdateSubscriptionRequest,
+    FindSubscriptionRequest, PositionListRequest, RecordRedrivesRequest, SeekSubscriptionRequest,
+    StoredSubscription, UpdateSubscriptionRequest,
 };
 
 use crate::error::PopError;
@@ -56,6 +56,7 @@ pub(crate) struct NewSubscription {
     pub(crate) dead_letter_owner: String,
     /// The first ID to deliver.
     pub(crate) start_id: MessageId,
+    pub(crate) history: History,
 }
 
 /// Identifies one dispatcher's ownership of a subscription. A commit succeeds only while all three values are
@@ -80,6 +81,8 @@ pub(crate) struct CommitData {
     pub(crate) released: IntervalSet,
     /// The deduplication keys of the messages that are about to be dead-lettered.
     pub(crate) dead_letter_keys: DeadLetterDedupKeys,
+    /// Whether a client holds a message.
+    pub(crate) holds_messages: bool,
 }
 
 /// The outcome of a commit.
@@ -236,7 +239,7 @@ impl PositionClient {
         new: NewSubscription,
         deadline: Instant,
     ) -> Result<(StoredSubscription, bool), PopError> {
-        let NewSubscription { ref key, topic, options, dead_letter_owner, start_id } = new;
+        let NewSubscription { ref key, topic, options, dead_letter_owner, start_id, history } = new;
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -245,19 +248,21 @@ impl PositionClient {
             options: Some(options),
             dead_letter_owner,
             start_id: start_id.0,
+            history: Some(history.to_message()),
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
         self.await_visible(key, response.index, deadline).await?;
         Ok((response.subscription.ok_or(PopError::MalformedResponse("subscription"))?, response.created))
     }
 
-    /// Starts a new generation at `start_id`. On success, returns the new state and the previous dispatcher.
+    /// Starts a new generation at the start of `replayed`, which reaches to the end of the topic. On success, returns
+    /// the new state and the previous dispatcher.
     pub(crate) async fn seek(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         seek_id: u64,
-        start_id: MessageId,
+        replayed: &Range<MessageId>,
         deadline: Instant,
     ) -> Result<ChangeOutcome<(StoredSubscription, Option<Dispatcher>)>, PopError> {
         let request = SeekSubscriptionRequest {
@@ -267,7 +272,8 @@ impl PositionClient {
             instance: seen.instance,
             generation_seen: seen.generation,
             seek_id,
-            start_id: start_id.0,
+            start_id: replayed.start.0,
+            end_id: replayed.end.0,
         };
         match self.peers.call(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
             Ok(response) => {
@@ -286,12 +292,14 @@ impl PositionClient {
     }
 
     /// Replaces the options and the owner of the dead-letter policy, if they still equal those in `seen`.
+    /// `filter_from` is the first ID to which the filter in `options` applies, if the update concerns it.
     pub(crate) async fn update(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         options: StoredOptions,
         dead_letter_owner: &str,
+        filter_from: Option<MessageId>,
         deadline: Instant,
     ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
         let request = UpdateSubscriptionRequest {
@@ -303,6 +311,7 @@ impl PositionClient {
             options: Some(options),
             dead_letter_owner_seen: seen.dead_letter_owner.clone(),
             dead_letter_owner: dead_letter_owner.to_owned(),
+            filter_from: filter_from.map_or(0, |id| id.0),
         };
         match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
             Ok(response) => {
@@ -340,6 +349,27 @@ impl PositionClient {
             Err(error) if error.code() == Code::NotFound => Ok(ChangeOutcome::NotFound),
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// Records the copies of a redrive. See [`RecordRedrivesRequest`].
+    pub(crate) async fn record_redrives(
+        &self,
+        key: &SubscriptionKey,
+        copies: &Redrives,
+        replaced: &IntervalSet,
+        first_redrives: u64,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let request = RecordRedrivesRequest {
+            envelope: Some(self.peers.ctx().envelope()),
+            topic_id: key.topic.0,
+            consumer: key.consumer.as_str().to_owned(),
+            copies: copies.to_messages(),
+            replaced: replaced.iter().map(|ids| internal::Range { from: ids.start, to: ids.end }).collect(),
+            first_redrives,
+        };
+        self.peers.call(&self.voters(key), RECORD_REDRIVES, &request, deadline).await?;
+        Ok(())
     }
 
     /// Makes this server the dispatcher, if the token is still `token_seen`.
@@ -397,6 +427,7 @@ impl PositionClient {
             delivery_counts: progress.counts.iter().map(count).collect(),
             released: progress.released.iter().map(range).collect(),
             dead_letter_keys: from_dead_letter_keys(&progress.dead_letter_keys),
+            holds_messages: progress.holds_messages,
         };
         match self.commits.commit(self.group(key), commit).await {
             Ok(response) if response.committed => CommitResult::Committed { revision: response.revision },

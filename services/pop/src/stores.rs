@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use tracing::warn;
 use trunkline_api::{Code, Message, Status, retry, v1};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
-use trunkline_delivery::filter::Filter;
+use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicId, checksum};
 use trunkline_wire::convert::timestamp;
@@ -55,7 +55,7 @@ pub(crate) struct ReadRange<'a> {
     /// How long to wait for a first message.
     pub(crate) wait: Duration,
     /// Messages that this filter excludes are counted toward the limits, but are not decoded or returned.
-    pub(crate) filter: Option<&'a Filter>,
+    pub(crate) filter: Option<&'a Filters>,
 }
 
 /// The result of a read: zero or more consecutive messages, and the topic's bounds.
@@ -473,7 +473,7 @@ impl StoreClient {
             if bytes > range.bytes_max && id > first_id {
                 break;
             }
-            if range.filter.is_some_and(|filter| filtering::excludes(filter, &record.body))
+            if range.filter.is_some_and(|filter| filtering::excludes(filter, id, &record.body))
                 && is_intact(record)
             {
                 filtered += 1;

@@ -16,9 +16,10 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{status, v1};
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
+use trunkline_delivery::position::History;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
-use trunkline_types::access::{Permission, TopicPrefix};
+use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
@@ -26,7 +27,7 @@ use trunkline_wire::internal::StoredSubscription;
 use crate::calls::access::AccessControl;
 use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
-use crate::positions::ownership::dead_letter_owner_name;
+use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
 use crate::positions::{
     ChangeOutcome, ListFilter, NewSubscription, PositionClient, SubscriptionKey, position,
 };
@@ -95,7 +96,7 @@ impl SubscriptionHandler {
     ) -> Result<v1::SubscribeResponse, PopError> {
         let dead_letter_topic = options.dead_letter_topic();
         let may_push =
-            dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check(caller, Permission::Push, to));
+            dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check_copy(caller, name, to));
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
         let found = if may_push.is_ok() && quotas.is_empty() && !require_topic {
@@ -135,17 +136,17 @@ impl SubscriptionHandler {
                 None => self.topics.find_or_create(name, caller, deadline).await?,
             };
             let at = requested_start(&options);
-            let start_id = if is_new {
-                StartResolver::resolve_in_new_topic(&at, "options.start")?
+            let replayed = if is_new {
+                StartResolver::resolve_in_new_topic(&at, "options.start").map(|start| start..start)?
             } else {
-                self.starts.resolve(topic, &at, "options.start", deadline).await?
+                self.starts.resolve_to_end(topic, &at, "options.start", deadline).await?
             };
             if let Some(to) = topic_to_create {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
-            Ok::<_, PopError>((lock, topic, start_id))
+            Ok::<_, PopError>((lock, topic, replayed))
         };
-        let (lock, topic, start_id) = match (prepare.await, existing_key) {
+        let (lock, topic, replayed) = match (prepare.await, existing_key) {
             // The error does not matter if the subscription exists, and the nearest voter lags.
             (Err(error), Some(key)) if Instant::now() < deadline => {
                 let existing = self.positions.find_confirmed(&key, deadline).await.ok().flatten();
@@ -157,7 +158,8 @@ impl SubscriptionHandler {
             SubscriptionKey { topic, consumer: consumer.clone() },
             dead_letter_owner_name(caller).to_owned(),
         );
-        let new = NewSubscription { key, topic: name.clone(), options, dead_letter_owner, start_id };
+        let (start_id, history) = (replayed.start, History::new(replayed));
+        let new = NewSubscription { key, topic: name.clone(), options, dead_letter_owner, start_id, history };
         self.create(new, lock, deadline).await.map(subscribed)
     }
 
@@ -198,7 +200,8 @@ impl SubscriptionHandler {
         let Some(options) = seen.options.clone().filter(|options| options.delete_after_idle.is_some()) else {
             return Ok(true);
         };
-        let outcome = self.positions.update(key, seen, options, &seen.dead_letter_owner, deadline).await?;
+        let outcome =
+            self.positions.update(key, seen, options, &seen.dead_letter_owner, None, deadline).await?;
         Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
@@ -349,9 +352,21 @@ impl SubscriptionHandler {
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
             oldest_unacknowledged: backlog.oldest.map_or(0, |oldest| oldest.0),
             dispatching_datacenter: dispatcher.map(|to| to.datacenter.clone()).unwrap_or_default(),
+            dead_letters_blocked: self.dead_letters_blocked(stored).unwrap_or_default(),
             ..described.into_status(lag_time)
         };
         Ok((subscription, status))
+    }
+
+    /// Returns the cause and the next step, if the access policy forbids the subscription's dead letters.
+    fn dead_letters_blocked(&self, stored: &StoredSubscription) -> Option<String> {
+        let (from, to) = (TopicName::new(stored.topic.as_str()).ok()?, dead_letter_topic(stored)?);
+        let owner = self.access.dead_letter_owner(&stored.dead_letter_owner);
+        let denied = self.access.check_copy(&owner, &from, &to).err()?;
+        Some(format!(
+            "Messages cannot move to topic {to} on behalf of the principal that set the dead-letter policy: {denied}. \
+             To use another principal, set the policy again with `trunkline subscriptions update`."
+        ))
     }
 
     /// Returns one page, merged from all position groups, and the token of the next page.
@@ -497,6 +512,7 @@ pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
         options: stored.options.as_deref().cloned(),
         position: position(stored),
         generation: stored.generation,
+        filter_from: stored.filter_from,
     }
 }
 

@@ -52,7 +52,7 @@ use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::{filter, ownership, policy};
+use crate::positions::ownership::{ownership, policy};
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::stores::memory::CachedMessage;
 use callers::PendingCalls;
@@ -104,19 +104,18 @@ impl Worker {
         acquired: &StoredSubscription,
         inbox: Inbox,
     ) -> Result<Self, PopError> {
-        let filter = filter(acquired)?;
         let &StoredSubscription { instance, generation, fencing_token: token, .. } = acquired;
         let subscription =
             Dispatched { context, key, topic, epoch: OwnerEpoch { instance, generation, token } };
         let Dispatched { context, key, topic, .. } = &subscription;
-        let ownership = ownership(key, acquired, subscription.now_ms(), subscription.commit_time_ms());
+        let ownership = ownership(key, acquired, subscription.now_ms(), subscription.commit_time_ms())?;
         Ok(Self {
             inbox,
             callers: PendingCalls::new(ownership.token_key),
+            reads: Reads::new(&ownership.skip_rules.filters),
             dispatcher: Dispatcher::new(ownership),
             effects: Vec::new(),
             locality: Locality::default(),
-            reads: Reads::new(filter),
             commits: Commits::new(),
             dead_letters: DeadLetters::new(&subscription, acquired),
             ownership: OwnershipTracker::new(acquired.revision),
@@ -356,10 +355,12 @@ impl Worker {
             Effect::ReadRanges(request, further) => self.reads.start(&self.subscription, request, further),
             Effect::Commit { number, acknowledged, counts, released } => {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
+                let holds_messages = self.dispatcher.outstanding() > 0;
+                self.renewal.record_holding(holds_messages);
                 self.commits.start(
                     &self.subscription,
                     number,
-                    CommitData { acknowledged, counts, released, dead_letter_keys },
+                    CommitData { acknowledged, counts, released, dead_letter_keys, holds_messages },
                 );
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
@@ -423,11 +424,11 @@ impl Worker {
     /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, current: &StoredSubscription) {
         let policy = policy(current);
-        if !self.dispatcher.configure(policy) {
+        if current.filter_changed || !self.dispatcher.configure(policy) {
             return self.step(Event::Release);
         }
         self.ownership.record_revision(current.revision);
-        self.dead_letters.configure(current);
+        self.dead_letters.configure(&self.subscription, current);
         self.renewal.configure(current);
     }
 
@@ -440,12 +441,19 @@ impl Worker {
             .wake_at()
             .map(|at_ms| self.subscription.context.clock_origin + Duration::from_millis(at_ms));
         let expiry_at = self.reads.expiry_due().filter(|_| self.may_wait_for_expired());
-        let renewal_at = self.renewal.due().filter(|_| self.dispatcher.has_waiting());
+        let renewal_at = self.renewal.due().filter(|_| self.is_in_use());
         let renewal_at = renewal_at.map(|at| at.max(Instant::now() + HOUSEKEEPING_INTERVAL));
         [dispatcher_at, expiry_at, renewal_at, self.ownership.check_due()]
             .into_iter()
             .flatten()
             .fold(idle_at, Instant::min)
+    }
+
+    /// Returns whether the subscription must be renewed even without further calls.
+    fn is_in_use(&self) -> bool {
+        self.dispatcher.has_waiting()
+            || self.dispatcher.outstanding() > 0
+            || self.renewal.has_reported_holding()
     }
 
     /// Returns whether a Pop may be waiting behind a message that has expired.
@@ -457,7 +465,7 @@ impl Worker {
     /// idle subscription.
     fn housekeeping(&mut self) {
         let last_call = self.eviction.last_call();
-        let used_at = || if self.dispatcher.has_waiting() { Instant::now() } else { last_call };
+        let used_at = || if self.is_in_use() { Instant::now() } else { last_call };
         if self.renewal.due().is_some_and(|at| at <= used_at())
             && self.commits.is_idle()
             && !self.ownership.has_ended()

@@ -165,10 +165,18 @@ impl Subscriptions {
         let current = self.find(&context, "subscription.name", &new.name).await?;
         let (topic, consumer) = (current.topic.clone(), current.consumer.clone());
         let mut merged = self.to_resource(current);
+        // As at Google, the filter is immutable, because the request cannot state from which message a new one applies.
+        if mask.iter().any(|path| path == "filter") && new.filter != merged.filter {
+            return Err(invalid(
+                "filter",
+                "cannot be changed in this API; use `trunkline subscriptions update --filter`",
+            ));
+        }
         let paths = mask.iter().map(|path| copy_field(path, &new, &mut merged).map(String::from));
         let update_mask = Some(prost_types::FieldMask { paths: paths.collect::<Result<_, _>>()? });
         let options = Some(self.to_options(&merged)?);
-        let update = v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask };
+        let update =
+            v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, filter_from: None };
         let result = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await;
         self.bindings.expire_all();
         Ok(self.to_resource(result?.subscription.unwrap_or_default()))
@@ -351,7 +359,6 @@ fn copy_field(
         }
         ("retain_acked_messages", "") => to.retain_acked_messages = from.retain_acked_messages,
         ("message_retention_duration", "") => to.message_retention_duration = from.message_retention_duration,
-        ("filter", "") => to.filter.clone_from(&from.filter),
         ("expiration_policy", "") => to.expiration_policy = from.expiration_policy,
         ("expiration_policy", "ttl") => {
             to.expiration_policy = Some(from.expiration_policy.unwrap_or_default())
@@ -376,12 +383,11 @@ fn copy_field(
         ("bigtable_config", _) => to.bigtable_config = from.bigtable_config,
         ("cloud_storage_config", _) => to.cloud_storage_config = from.cloud_storage_config,
         ("message_transforms", _) => to.message_transforms.clone_from(&from.message_transforms),
-        ("tags", _) => {}
+        ("filter", "") | ("tags", _) => {}
         _ => return Err(not_updatable(path)),
     }
     Ok(match field {
         "ack_deadline_seconds" => "ack_deadline",
-        "enable_message_ordering" => "key_delivery",
         "expiration_policy" => "delete_after_idle",
         "retry_policy" => "retry",
         "dead_letter_policy" => "dead_letter",
@@ -389,7 +395,8 @@ fn copy_field(
         | "enable_exactly_once_delivery"
         | "retain_acked_messages"
         | "message_retention_duration" => "labels",
-        // Naming the filter changes nothing, so it also stands for the fields that are not stored.
-        _ => "filter",
+        // This option holds `enable_message_ordering`. It is immutable, so it also stands for the fields that an update
+        // does not store.
+        _ => "key_delivery",
     })
 }

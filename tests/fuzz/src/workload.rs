@@ -135,9 +135,20 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     }
     let get = message!(GetSubscriptionRequest { topic: TOPIC, consumer: consumer });
     far.call(pop_service::GET_SUBSCRIPTION, &get).await?;
+    let names = [("trunkline-dead-letter-topic", TOPIC), ("trunkline-dead-letter-consumer", consumer)];
+    let attributes = names.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let letter = message!(Message { payload: "letter", attributes: attributes });
+    let push =
+        message!(PushRequest { topic: "letters", messages: [letter], ack_level: AckLevel::Everywhere });
+    near.call(push_service::PUSH, &push).await?;
     let list = message!(ListDeadLettersRequest { topic: TOPIC, consumer: consumer, page_size: 1_u32 });
     far.call(pop_service::LIST_DEAD_LETTERS, &list).await?;
-    let redrive = message!(RedriveDeadLettersRequest { topic: TOPIC, consumer: consumer, ids: [1_u64, 2] });
+    let redrive = message!(RedriveDeadLettersRequest {
+        topic: TOPIC,
+        consumer: consumer,
+        ids: [1_u64, 2],
+        force: true
+    });
     near.call(pop_service::REDRIVE_DEAD_LETTERS, &redrive).await?;
 
     near.subscribe(TOPIC, "default").await?;

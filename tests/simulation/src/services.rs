@@ -59,7 +59,9 @@ pub async fn start(
         Role::Push => {
             trunkline_push::start(ctx, options.push, shutdown, &mut metrics).await.map_err(as_text)?
         }
-        Role::Pop => trunkline_pop::start(ctx, options.pop, shutdown, &mut metrics).await.map_err(as_text)?,
+        Role::Pop => trunkline_pop::start(ctx, options.pop, Some(Vec::new()), shutdown, &mut metrics)
+            .await
+            .map_err(as_text)?,
         Role::MessageStore => {
             trunkline_message_store::start(ctx, storage, options.message_store, shutdown, &mut metrics)
                 .await

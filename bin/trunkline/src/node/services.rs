@@ -43,7 +43,9 @@ impl ServiceDeps<'_> {
                 trunkline_push::start(ctx, self.env.options.push.clone(), shutdown, self.registry).await?
             }
             Role::Pop => {
-                trunkline_pop::start(ctx, self.env.options.pop.clone(), shutdown, self.registry).await?
+                let superusers = self.env.security.as_ref().map(|security| security.superusers().to_vec());
+                trunkline_pop::start(ctx, self.env.options.pop.clone(), superusers, shutdown, self.registry)
+                    .await?
             }
             Role::MessageStore => {
                 let (storage, options) = (self.storage()?, self.env.options.message_store.clone());

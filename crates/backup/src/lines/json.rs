@@ -147,6 +147,10 @@ struct Provenance {
     original_id: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     replaced_attributes: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_id: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_expire_time: Option<String>,
 }
 
 impl MessageLine {
@@ -173,6 +177,8 @@ impl MessageLine {
                 subscription_instance: provenance.subscription_instance,
                 original_id: provenance.original_id,
                 replaced_attributes: provenance.replaced_attributes,
+                previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
+                previous_expire_time: provenance.previous_expire_time.map(|time| time.to_string()),
             }),
             payload_base64: (!saved.lost).then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
         }
@@ -227,6 +233,8 @@ impl Provenance {
             subscription_instance: self.subscription_instance,
             original_id: self.original_id,
             replaced_attributes: self.replaced_attributes,
+            previous_id: self.previous_id.unwrap_or(0),
+            previous_expire_time: parse("provenance.previous_expire_time", self.previous_expire_time)?,
         })
     }
 }

@@ -15,6 +15,7 @@ use trunkline_api::{Message as _, status, v1};
 use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::position::History;
 use trunkline_rpc::{CallContext, Receiver};
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
@@ -75,6 +76,9 @@ impl Restorer {
         if !owner.is_empty() && owner.parse::<PrincipalName>().is_err() {
             return Err(invalid("subscription.dead_letter_owner", "must be empty or a principal's name"));
         }
+        let history = History::from_message(saved.history.as_ref())
+            .filter(|history| history.filters.parse(&options.filter).is_ok())
+            .ok_or_else(|| invalid("subscription.history", "must be a value from ListSavedSubscriptions"))?;
         let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
         let last_id = incomplete_restore(&found)?.last_id;
         validate::distinct_dead_letter_topic(&found.name, &options)?;
@@ -88,6 +92,7 @@ impl Restorer {
             options: options.into(),
             dead_letter_owner: owner,
             start_id: MessageId(saved.position + 1),
+            history,
         };
         let (stored, _) = self.positions.create(new, deadline).await?;
         Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
@@ -222,9 +227,9 @@ impl Restorer {
         let push = Push { peers: &self.peers, topic, copy: &copy, large: None, deduplicate: true, deadline };
         let ids: BTreeSet<MessageId> = bodies.keys().copied().collect();
         let (mut is_discarded, mut rejection) = (false, None);
-        let on_result = |_, result: Result<bool, PopError>| match result {
-            Ok(false) => {}
-            Ok(true) | Err(PopError::TopicDeleted) => is_discarded = true,
+        let on_result = |_, result: Result<Option<MessageId>, PopError>| match result {
+            Ok(Some(_)) => {}
+            Ok(None) | Err(PopError::TopicDeleted) => is_discarded = true,
             Err(error) => drop(rejection.get_or_insert(error)),
         };
         let result = timeout_at(deadline, push.append_uploaded(store, &ids, uploaded, on_result)).await;

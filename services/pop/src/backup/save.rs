@@ -4,26 +4,31 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::try_join_all;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_api::v1;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::DueKey;
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
+use trunkline_wire::internal::StoredSubscription;
 
 use super::record;
 use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
+use crate::positions::ownership::history;
 use crate::positions::{ListFilter, PositionClient, position};
 use crate::stores::{ReadBatch, ReadRange, StoreClient};
 
 /// How long a read waits for a message that has an ID but has not reached the store.
 const READ_WAIT: Duration = Duration::from_secs(1);
+/// Maximum number of subscriptions that one call reads concurrently.
+const CONCURRENCY_MAX: usize = 16;
 
 /// Handler of the calls that read a topic for a backup.
 pub(super) struct Saver {
@@ -58,25 +63,29 @@ impl Saver {
         if listings.iter().any(|listing| listing.is_stale) {
             return Err(PopError::Stale("subscriptions"));
         }
-        let mut subscriptions: Vec<_> = listings
-            .into_iter()
-            .flat_map(|listing| listing.subscriptions)
-            .filter(|stored| stored.topic_id == found.id.0)
-            .map(|stored| v1::SavedSubscription {
-                position: position(&stored),
-                consumer: stored.consumer,
-                options: stored.options.map(StoredOptions::into_known),
-                instance: stored.instance,
-                dead_letter_owner: stored.dead_letter_owner,
-            })
-            .collect();
-        subscriptions.sort_by(|a, b| a.consumer.cmp(&b.consumer));
-        let mut next_page_token = String::new();
-        if subscriptions.len() > PAGE_SIZE_MAX {
-            subscriptions.truncate(PAGE_SIZE_MAX);
-            next_page_token.clone_from(&subscriptions[PAGE_SIZE_MAX - 1].consumer);
+        let mut keys = Vec::new();
+        for stored in listings.into_iter().flat_map(|listing| listing.subscriptions) {
+            if stored.topic_id == found.id.0 {
+                keys.push(validate::key(found.id, &validate::consumer(&stored.consumer)?));
+            }
         }
-        Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
+        keys.sort();
+        // A listing omits the history.
+        let finds = keys.into_iter().map(|key| async move { self.positions.find(&key, deadline).await });
+        let mut finds = futures::stream::iter(finds).buffered(CONCURRENCY_MAX);
+        let (mut page, mut bytes) = (v1::ListSavedSubscriptionsResponse::default(), 0);
+        while let Some(stored) = finds.next().await {
+            let Some(stored) = stored? else { continue };
+            let saved = saved_subscription(stored)?;
+            bytes += saved.encoded_len() as u64;
+            let is_full = page.subscriptions.len() == PAGE_SIZE_MAX || bytes > RESPONSE_CONTENT_BYTES_MAX;
+            if is_full && let Some(last) = page.subscriptions.last() {
+                page.next_page_token.clone_from(&last.consumer);
+                break;
+            }
+            page.subscriptions.push(saved);
+        }
+        Ok(page)
     }
 
     /// Returns a page of producers. The page token is the ordering group's number of the previous page's last producer.
@@ -213,6 +222,19 @@ impl Saver {
         }
         Ok(())
     }
+}
+
+fn saved_subscription(stored: StoredSubscription) -> Result<v1::SavedSubscription, PopError> {
+    let mut history = history(&stored)?;
+    history.finish(&stored.acknowledged.iter().map(|range| range.from..range.to).collect());
+    Ok(v1::SavedSubscription {
+        position: position(&stored),
+        consumer: stored.consumer,
+        options: stored.options.map(StoredOptions::into_known),
+        instance: stored.instance,
+        dead_letter_owner: stored.dead_letter_owner,
+        history: Some(history.to_message()),
+    })
 }
 
 /// Returns the messages of `batch` up to ID `last`.

@@ -10,7 +10,7 @@ use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamP
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::TopicName;
-use trunkline_types::access::{Permission, PrincipalQuota};
+use trunkline_types::access::{Permission, Principal, PrincipalName, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
 
 use crate::error::{AccessError, PopError};
@@ -23,14 +23,20 @@ const QUOTA_POLL: Duration = Duration::from_secs(1);
 pub(crate) struct AccessControl {
     ctx: NodeContext,
     authorizer: Authorizer,
+    /// See [`crate::start`].
+    superusers: Option<Vec<String>>,
     quotas: QuotaTracker,
     quota_rejections: Counter,
 }
 
 impl AccessControl {
-    pub(crate) fn new(ctx: NodeContext, quota_rejections: Counter) -> Arc<Self> {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        superusers: Option<Vec<String>>,
+        quota_rejections: Counter,
+    ) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
-        Arc::new(Self { ctx, authorizer, quotas, quota_rejections })
+        Arc::new(Self { ctx, authorizer, superusers, quotas, quota_rejections })
     }
 
     /// Checks that `caller` has `permission` on `topic`.
@@ -70,6 +76,47 @@ impl AccessControl {
             }
             result = call => result,
         }
+    }
+
+    /// Checks that the server may copy messages from the topic `from` to the topic `to` on behalf of `caller`.
+    pub(crate) fn check_copy(
+        &self,
+        caller: &Caller,
+        from: &TopicName,
+        to: &TopicName,
+    ) -> Result<(), AccessError> {
+        self.check(caller, Permission::Consume, from)?;
+        self.check(caller, Permission::Push, to)
+    }
+
+    /// Runs `copy` while [`Self::check_copy`] succeeds. Cancels it when either permission is revoked.
+    pub(crate) async fn while_copying<T>(
+        &self,
+        caller: &Caller,
+        from: &TopicName,
+        to: &TopicName,
+        copy: impl Future<Output = Result<T, PopError>>,
+    ) -> Result<T, PopError> {
+        self.check_copy(caller, from, to)?;
+        let denied = tokio::select! {
+            biased;
+            denied = self.authorizer.revoked(caller, Permission::Consume, from) => denied,
+            denied = self.authorizer.revoked(caller, Permission::Push, to) => denied,
+            result = copy => return result,
+        };
+        Err(AccessError::Revoked(Box::new(denied)).into())
+    }
+
+    /// Returns the caller on whose behalf dead letters are copied. `name` is the subscription's `dead_letter_owner`.
+    ///
+    /// The current configuration decides whether it is a superuser.
+    pub(crate) fn dead_letter_owner(&self, name: &str) -> Caller {
+        let Some(superusers) = self.superusers.as_ref().filter(|_| !name.is_empty()) else {
+            return Caller::UNRESTRICTED;
+        };
+        let is_superuser = superusers.iter().any(|superuser| superuser == name);
+        let principal = |name| Authentication::Principal(Arc::new(Principal::new(name, is_superuser)));
+        Caller::new(PrincipalName::new(name).map_or(Authentication::Anonymous, principal))
     }
 
     /// Returns the prefixes of the topics whose subscriptions `caller` may list. They are sorted, and none starts

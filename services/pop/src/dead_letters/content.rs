@@ -3,11 +3,9 @@
 //! A dead letter names its subscription twice. Its `trunkline-dead-letter-*` attributes are meant for applications, and
 //! any publisher can imitate them. Its provenance can only have been written by a pop server.
 
-use std::collections::BTreeMap;
-
 use trunkline_api::v1::{self, Provenance, ProvenanceKind};
 use trunkline_delivery::position::AttemptCounts;
-use trunkline_types::TopicName;
+use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::RecordBody;
 
 use crate::positions::SubscriptionKey;
@@ -54,7 +52,9 @@ impl FailedSubscription {
         let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
         let original_id = redrive.map_or(failed.message_id, |earlier| earlier.original_id);
         let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
-        RecordBody { provenance: Some(Box::new(Provenance { replaced_attributes, ..provenance })), ..body }
+        let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
+        let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
+        RecordBody { provenance: Some(Box::new(provenance)), ..body }
     }
 
     /// Parses a message of the dead letter topic, and restores its original attributes. Returns `None` unless its
@@ -87,9 +87,17 @@ impl FailedSubscription {
         })
     }
 
-    /// Returns the copy of a dead letter that only this subscription receives.
-    pub(super) fn redriven(&self, dead_letter: &v1::DeadLetter) -> RecordBody {
-        let provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
+    /// Returns the copy of a dead letter that only this subscription receives. `skipped` is the ID of an earlier copy that
+    /// the subscription has skipped.
+    pub(super) fn redriven(&self, dead_letter: &v1::DeadLetter, skipped: Option<MessageId>) -> RecordBody {
+        let mut provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
+        let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
+        if let Some(skipped) = skipped {
+            provenance.previous_id = skipped.0;
+        } else if let Some(failed) = failed.filter(|failed| failed.topic_id == self.key.topic.0) {
+            provenance.previous_id = failed.previous_id;
+            provenance.previous_expire_time = failed.previous_expire_time;
+        }
         let body = dead_letter.message.as_ref().map(body_of).unwrap_or_default();
         RecordBody { provenance: Some(Box::new(provenance)), ..body }
     }
@@ -101,7 +109,7 @@ impl FailedSubscription {
             consumer: self.key.consumer.as_str().to_owned(),
             subscription_instance: self.instance,
             original_id,
-            replaced_attributes: BTreeMap::new(),
+            ..Provenance::default()
         }
     }
 }

@@ -21,6 +21,13 @@ pub(super) fn redrive_key(topic: TopicId, id: MessageId) -> ProducerSeq {
     ProducerSeq { producer: ProducerId(producer.to_be_bytes()), sequence: id.0 % KEYS_PER_PRODUCER + 1 }
 }
 
+/// Returns the key of the copy that replaces the copy `skipped`, which its subscription has skipped.
+pub(super) fn repeated_redrive_key(skipped: MessageId) -> ProducerSeq {
+    let prefix = u128::from(u32::from_be_bytes(*b"\0rdr")) << 104;
+    let producer = prefix | u128::from(skipped.0 / KEYS_PER_PRODUCER);
+    ProducerSeq { producer: ProducerId(producer.to_be_bytes()), sequence: skipped.0 % KEYS_PER_PRODUCER + 1 }
+}
+
 /// The last deduplication key that was allocated for each dead letter topic.
 #[derive(Debug, Default)]
 pub(super) struct DedupKeyAllocator {

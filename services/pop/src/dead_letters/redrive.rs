@@ -3,9 +3,12 @@
 //! Each call makes one read of the dead letter topic, which bounds its time and memory. The client continues with the
 //! page token or the remaining IDs.
 //!
-//! A redrive keeps no state of its own. Its deduplication key follows from the dead letter's ID, so the ordering group
-//! of the subscription's topic both rejects a second copy and knows which dead letters have been redriven
+//! The deduplication key of a redrive follows from the dead letter's ID, so the ordering group of the subscription's topic
+//! both rejects a second copy and knows which dead letters have been redriven
 //! (docs/internals/adr/0018-a-redrive-is-a-copy-that-others-skip.md).
+//!
+//! The position group records the IDs of the copies until they are acknowledged. If the subscription starts after such a
+//! copy, it has *skipped* it. The dead letter can then be redriven again, with a key that follows from that copy's ID.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,31 +16,38 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use trunkline_api::{status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_rpc::Caller;
+use trunkline_delivery::position::Redrives;
+use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
-    PAGE_SIZE_MAX, PEER_NUMBER_MAX, PRODUCER_KEPT_MIN, READ_MESSAGES_MAX, RETENTION_AGE_DEFAULT,
+    DEADLINE_DEFAULT, PAGE_SIZE_MAX, PEER_NUMBER_MAX, PRODUCER_KEPT_MIN, READ_MESSAGES_MAX,
+    RETENTION_AGE_DEFAULT,
 };
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_types::{ConsumerName, IntervalSet, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
 use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse};
 
 use super::content::FailedSubscription;
-use super::dedup_keys::redrive_key;
+use super::dedup_keys::{redrive_key, repeated_redrive_key};
 use crate::calls::access::AccessControl;
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
-use crate::positions::ownership::dead_letter_topic;
+use crate::positions::ownership::{dead_letter_topic, history};
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::reading::ReadHandler;
 use crate::stores::append::{Push, PushOutcome};
 
-/// Handler of the calls that list and redrive dead letters.
+/// Maximum number of redrives of one server that continue if their call is cancelled.
+const DETACHED_MAX: usize = 16;
+
+/// Handler of the calls that list and redrive dead letters. Cheap to clone.
+#[derive(Clone)]
 pub(crate) struct RedriveHandler {
     access: Arc<AccessControl>,
     peers: PeerSelector,
@@ -46,6 +56,17 @@ pub(crate) struct RedriveHandler {
     reader: Arc<ReadHandler>,
     /// Counts the redriven messages.
     redriven: Counter,
+    /// Has [`DETACHED_MAX`] permits.
+    detached: Arc<Semaphore>,
+}
+
+/// The subscription that a request names.
+struct Target {
+    subscription: FailedSubscription,
+    /// The topic that holds its dead letters.
+    source: TopicName,
+    /// The redriven copies that it has skipped.
+    skipped: Redrives,
 }
 
 /// The result of one read of a dead letter topic.
@@ -75,6 +96,7 @@ impl RedriveHandler {
             positions,
             reader: reader.clone(),
             redriven,
+            detached: Arc::new(Semaphore::new(DETACHED_MAX)),
         }
     }
 
@@ -91,11 +113,11 @@ impl RedriveHandler {
         let token = PageToken::parse(&request.page_token)?;
         let check = |permission| self.access.check(caller, permission, &names.topic);
         check(Permission::Manage).or_else(|_| check(Permission::Consume))?;
-        let (subscription, source) = self.find(names, false, deadline).await?;
+        let target = self.find(names, false, deadline).await?;
 
         let (topic_id, from) = token.map_or((0, 0), |token| (token.topic_id, token.next));
         let read = v1::ReadRequest { topic_id, from, ..v1::ReadRequest::default() };
-        let scan = self.scan(caller, &subscription, &source, read, deadline).await?;
+        let scan = self.scan(caller, &target, read, deadline).await?;
         if scan.next <= from {
             // The store that served the first page had this message, so the local stores are behind.
             return Err(PopError::StoresUnreadable);
@@ -108,7 +130,7 @@ impl RedriveHandler {
         Ok(v1::ListDeadLettersResponse {
             dead_letters,
             next_page_token: next_page.map(PageToken::encode).unwrap_or_default(),
-            dead_letter_topic: source.as_str().to_owned(),
+            dead_letter_topic: target.source.as_str().to_owned(),
         })
     }
 
@@ -125,16 +147,14 @@ impl RedriveHandler {
         let ids = ids.collect::<Result<BTreeSet<_>, _>>()?;
         let &first = ids.first().ok_or_else(|| invalid("ids", "must not be empty"))?;
         self.access.check(caller, Permission::Manage, &names.topic)?;
-        if request.force {
-            self.access.check(caller, Permission::Push, &names.topic)?;
-        }
-        // A copy for an outdated instance of the subscription would use up the redrive, and reach no consumer.
-        let (subscription, source) = self.find(names, true, deadline).await?;
+        self.access.check(caller, Permission::Push, &names.topic)?;
+        // An outdated state of the subscription could show a copy as skipped that it is about to deliver.
+        let target = self.find(names, true, deadline).await?;
 
         let last = *ids.range(..first + READ_MESSAGES_MAX as u64).next_back().unwrap_or(&first);
         let max_messages = u32::try_from(last - first + 1).unwrap_or(u32::MAX);
         let read = v1::ReadRequest { from: first.0, max_messages, ..v1::ReadRequest::default() };
-        let mut scan = self.scan(caller, &subscription, &source, read, deadline).await?;
+        let mut scan = self.scan(caller, &target, read, deadline).await?;
         let is_at_end = scan.next > scan.watermark || scan.next <= first.0;
 
         let mut response = v1::RedriveDeadLettersResponse::default();
@@ -157,20 +177,22 @@ impl RedriveHandler {
                 }
             }
         }
-        let duplicates = self.push(caller, &subscription, scan.topic, &batch, deadline).await?;
-        response.redriven.extend(batch.keys().filter(|id| !duplicates.contains(id)).map(|id| id.0));
-        response.already_redriven.extend(duplicates.iter().map(|id| id.0));
+        if !batch.is_empty() {
+            let outcome = self.push_detached(caller, target, scan.topic, batch, deadline).await?;
+            response.redriven.extend(outcome.copies.keys().map(|id| id.0));
+            let duplicates = outcome.moved.iter().filter(|id| !outcome.copies.contains_key(*id));
+            response.already_redriven.extend(duplicates.map(|id| id.0));
+        }
         Ok(response)
     }
 
-    /// Returns the subscription, and the topic that holds its dead letters. If `confirm` is set, the subscription is read
-    /// from the leader of its position group.
+    /// Looks up the subscription. If `confirm` is set, it is read from the leader of its position group.
     async fn find(
         &self,
         Names { topic, consumer, source }: Names,
         confirm: bool,
         deadline: Instant,
-    ) -> Result<(FailedSubscription, TopicName), PopError> {
+    ) -> Result<Target, PopError> {
         let id = self.topics.find(&topic, deadline).await?.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
         let key = SubscriptionKey { topic: id, consumer };
         let stored = if confirm {
@@ -182,15 +204,19 @@ impl RedriveHandler {
         let source = source.or_else(|| dead_letter_topic(&stored)).ok_or_else(|| {
             invalid("dead_letter_topic", "must be set, because the subscription has no dead-letter policy")
         })?;
-        Ok((FailedSubscription { topic, key, instance: stored.instance }, source))
+        let skipped = history(&stored)?.redrives.below(MessageId(stored.start_id));
+        Ok(Target {
+            subscription: FailedSubscription { topic, key, instance: stored.instance },
+            source,
+            skipped,
+        })
     }
 
-    /// Reads the dead letter topic `source` as `caller`, and picks out the dead letters of `subscription`.
+    /// Reads the dead letter topic as `caller`, and picks out the dead letters of the subscription.
     async fn scan(
         &self,
         caller: &Caller,
-        subscription: &FailedSubscription,
-        source: &TopicName,
+        Target { subscription, source, skipped }: &Target,
         read: v1::ReadRequest,
         deadline: Instant,
     ) -> Result<Scan, PopError> {
@@ -217,21 +243,45 @@ impl RedriveHandler {
                 found.producer_sequences.iter().any(|range| (range.from..range.to).contains(&key.sequence));
             let age = Duration::from_millis(now_ms.saturating_sub(written_ms));
             dead_letter.unverified |= !dead_letter.redriven && age >= remembered_for(found);
+            dead_letter.redriven &= skipped.copy_of(key).is_none();
             dead_letters.insert(id, dead_letter);
         }
         Ok(Scan { topic, dead_letters, next: response.next, watermark: response.watermark })
     }
 
-    /// Appends copies of dead letters from topic `source` to the subscription's topic, and waits until all have an ID.
-    /// Returns those that already had a copy.
+    /// Runs [`Self::push`] in a task of its own, so that the IDs of the copies are recorded even if the call is cancelled.
+    /// At the limit of such tasks, the push is part of the call.
+    async fn push_detached(
+        &self,
+        caller: &Caller,
+        target: Target,
+        source: TopicId,
+        batch: BTreeMap<MessageId, v1::DeadLetter>,
+        deadline: Instant,
+    ) -> Result<PushOutcome, PopError> {
+        let (handler, caller) = (self.clone(), caller.clone());
+        let push = Box::pin(async move { handler.push(&caller, &target, source, &batch, deadline).await });
+        let Ok(permit) = self.detached.clone().try_acquire_owned() else { return push.await };
+        let (result_tx, result) = oneshot::channel();
+        let task = async move {
+            // The caller may be gone.
+            let _ = result_tx.send(push.await);
+            drop(permit);
+        };
+        self.peers.ctx().process.spawn("redrive", trace::scope(trace::current(), task));
+        result.await.map_err(|_| PopError::NoReplicaReachable)?
+    }
+
+    /// Appends copies of dead letters from the topic with the ID `source` to the subscription's topic, waits until all have
+    /// an ID, and records these IDs.
     async fn push(
         &self,
         caller: &Caller,
-        subscription: &FailedSubscription,
+        target: &Target,
         source: TopicId,
         batch: &BTreeMap<MessageId, v1::DeadLetter>,
         deadline: Instant,
-    ) -> Result<BTreeSet<MessageId>, PopError> {
+    ) -> Result<PushOutcome, PopError> {
         let mut large = None;
         if let Some((id, first)) = batch.first_key_value()
             && let Some(bytes) = large_bytes(first)
@@ -239,14 +289,40 @@ impl RedriveHandler {
             self.access.charge_bytes(caller, usize::try_from(bytes).unwrap_or(usize::MAX));
             large = Some(MessageAddress { topic_id: source.0, message_id: id.0 });
         }
-        let copy = |id: MessageId| (redrive_key(source, id), subscription.redriven(&batch[&id]));
+        let subscription = &target.subscription;
+        let skipped_copy = |id: MessageId| target.skipped.copy_of(redrive_key(source, id));
+        let copy = |id: MessageId| {
+            let skipped = skipped_copy(id);
+            let key = skipped.map_or(redrive_key(source, id), repeated_redrive_key);
+            (key, subscription.redriven(&batch[&id], skipped))
+        };
         let topic = subscription.key.topic;
         let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
         let mut outcome = PushOutcome::new(batch.keys().copied().collect());
-        push.run(outcome.failed.clone(), &mut outcome).await;
-        self.redriven.inc_by((outcome.moved.len() - outcome.duplicates.len()) as u64);
+        let append = async {
+            push.run(outcome.failed.clone(), &mut outcome).await;
+            Ok(())
+        };
+        let appended = self.access.while_copying(caller, &target.source, &subscription.topic, append).await;
+        self.redriven.inc_by(outcome.copies.len() as u64);
+
+        let copies = outcome.copies.iter().map(|(&id, &copy)| (copy, redrive_key(source, id)));
+        let copies = Redrives::new(copies.collect());
+        let replaced: IntervalSet =
+            outcome.moved.iter().filter_map(|&id| skipped_copy(id)).map(|copy| copy.0..copy.0 + 1).collect();
+        let is_first = |id: MessageId| !batch[&id].unverified && skipped_copy(id).is_none();
+        let first_redrives = outcome.copies.keys().filter(|&&id| is_first(id)).count() as u64;
+        if !copies.is_empty() || !replaced.is_empty() {
+            let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
+            let recorded = self
+                .positions
+                .record_redrives(&subscription.key, &copies, &replaced, first_redrives, until)
+                .await;
+            recorded.map_err(|error| status::maybe_stored(&error.to_status()))?;
+        }
+        appended?;
         if outcome.failed.is_empty() {
-            Ok(outcome.duplicates)
+            Ok(outcome)
         } else {
             Err(status::maybe_stored(&outcome.error.to_status()).into())
         }

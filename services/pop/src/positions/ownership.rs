@@ -1,13 +1,9 @@
 //! Converts a stored subscription to the initial state of its dispatcher.
 
-use std::sync::Arc;
-
-use trunkline_delivery::dispatcher::{Ownership, Policy};
-use trunkline_delivery::filter::Filter;
-use trunkline_delivery::position::{AttemptCounts, RetryDelay};
+use trunkline_delivery::dispatcher::{Ownership, Policy, SkipRules};
+use trunkline_delivery::position::{AttemptCounts, History, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
-use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::access::Principal;
+use trunkline_rpc::Caller;
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 
@@ -15,15 +11,16 @@ use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 
 /// Returns the state that a dispatcher starts from after it has acquired `subscription`. `now_ms` is the time on
-/// the dispatcher's clock, and `commit_time_ms` the commit time at the same moment, if it is known.
+/// the dispatcher's clock, and `commit_time_ms` the commit time at the same moment, if it is known. Fails if this
+/// server cannot parse a filter.
 pub(crate) fn ownership(
     key: &SubscriptionKey,
     subscription: &StoredSubscription,
     now_ms: u64,
     commit_time_ms: Option<u64>,
-) -> Ownership {
+) -> Result<Ownership, PopError> {
     let counts = subscription.delivery_counts.iter();
-    Ownership {
+    Ok(Ownership {
         check: subscription_check(key.topic, &key.consumer),
         token_key: TokenKey(subscription.token_key_0, subscription.token_key_1),
         instance: subscription.instance,
@@ -43,13 +40,21 @@ pub(crate) fn ownership(
             .collect(),
         dead_lettering: subscription.dead_letter_keys.iter().map(|key| MessageId(key.message_id)).collect(),
         policy: policy(subscription),
-    }
+        skip_rules: skip_rules(subscription)?,
+    })
 }
 
-/// Returns the subscription's filter, if it has one. Fails if this server cannot parse it.
-pub(crate) fn filter(subscription: &StoredSubscription) -> Result<Option<Filter>, PopError> {
-    let text = subscription.options.as_ref().map_or("", |options| &options.filter);
-    (!text.is_empty()).then(|| text.parse()).transpose().map_err(PopError::StoredFilter)
+/// Returns the facts that decide which messages the subscription skips. Fails if this server cannot parse a filter.
+pub(crate) fn skip_rules(subscription: &StoredSubscription) -> Result<SkipRules, PopError> {
+    let History { replayed, finished, filters, .. } = history(subscription)?;
+    let current = subscription.options.as_ref().map_or("", |options| &options.filter);
+    let filters = filters.parse(current).map_err(PopError::StoredFilter)?;
+    Ok(SkipRules { consumer: subscription.consumer.clone(), filters, replayed, finished })
+}
+
+/// Returns the subscription's history. An entry of a listing has none.
+pub(crate) fn history(subscription: &StoredSubscription) -> Result<History, PopError> {
+    History::from_message(subscription.history.as_ref()).ok_or(PopError::MalformedResponse("history"))
 }
 
 /// Returns the subscription's dead letter topic, if it has one.
@@ -59,17 +64,7 @@ pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<Top
 
 /// Returns the value of `StoredSubscription::dead_letter_owner` for a dead-letter policy that `caller` sets.
 pub(crate) fn dead_letter_owner_name(caller: &Caller) -> &str {
-    let owner = caller.principal().filter(|principal| !principal.is_superuser());
-    owner.map_or("", |principal| principal.name().as_str())
-}
-
-/// Returns the caller with whose permissions the dead letters of `subscription` are pushed.
-pub(crate) fn dead_letter_owner(subscription: &StoredSubscription) -> Caller {
-    if subscription.dead_letter_owner.is_empty() {
-        return Caller::UNRESTRICTED;
-    }
-    let principal = |name| Authentication::Principal(Arc::new(Principal::new(name, false)));
-    Caller::new(subscription.dead_letter_owner.parse().map_or(Authentication::Anonymous, principal))
+    caller.principal().map_or("", |principal| principal.name().as_str())
 }
 
 /// Returns the options that a dispatcher enforces.

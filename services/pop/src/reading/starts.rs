@@ -1,6 +1,7 @@
 //! Resolves a start position (latest, earliest, an ID or a time) to a message ID, for Subscribe, Seek and
 //! Read.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,6 +61,22 @@ impl StartResolver {
                 self.at_time(topic, at_ms, deadline).await
             }
         }
+    }
+
+    /// Like [`Self::resolve`], and returns the IDs from there to the end of the topic.
+    pub(crate) async fn resolve_to_end(
+        &self,
+        topic: TopicId,
+        at: &At,
+        field: &'static str,
+        deadline: Instant,
+    ) -> Result<Range<MessageId>, PopError> {
+        let start = self.resolve(topic, at, field, deadline);
+        if matches!(at, At::Latest(_)) {
+            return start.await.map(|start| start..start);
+        }
+        let (start, bounds) = futures::try_join!(start, self.stores.bounds(topic, deadline))?;
+        Ok(start..start.max(bounds.watermark + 1))
     }
 
     /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader

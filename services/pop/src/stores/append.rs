@@ -1,7 +1,7 @@
 //! Appends copies of messages to a topic, directly at the stores of its bucket. Dead letters, redrives and restores
 //! use it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 
 use tokio::time::{Instant, timeout_at};
@@ -24,12 +24,12 @@ use crate::error::PopError;
 /// The target size of one append request in bytes. Further records go into the next request.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// The result of pushing copies of messages. All IDs are those of the topic that the messages are copied from.
+/// The result of pushing copies of messages. Messages are identified by their IDs in the topic that they are copied from.
 pub(crate) struct PushOutcome {
     /// The messages whose copy has an ID.
     pub(crate) moved: Vec<MessageId>,
-    /// The messages in `moved` whose copy got its ID through another push.
-    pub(crate) duplicates: BTreeSet<MessageId>,
+    /// The ID of the copy of each message in `moved`, unless it got that ID through another push.
+    pub(crate) copies: BTreeMap<MessageId, MessageId>,
     /// The other messages. Their push may still succeed.
     pub(crate) failed: BTreeSet<MessageId>,
     /// The last error. Meaningless if `failed` is empty.
@@ -39,12 +39,7 @@ pub(crate) struct PushOutcome {
 impl PushOutcome {
     /// Returns the outcome before the first attempt to push `ids`.
     pub(crate) fn new(ids: BTreeSet<MessageId>) -> Self {
-        Self {
-            moved: Vec::new(),
-            duplicates: BTreeSet::new(),
-            failed: ids,
-            error: PopError::NoReplicaReachable,
-        }
+        Self { moved: Vec::new(), copies: BTreeMap::new(), failed: ids, error: PopError::NoReplicaReachable }
     }
 }
 
@@ -77,9 +72,9 @@ impl Push<'_> {
             if ids.is_empty() || Instant::now() >= self.deadline {
                 break;
             }
-            let record_result = |id, result: Result<bool, PopError>| match result {
-                Ok(is_duplicate) => {
-                    outcome.duplicates.extend(is_duplicate.then_some(id));
+            let record_result = |id, result: Result<Option<MessageId>, PopError>| match result {
+                Ok(copy) => {
+                    outcome.copies.extend(copy.map(|copy| (id, copy)));
                     outcome.failed.remove(&id);
                     outcome.moved.push(id);
                 }
@@ -109,7 +104,7 @@ impl Push<'_> {
         &self,
         to: &Candidate,
         ids: &BTreeSet<MessageId>,
-        on_result: impl FnMut(MessageId, Result<bool, PopError>),
+        on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
     ) -> Result<(), PopError> {
         let mut upload = None;
         if let Some(from) = self.large {
@@ -122,14 +117,14 @@ impl Push<'_> {
     /// Appends the messages in `ids` to store `to`, and returns when each has a result. `uploaded` is the
     /// upload ID and the description of a large payload at that store.
     ///
-    /// Calls `on_result` with whether a message was a duplicate, or with the reason that it got no ID. That reason is
-    /// [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
+    /// Calls `on_result` with the ID of a message's copy, `None` for a duplicate, or the reason that it got no ID. That
+    /// reason is [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
     pub(crate) async fn append_uploaded(
         &self,
         to: &Candidate,
         ids: &BTreeSet<MessageId>,
         uploaded: Option<(u64, ChunkedPayload)>,
-        on_result: impl FnMut(MessageId, Result<bool, PopError>),
+        on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
     ) -> Result<(), PopError> {
         let ctx = self.peers.ctx();
         let opening = ctx.network.open(&to.peer, APPEND, CallOptions::default());
@@ -189,21 +184,21 @@ impl Push<'_> {
 }
 
 /// Calls `on_result` once for each message in `waiting`, when the store has ordered or rejected its record. A
-/// successful result holds whether the record was a duplicate.
+/// successful result holds the record's ID, or `None` if it was a duplicate.
 ///
 /// Fails if the store's heartbeats stop, so that a hung store does not use up the deadline of every attempt.
 async fn receive_results(
     responses: Receiver<AppendResponse>,
     mut waiting: BTreeSet<MessageId>,
-    mut on_result: impl FnMut(MessageId, Result<bool, PopError>),
+    mut on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
 ) -> Result<(), PopError> {
     let mut responses = Inbound::new(responses);
     while !waiting.is_empty() {
         for AppendResult { tag, kind } in responses.next().await.map_err(Status::from)?.results {
             let result = match AppendOutcome::decode(kind, PopError::from) {
                 Some(AppendOutcome::Ordered(MessageId(0))) => Err(PopError::TopicDeleted),
-                Some(AppendOutcome::Ordered(_)) => Ok(false),
-                Some(AppendOutcome::Duplicate(_)) => Ok(true),
+                Some(AppendOutcome::Ordered(id)) => Ok(Some(id)),
+                Some(AppendOutcome::Duplicate(_)) => Ok(None),
                 Some(AppendOutcome::Rejected(error)) => Err(error),
                 _ => continue,
             };

@@ -6,7 +6,8 @@
 use prost::encoding::{WireType, decode_key, decode_varint};
 use trunkline_api::Message as _;
 use trunkline_api::v1::{Provenance, ProvenanceKind};
-use trunkline_delivery::filter::Filter;
+use trunkline_delivery::position::Filters;
+use trunkline_types::MessageId;
 use trunkline_wire::internal::RestoredRecord;
 
 // Field numbers of `RecordBody`.
@@ -17,18 +18,22 @@ const RESTORED: u32 = 7;
 const ENTRY_KEY: u32 = 1;
 const ENTRY_VALUE: u32 = 2;
 
-/// Returns whether `filter` excludes the message with the encoded `RecordBody` `body`.
+/// Returns whether `filters` exclude message `id`, which has the encoded `RecordBody` `body`.
 ///
 /// A filter does not apply to a redriven message, which names its recipient, or to the placeholder of a lost message,
-/// whose attributes are unknown. It does not exclude a malformed body either, so that the decoder reports it.
-pub(crate) fn excludes(filter: &Filter, body: &[u8]) -> bool {
+/// whose attributes are unknown. Such a message is excluded only if it was acknowledged before the filter changed. A
+/// malformed body is not excluded, so that the decoder reports it.
+pub(crate) fn excludes(filters: &Filters, id: MessageId, body: &[u8]) -> bool {
     let mut fields = Fields(body);
     let is_exempt = fields.any(|(number, value)| match number {
         PROVENANCE => !Provenance::decode(value).is_ok_and(|found| found.kind() != ProvenanceKind::Redrive),
         RESTORED => !RestoredRecord::decode(value).is_ok_and(|found| !found.lost),
         _ => false,
     });
-    !is_exempt && fields.0.is_empty() && !filter.matches(|name| attribute(body, name))
+    if is_exempt {
+        return filters.is_revisited(id);
+    }
+    fields.0.is_empty() && !filters.selects(id, |name| attribute(body, name))
 }
 
 fn attribute<'a>(body: &'a [u8], name: &str) -> Option<&'a [u8]> {
@@ -70,6 +75,7 @@ impl<'a> Iterator for Fields<'a> {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_delivery::position::FilterHistory;
     use trunkline_wire::internal::RecordBody;
 
     use super::*;
@@ -97,7 +103,7 @@ mod tests {
 
     #[test]
     fn filter_spares_redrives_placeholders_and_malformed_bodies() {
-        let filter: Filter = "attributes:missing".parse().unwrap();
+        let filters = FilterHistory::default().parse("attributes:missing").unwrap();
         let provenance = |kind: ProvenanceKind| RecordBody {
             provenance: Some(Box::new(Provenance { kind: kind.into(), ..Provenance::default() })),
             ..body()
@@ -111,8 +117,8 @@ mod tests {
             (restored(false), true),
             (restored(true), false),
         ] {
-            assert_eq!(excludes(&filter, &body.encode_to_vec()), expected, "{body:?}");
+            assert_eq!(excludes(&filters, MessageId(1), &body.encode_to_vec()), expected, "{body:?}");
         }
-        assert!(!excludes(&filter, &body().encode_to_vec()[..100]));
+        assert!(!excludes(&filters, MessageId(1), &body().encode_to_vec()[..100]));
     }
 }

@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use trunkline_api::{Message as _, v1};
-use trunkline_delivery::dispatcher::{Key, Payload, Recipient};
-use trunkline_delivery::token;
+use trunkline_delivery::dispatcher::{Key, Payload, Redrive};
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
-use trunkline_types::{ConsumerName, MessageId, TopicId, hash64};
+use trunkline_types::{MessageId, hash64};
 use trunkline_wire::convert::timestamp;
 
 /// The memory that a decoded attribute needs beside its name and value.
@@ -46,14 +45,18 @@ impl Payload for CachedMessage {
         (!key.is_empty()).then(|| hash64(key.as_bytes()))
     }
 
-    fn recipient(&self) -> Option<Recipient> {
+    fn redrive(&self) -> Option<Redrive<'_>> {
         let provenance = self.message.provenance.as_ref()?;
-        if provenance.kind() != v1::ProvenanceKind::Redrive {
-            return None;
-        }
-        let consumer = ConsumerName::new(provenance.consumer.as_str()).ok()?;
-        let check = token::subscription_check(TopicId(provenance.topic_id), &consumer);
-        Some(Recipient { check, instance: provenance.subscription_instance })
+        (provenance.kind() == v1::ProvenanceKind::Redrive).then(|| Redrive {
+            consumer: &provenance.consumer,
+            original_id: MessageId(provenance.original_id),
+            previous_id: MessageId(provenance.previous_id),
+            previous_expire_time_ms: provenance.previous_expire_time.as_ref().and_then(timestamp::to_ms),
+        })
+    }
+
+    fn attribute(&self, name: &str) -> Option<&[u8]> {
+        self.message.message.as_ref()?.attributes.get(name).map(String::as_bytes)
     }
 
     fn is_filtered(&self) -> bool {

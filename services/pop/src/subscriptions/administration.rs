@@ -8,18 +8,19 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::v1;
+use trunkline_api::v1::start_position::At;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
 use trunkline_types::access::Permission;
 use trunkline_types::hash64;
-use trunkline_types::{ConsumerName, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::dead_letter_owner_name;
-use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey};
+use crate::positions::ownership::{dead_letter_owner_name, history};
+use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey, position};
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
 use crate::subscriptions::options_update::OptionsUpdate;
@@ -47,15 +48,15 @@ impl SubscriptionAdmin {
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
-        to: &v1::start_position::At,
+        to: &At,
         seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
-        let start_id = self.starts.resolve(key.topic, to, "to", deadline).await?;
+        let replayed = self.starts.resolve_to_end(key.topic, to, "to", deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
-            match self.positions.seek(&key, &seen, seek_id, start_id, deadline).await? {
+            match self.positions.seek(&key, &seen, seek_id, &replayed, deadline).await? {
                 ChangeOutcome::Done((after_seek, previous_dispatcher)) => {
                     self.notify_dispatcher(
                         &key,
@@ -87,19 +88,26 @@ impl SubscriptionAdmin {
     ) -> Result<v1::Subscription, PopError> {
         let new_target = changes.dead_letter_topic();
         if let Some(to) = &new_target {
-            self.access.check(caller, Permission::Push, to)?;
+            self.access.check_copy(caller, name, to)?;
         }
         // A principal that keeps the dead-letter policy needs no permission on its topic, and must not create it.
         let may_create = new_target.is_some() || caller.principal().is_none();
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
-            let options = changes.apply_to(&seen.options.clone().unwrap_or_default())?;
+            let current = seen.options.clone().unwrap_or_default();
+            let options = changes.apply_to(&current)?;
+            let mut filter_from = None;
+            if options.filter != current.filter || changes.filter_from().is_some() {
+                // The count of filtered messages would otherwise reveal any attribute of any message.
+                self.access.check(caller, Permission::Consume, name)?;
+                filter_from = Some(self.resolve_filter_from(&key, &seen, changes, deadline).await?);
+            }
             if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
             let owner =
                 if new_target.is_some() { dead_letter_owner_name(caller) } else { &seen.dead_letter_owner };
-            match self.positions.update(&key, &seen, options.into(), owner, deadline).await? {
+            match self.positions.update(&key, &seen, options.into(), owner, filter_from, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
                     self.notify_dispatcher(
@@ -118,6 +126,23 @@ impl SubscriptionAdmin {
             }
         }
         Err(PopError::Contended)
+    }
+
+    /// Returns the first ID to which the filter in `changes` applies.
+    async fn resolve_filter_from(
+        &self,
+        key: &SubscriptionKey,
+        seen: &StoredSubscription,
+        changes: &OptionsUpdate,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        let (at, earliest) =
+            (changes.filter_from().unwrap_or(At::Latest(v1::Latest {})), At::Earliest(v1::Earliest {}));
+        let from = self.starts.resolve(key.topic, &at, "filter_from", deadline).await?;
+        // Going back to expired messages would report them as expired, although they were acknowledged.
+        let from = from.max(self.starts.resolve(key.topic, &earliest, "filter_from", deadline).await?);
+        let has_room = history(seen)?.filters.has_room(from, MessageId(position(seen)));
+        if has_room { Ok(from) } else { Err(PopError::TooManyFilters) }
     }
 
     /// Deletes the subscription. Returns whether it existed.

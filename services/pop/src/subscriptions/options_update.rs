@@ -22,6 +22,7 @@ pub(crate) struct OptionsUpdate {
     options: v1::SubscriptionOptions,
     /// The options that the request states. Their new values are in `options`.
     fields: Vec<FieldDescriptor>,
+    filter_from: Option<v1::start_position::At>,
 }
 
 impl OptionsUpdate {
@@ -30,7 +31,7 @@ impl OptionsUpdate {
     pub(crate) fn from_request(request: &v1::UpdateSubscriptionRequest) -> Result<Self, PopError> {
         let options = request.options.clone().unwrap_or_default();
         let paths = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths);
-        let fields = if paths.is_empty() {
+        let fields: Vec<FieldDescriptor> = if paths.is_empty() {
             if options.start.is_some() {
                 return Err(invalid("options.start", "cannot be updated; use Seek instead"));
             }
@@ -42,8 +43,13 @@ impl OptionsUpdate {
             fields.dedup();
             fields
         };
+        let filter_from = request.filter_from.unwrap_or_default().normalize("filter_from")?;
+        if filter_from.is_some() && !fields.iter().any(|field| field.name() == "filter") {
+            return Err(invalid("filter_from", "may be set only if the update states options.filter"));
+        }
         // Validate the new values now, before any lookup. The shortest ack deadline is valid with any other option.
-        let (changes, ack_deadline) = (Self { options, fields }, ACK_DEADLINE_MIN.try_into().ok());
+        let (changes, ack_deadline) =
+            (Self { options, fields, filter_from }, ACK_DEADLINE_MIN.try_into().ok());
         changes.copy_into(&v1::SubscriptionOptions { ack_deadline, ..Default::default() })?;
         Ok(changes)
     }
@@ -53,6 +59,11 @@ impl OptionsUpdate {
         self.options
             .dead_letter_topic()
             .filter(|_| self.fields.iter().any(|field| field.name() == "dead_letter"))
+    }
+
+    /// Returns the point from which the new filter applies, if the request states it.
+    pub(crate) fn filter_from(&self) -> Option<v1::start_position::At> {
+        self.filter_from
     }
 
     /// Returns `current` with the changes applied, validated as a whole.
@@ -193,6 +204,10 @@ mod tests {
             (start, "options.start cannot be updated; use Seek instead"),
             (update(&["start"], None), "update_mask names start, which cannot be updated; use Seek instead"),
             (update(&["hue"], None), "update_mask names \"hue\", which is not a subscription option"),
+            (
+                v1::UpdateSubscriptionRequest { filter_from: Some(latest()), ..update(&["labels"], None) },
+                "filter_from may be set only if the update states options.filter",
+            ),
             (update(&[], seconds(601)), "options.ack_deadline must be 1 s to 600 s"),
         ] {
             assert_eq!(OptionsUpdate::from_request(&request).unwrap_err().to_status().message(), expected);

@@ -1,14 +1,19 @@
 //! Permissions, and the binding of ack tokens, client IDs and dead-letter policies to principals.
 
+use std::sync::Arc;
+
 use trunkline_rpc::{Authentication, CallOptions, Peer, TrafficClass};
-use trunkline_testkit::fakes::CHUNK_BYTES;
+use trunkline_testkit::fakes::{AppendBehavior, CHUNK_BYTES};
 use trunkline_testkit::fixture::{node, policy, principal};
 use trunkline_types::Role;
 use trunkline_types::access::Permission::{Consume, Manage, Push};
+use trunkline_types::access::Principal;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
 use super::fetching::fetch;
+use super::filters::change;
 use super::modes::{ack, extend, nack, options, release};
+use super::redrive::with_one_dead_letter;
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -283,6 +288,87 @@ async fn setting_dead_letter_policy_changes_its_owner() {
     cluster.update_to("sea", same).await.unwrap();
     cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
     assert_eq!(cluster.topics.bodies("dead").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn options_that_reveal_messages_need_consume() {
+    let mut cluster = shared_subscription(v1::AckMode::Explicit).await;
+    let mut grants = vec![("ops", Manage, ""), ("ops", Push, "dead"), ("ops", Consume, "dead")];
+    cluster.set_policy(&policy(&grants));
+    cluster.act_as(principal("ops"));
+    let copying =
+        v1::SubscriptionOptions { dead_letter: with_dead_letters().dead_letter, ..Default::default() };
+    assert!(is_denied(cluster.update_to("nyc", copying.clone()).await));
+    assert!(is_denied(change(&cluster, "attributes:salary", None).await));
+    assert_eq!(cluster.topics.created(), 1, "a denied update creates no topic");
+    change(&cluster, "", None).await.expect("the filter stays the same");
+
+    grants.push(("ops", Consume, "t"));
+    cluster.set_policy(&policy(&grants));
+    cluster.update_to("nyc", copying).await.unwrap();
+    change(&cluster, "attributes:salary", None).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letters_wait_while_their_owner_may_not_consume() {
+    // Only "root" is a superuser in the servers' current configuration.
+    for (owner, was_superuser, is_blocked) in
+        [("alice", false, true), ("former", true, true), ("root", true, false)]
+    {
+        let mut cluster = TestCluster::new().await;
+        cluster.topics.create("dead");
+        cluster.topics.push("t", 1);
+        let granted = policy(&[(owner, Consume, "t"), (owner, Push, "dead")]);
+        cluster.set_policy(&granted);
+        cluster.act_as(Authentication::Principal(Arc::new(Principal::new(
+            owner.parse().unwrap(),
+            was_superuser,
+        ))));
+        cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+        cluster.act_as(Authentication::Disabled);
+        cluster.set_policy(&policy(&[(owner, Push, "dead")]));
+        let blocked = cluster.describe("sea").await.unwrap().1.dead_letters_blocked;
+        assert_eq!(
+            blocked.contains("does not have the consume permission on topic t"),
+            is_blocked,
+            "{blocked}"
+        );
+
+        fail_twice(&cluster, "nyc").await;
+        cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
+        assert_eq!(cluster.topics.bodies("dead").is_empty(), is_blocked, "{owner}");
+        cluster.set_policy(&granted);
+        cluster.pop("nyc", "a", Vec::new(), 1, 9_000).await.unwrap();
+        assert_eq!(cluster.topics.bodies("dead").len(), 1);
+        assert_eq!(cluster.describe("sea").await.unwrap().1.dead_letters_blocked, "");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn redrive_needs_its_permissions_until_it_ends() {
+    let (mut cluster, _) = with_one_dead_letter().await;
+    cluster.act_as(principal("alice"));
+    let (topic, consumer) = ("t".to_owned(), "c".to_owned());
+    let request = v1::RedriveDeadLettersRequest { topic, consumer, ids: vec![1], ..Default::default() };
+    let grants = [("alice", Manage, "t"), ("alice", Push, "t"), ("alice", Consume, "dead")];
+    for revoked in [Push, Consume] {
+        let others = policy(&Vec::from_iter(grants.into_iter().filter(|grant| grant.1 != revoked)));
+        cluster.set_policy(&others);
+        assert!(is_denied(cluster.call("nyc", pop_service::REDRIVE_DEAD_LETTERS, &request, TIMEOUT).await));
+
+        // The first store hangs, so the copy would go to the next one after the revocation.
+        cluster.set_policy(&policy(&grants));
+        cluster.set_append_behavior(&AppendBehavior::Hang);
+        let revoke = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.set_policy(&others);
+            cluster.set_append_behavior(&AppendBehavior::Normal);
+        };
+        let (result, ()) =
+            futures::join!(cluster.call("nyc", pop_service::REDRIVE_DEAD_LETTERS, &request, TIMEOUT), revoke);
+        assert!(is_denied(result), "{revoked}");
+    }
+    assert_eq!(cluster.topics.bodies("t").len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

@@ -123,9 +123,16 @@ impl TestCluster {
         let id = NodeId(hash64(format!("{} {}", server.name, self.starts).as_bytes()));
         let started = SimulatedNode::start(&self.network, &self.map, &Node { id, ..server }, 0);
         let (shutdown, mut metrics) = (Shutdown::new(), Registry::default());
-        let service = crate::start(started.ctx.clone(), self.options.clone(), shutdown.clone(), &mut metrics)
-            .await
-            .unwrap();
+        let superusers = Some(vec!["root".to_owned()]);
+        let service = crate::start(
+            started.ctx.clone(),
+            self.options.clone(),
+            superusers,
+            shutdown.clone(),
+            &mut metrics,
+        )
+        .await
+        .unwrap();
         started.listen(service.internal.clone().merge(service.public.clone()));
         self.pops.insert(datacenter.to_owned(), PopServer { node: started, shutdown, service, metrics });
     }

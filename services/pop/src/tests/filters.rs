@@ -3,6 +3,7 @@
 use trunkline_wire::internal::{RecordBody, StoredSubscription};
 
 use super::modes::{ack, options};
+use super::redrive::drain;
 use super::*;
 
 const FILTER: &str = r#"attributes.region = "eu""#;
@@ -51,7 +52,7 @@ async fn corrupt_record_is_read_again_before_it_is_filtered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn filter_is_validated_and_immutable() {
+async fn filter_is_validated() {
     let cluster = TestCluster::new().await;
     let error = cluster.subscribe_with("nyc", "t", "c", with_filter("attributes.a = b")).await.unwrap_err();
     let expected = "options.filter has a syntax error at column 16: expected a string in double quotes";
@@ -60,33 +61,58 @@ async fn filter_is_validated_and_immutable() {
     cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
     let error = cluster.subscribe_with("nyc", "t", "c", with_filter("")).await.unwrap_err();
     assert!(error.code() == Code::FailedPrecondition && error.message().contains(FILTER), "{error}");
+}
 
-    for (filter, paths, is_accepted) in [
-        (FILTER, &[][..], true),
-        (FILTER, &["filter"], true),
-        ("", &[], true),
-        ("attributes:a", &["ack_mode"], true),
-        ("attributes:a", &[], false),
-        ("", &["filter"], false),
-    ] {
-        let request = v1::UpdateSubscriptionRequest {
-            topic: "t".to_owned(),
-            consumer: "c".to_owned(),
-            options: Some(v1::SubscriptionOptions { start: None, ..with_filter(filter) }),
-            update_mask: Some(prost_types::FieldMask {
-                paths: paths.iter().map(|&path| path.to_owned()).collect(),
-            }),
-        };
-        let result =
-            cluster.call("nyc", pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await;
-        let result = result.map(|response| response.subscription.unwrap().options.unwrap().filter);
-        let expected = if is_accepted { Ok(FILTER.to_owned()) } else { Err(Code::InvalidArgument) };
-        assert_eq!(result.map_err(|error| error.code()), expected, "{filter} {paths:?}");
-    }
+/// Changes the filter from the message `from` on, or by default from the end of the topic.
+pub(super) async fn change(
+    cluster: &TestCluster,
+    filter: &str,
+    from: Option<u64>,
+) -> Result<v1::Subscription, Status> {
+    let request = v1::UpdateSubscriptionRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        options: Some(v1::SubscriptionOptions { filter: filter.to_owned(), ..Default::default() }),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["filter".to_owned()] }),
+        filter_from: from.map(|id| v1::StartPosition { at: Some(At::MessageId(id)) }),
+    };
+    let response =
+        cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;
+    Ok(response.subscription.unwrap())
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_filter_applies_from_its_id_across_seeks_and_dispatchers() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
+    push(&cluster, 6, &[2, 4]);
+    assert_eq!(drain(&cluster, "nyc").await, [2, 4]);
+    assert_eq!(change(&cluster, "", Some(8)).await.unwrap_err().code(), Code::OutOfRange);
+
+    let changed = change(&cluster, "", Some(3)).await.unwrap();
+    assert_eq!((changed.filter_from, changed.position, changed.generation), (3, 2, 0));
+    let first = cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
+    assert_eq!(ids(&first), [3]);
+    ack(&cluster, "nyc", &tokens(&first)).await.unwrap();
+    cluster.pops["nyc"].node.process.crash();
+    assert_eq!(drain(&cluster, "sea").await, [5, 6], "message 4 has been acknowledged");
+    cluster.seek("sea", EARLIEST, "").await.unwrap();
+    assert_eq!(drain(&cluster, "sea").await, [2, 3, 4, 5, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_filter_spares_the_backlog_by_default() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_filter("")).await.unwrap();
+    push(&cluster, 2, &[]);
+    assert_eq!(change(&cluster, FILTER, None).await.unwrap().filter_from, 3);
+    cluster.topics.push("t", 1);
+    assert_eq!(change(&cluster, FILTER, None).await.unwrap().filter_from, 3, "a retry changes nothing");
+    assert_eq!(drain(&cluster, "nyc").await, [1, 2]);
 }
 
 #[test]
 fn stored_filter_that_cannot_be_parsed_is_an_error() {
     let stored = StoredSubscription { options: Some(with_filter("size > 3").into()), ..Default::default() };
-    assert_eq!(crate::positions::ownership::filter(&stored).unwrap_err().code(), Code::Internal);
+    assert_eq!(crate::positions::ownership::skip_rules(&stored).unwrap_err().code(), Code::Internal);
 }

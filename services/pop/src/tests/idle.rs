@@ -3,6 +3,8 @@
 use tokio::time::sleep;
 
 use super::consume::start;
+use super::modes::{ack, nack, options};
+use super::redrive::{drain, redrive, with_one_dead_letter};
 use super::*;
 
 const LIMIT: Duration = Duration::from_secs(10);
@@ -97,4 +99,46 @@ async fn only_a_subscription_with_the_option_is_renewed() {
     sleep(LONG).await;
     drop(stream);
     assert_deleted_on_time(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn held_or_delayed_message_keeps_a_subscription() {
+    for (is_delayed, crashes) in [(false, false), (false, true), (true, true)] {
+        let cluster = TestCluster::new().await;
+        let options = v1::SubscriptionOptions {
+            ack_deadline: (2 * LONG).try_into().ok(),
+            delete_after_idle: limited().delete_after_idle,
+            ..options(v1::AckMode::Explicit)
+        };
+        cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+        cluster.topics.push("t", 1);
+        let held = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 0).await.unwrap());
+        if is_delayed {
+            nack(&cluster, "nyc", &held, 150).await.unwrap();
+        }
+        sleep(LIMIT).await;
+        if crashes {
+            cluster.pops["nyc"].node.process.crash();
+        }
+        sleep(LONG / 2).await;
+        ack(&cluster, "sea", &held).await.unwrap();
+        assert_deleted_on_time(&cluster).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_keeps_a_subscription_until_it_is_processed_or_expires() {
+    for expires in [false, true] {
+        let (cluster, _) = with_one_dead_letter().await;
+        cluster.update_to("nyc", limited()).await.unwrap();
+        sleep(LONG / 2).await;
+        if expires {
+            cluster.update_to("nyc", limited()).await.unwrap();
+            cluster.topics.trim("dead", 2);
+        } else {
+            redrive(&cluster, &[1], false).await;
+            assert_eq!(drain(&cluster, "nyc").await, [1]);
+        }
+        assert_deleted_on_time(&cluster).await;
+    }
 }

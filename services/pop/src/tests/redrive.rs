@@ -1,15 +1,16 @@
-//! The cases of ListDeadLetters and RedriveDeadLetters that need a fake clock or a large dead letter topic.
+//! ListDeadLetters and RedriveDeadLetters, with old and large dead letter topics, seeks and replaced subscriptions.
 
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
+use super::modes::{ack, nack};
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a cluster in which message 1 has become dead letter 1, and the body of that dead letter.
-async fn with_one_dead_letter() -> (TestCluster, RecordBody) {
+pub(super) async fn with_one_dead_letter() -> (TestCluster, RecordBody) {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 1);
@@ -25,7 +26,11 @@ async fn list(cluster: &TestCluster, page_token: String) -> v1::ListDeadLettersR
     cluster.call("nyc", pop_service::LIST_DEAD_LETTERS, &request, TIMEOUT).await.unwrap()
 }
 
-async fn redrive(cluster: &TestCluster, ids: &[u64], force: bool) -> v1::RedriveDeadLettersResponse {
+pub(super) async fn redrive(
+    cluster: &TestCluster,
+    ids: &[u64],
+    force: bool,
+) -> v1::RedriveDeadLettersResponse {
     let (topic, consumer, ids) = ("t".to_owned(), "c".to_owned(), ids.to_vec());
     let request = v1::RedriveDeadLettersRequest { topic, consumer, ids, force, ..Default::default() };
     cluster.call("nyc", pop_service::REDRIVE_DEAD_LETTERS, &request, TIMEOUT).await.unwrap()
@@ -78,4 +83,87 @@ async fn dead_letter_that_outlives_deduplication_needs_force() {
     assert_eq!((response.redriven, response.unverified), (vec![1], vec![2]));
     assert_eq!(redrive(&cluster, &[2], true).await.redriven, [2]);
     assert_eq!(redrive(&cluster, &[2], false).await.already_redriven, [2]);
+}
+
+/// Pops and acknowledges until no message comes. Returns the payloads, which are the IDs of the original messages.
+pub(super) async fn drain(cluster: &TestCluster, at: &str) -> Vec<u64> {
+    let mut payloads = Vec::new();
+    loop {
+        let deliveries = cluster.pop(at, "a", Vec::new(), 100, 5_000).await.unwrap();
+        if deliveries.is_empty() {
+            return payloads;
+        }
+        ack(cluster, at, &tokens(&deliveries)).await.unwrap();
+        for delivery in deliveries {
+            let payload = delivery.message.unwrap().message.unwrap().payload;
+            payloads.push(str::from_utf8(&payload).unwrap().parse().unwrap());
+        }
+    }
+}
+
+/// Returns a cluster in which the messages 1 to 3 have failed, and have been redriven as 4 to 6. A client has
+/// acknowledged message 4.
+async fn with_two_pending_copies() -> TestCluster {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    for count in 1..=3 {
+        cluster.topics.push("t", 1);
+        while cluster.topics.bodies("dead").len() < count {
+            for token in tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 1_000).await.unwrap()) {
+                nack(&cluster, "nyc", &[token], 0).await.unwrap();
+            }
+        }
+    }
+    assert_eq!(redrive(&cluster, &[1, 2, 3], false).await.redriven, [1, 2, 3]);
+    let first = cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap();
+    ack(&cluster, "nyc", &tokens(&first)).await.unwrap();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn seek_backward_delivers_a_redriven_message_once() {
+    let cluster = with_two_pending_copies().await;
+    for (start, expected) in [(1, &[1_u64, 2, 3][..]), (3, &[3, 1, 2]), (5, &[2, 3])] {
+        cluster.seek("nyc", At::MessageId(start), "").await.unwrap();
+        assert_eq!(drain(&cluster, "nyc").await, expected, "from {start}");
+    }
+    assert_eq!(redrive(&cluster, &[1, 2, 3], true).await.already_redriven, [1, 2, 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn copies_that_a_seek_skips_can_be_redriven_again() {
+    let cluster = with_two_pending_copies().await;
+    for _ in 0..2 {
+        cluster.seek("nyc", LATEST, "").await.unwrap();
+        let listed = list(&cluster, String::new()).await.dead_letters;
+        assert_eq!(Vec::from_iter(listed.iter().map(|one| one.redriven)), [true, false, false]);
+        assert_eq!(redrive(&cluster, &[1, 2, 3], false).await.redriven, [2, 3]);
+        assert_eq!(redrive(&cluster, &[1, 2, 3], true).await.already_redriven, [1, 2, 3]);
+    }
+    assert_eq!(drain(&cluster, "nyc").await, [2, 3]);
+    cluster.seek("nyc", At::MessageId(4), "").await.unwrap();
+    assert_eq!(
+        drain(&cluster, "nyc").await,
+        [1, 2, 3],
+        "each has one delivery, whatever its number of copies"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_subscription_processes_each_redriven_message_once() {
+    for (start, received, forced) in [
+        (At::MessageId(5), &[2_u64, 3][..], &[0_u64; 0][..]),
+        (EARLIEST, &[1, 2, 3], &[]),
+        (LATEST, &[], &[2, 3]),
+    ] {
+        let cluster = with_two_pending_copies().await;
+        cluster.unsubscribe("nyc").await.unwrap();
+        let start = Some(v1::StartPosition { at: Some(start) });
+        let options = v1::SubscriptionOptions { start, ..with_dead_letters() };
+        cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+        assert_eq!(drain(&cluster, "nyc").await, received);
+        assert_eq!(redrive(&cluster, &[1, 2, 3], false).await.unverified, forced);
+        assert_eq!(redrive(&cluster, &[1, 2, 3], true).await.redriven, forced);
+        assert_eq!(drain(&cluster, "nyc").await, forced);
+    }
 }

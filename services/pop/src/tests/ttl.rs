@@ -68,3 +68,18 @@ async fn expired_message_is_dead_lettered_and_redriven_without_its_ttl() {
     let copy = cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap().remove(0).message.unwrap();
     assert_eq!((copy.message_id, copy.expire_time), (4, None));
 }
+
+#[tokio::test(start_paused = true)]
+async fn seek_backward_dead_letters_only_unfinished_messages() {
+    let dead_letter = Some(v1::DeadLetterPolicy { topic: "dead".to_owned(), attempts: 5, ttl_expired: true });
+    let cluster = cluster(v1::SubscriptionOptions { dead_letter, ..options(v1::AckMode::Explicit) }).await;
+    let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 0).await.unwrap();
+    ack(&cluster, "nyc", &tokens(&deliveries[1..])).await.unwrap();
+    cluster.seek("nyc", LATEST, "").await.unwrap();
+    expire(&cluster).await;
+    for _ in 0..2 {
+        cluster.seek("nyc", EARLIEST, "").await.unwrap();
+        assert_eq!(redrive::drain(&cluster, "nyc").await, [3]);
+        assert_eq!(Vec::from_iter(cluster.topics.bodies("dead").into_iter().map(|body| body.payload)), ["1"]);
+    }
+}

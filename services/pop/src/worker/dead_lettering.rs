@@ -26,7 +26,7 @@ use trunkline_wire::internal::StoredSubscription;
 use super::context::Dispatched;
 use super::in_flight::RetryDelay;
 use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription};
-use crate::positions::ownership::{dead_letter_owner, dead_letter_topic};
+use crate::positions::ownership::dead_letter_topic;
 use crate::stores::append::PushOutcome;
 use crate::stores::memory::{CachedMessage, MemoryReservation};
 
@@ -59,7 +59,7 @@ impl DeadLetters {
     pub(super) fn new(of: &Dispatched, acquired: &StoredSubscription) -> Self {
         Self {
             to: dead_letter_topic(acquired),
-            owner: dead_letter_owner(acquired),
+            owner: of.context.dead_letters.owner(acquired),
             warned_at: None,
             last_error: String::new(),
             // The voter validated the keys before they were committed.
@@ -72,9 +72,9 @@ impl DeadLetters {
     }
 
     /// Adopts the dead letter topic and the owner of updated options.
-    pub(super) fn configure(&mut self, current: &StoredSubscription) {
+    pub(super) fn configure(&mut self, of: &Dispatched, current: &StoredSubscription) {
         self.to = dead_letter_topic(current);
-        self.owner = dead_letter_owner(current);
+        self.owner = of.context.dead_letters.owner(current);
     }
 
     /// Returns the deduplication keys for the next commit, one per dead letter that waits for it. Allocates

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
 use trunkline_delivery::dispatcher::{Event, StoreRead};
-use trunkline_delivery::filter::Filter;
+use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
 use trunkline_types::MessageId;
 
@@ -40,19 +40,19 @@ pub(super) struct Reads {
     /// The long poll for new messages.
     long_poll: InFlight<ReadResult>,
     retry: RetryDelay,
-    /// The subscription's filter, which never changes.
-    filter: Option<Arc<Filter>>,
+    /// The subscription's filters, unless they select all messages. A change needs a new dispatcher.
+    filter: Option<Arc<Filters>>,
     expiry: ExpiryCheck,
     deletion: DeletionCheck,
 }
 
 impl Reads {
-    pub(super) fn new(filter: Option<Filter>) -> Self {
+    pub(super) fn new(filters: &Filters) -> Self {
         Self {
             immediate: InFlight::idle(),
             long_poll: InFlight::idle(),
             retry: RetryDelay::new(),
-            filter: filter.map(Arc::new),
+            filter: (!filters.is_empty()).then(|| Arc::new(filters.clone())),
             expiry: ExpiryCheck::new(),
             deletion: DeletionCheck::new(),
         }

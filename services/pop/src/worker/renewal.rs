@@ -16,6 +16,7 @@ pub(super) struct Renewal {
     interval: Option<Duration>,
     /// The start of the last successful commit, or the time of the acquisition.
     renewed_at: Instant,
+    has_reported_holding: bool,
 }
 
 /// The shortest interval. The position group's grace period covers it.
@@ -23,7 +24,11 @@ const INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 impl Renewal {
     pub(super) fn new(acquired: &StoredSubscription) -> Self {
-        Self { interval: interval(acquired), renewed_at: Instant::now() }
+        Self {
+            interval: interval(acquired),
+            renewed_at: Instant::now(),
+            has_reported_holding: acquired.holds_messages,
+        }
     }
 
     /// Adopts updated options.
@@ -34,6 +39,17 @@ impl Renewal {
     /// Records the success of a commit that took `took`.
     pub(super) fn record_commit(&mut self, took: Duration) {
         self.renewed_at = self.renewed_at.max(Instant::now() - took);
+    }
+
+    /// Records whether the commit that starts now reports that a client holds a message.
+    pub(super) fn record_holding(&mut self, holds_messages: bool) {
+        self.has_reported_holding = holds_messages;
+    }
+
+    /// Returns whether the latest commit has reported a held message. Until another one corrects that, the position group
+    /// adds the longest ack deadline to the idle time.
+    pub(super) fn has_reported_holding(&self) -> bool {
+        self.has_reported_holding
     }
 
     /// Returns the time from which a use of the subscription needs another commit, or `None` if it never does.

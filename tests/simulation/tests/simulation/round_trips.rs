@@ -156,7 +156,7 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
         let (topic, consumer) = names();
         let ack_deadline = Duration::from_secs(round_trips_max.into()).try_into().ok();
         let options = Some(v1::SubscriptionOptions { ack_deadline, ..Default::default() });
-        let update = v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask: None };
+        let update = v1::UpdateSubscriptionRequest { topic, consumer, options, ..Default::default() };
         timings.time(name, round_trips_max, client.call(pop_service::UPDATE_SUBSCRIPTION, &update)).await;
         sleep(SETTLE).await;
     }

@@ -148,7 +148,7 @@ impl TestCluster {
             topic: "t".to_owned(),
             consumer: "c".to_owned(),
             options: Some(options),
-            update_mask: None,
+            ..Default::default()
         };
         let response =
             self.call(at, pop_service::UPDATE_SUBSCRIPTION, &request, Duration::from_secs(10)).await?;
