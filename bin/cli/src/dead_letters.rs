@@ -22,7 +22,8 @@ const REDRIVE_EXAMPLES: &str = "Examples:
   trunkline dead-letters redrive jobs workers --all
   trunkline dead-letters redrive jobs workers 17 18
 
-Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.";
+Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.
+If a seek or a new subscription has skipped a redriven message, its dead letter can be redriven again.";
 
 /// The table shows this many characters of a key or payload.
 const PREVIEW_CHARACTERS: usize = 40;
@@ -196,6 +197,9 @@ async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure
         write!(context.stdout, "returned {count} to {consumer}")?;
         if !line.already_redriven.is_empty() {
             write!(context.stdout, "; {} had already been redriven", line.already_redriven.len())?;
+        }
+        if !line.unverified.is_empty() {
+            write!(context.stdout, "; {} unverified and not returned", line.unverified.len())?;
         }
         writeln!(context.stdout)?;
     }

@@ -95,6 +95,7 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
     ];
     let mut table = output::table(&headings, &[2, 3, 4, 5, 6]);
     for detail in details {
+        let blocked = if detail.dead_letters_blocked.is_some() { "dead letters blocked" } else { "-" };
         table.add_row([
             detail.topic.clone(),
             detail.consumer.clone(),
@@ -104,13 +105,14 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
             detail.lag(),
             detail.client_count.to_string(),
             detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),
-            detail.stall.as_ref().map_or("-", |stall| stall.reason).to_owned(),
+            detail.stall.as_ref().map_or(blocked, |stall| stall.reason).to_owned(),
         ]);
     }
     output::print(context, &table)?;
     // "No consumer" needs no explanation.
     let needs_help = |detail: &&Detail| {
-        detail.stall.as_ref().is_some_and(|stall| stall.reason != StallReason::NoConsumer.label())
+        detail.dead_letters_blocked.is_some()
+            || detail.stall.as_ref().is_some_and(|stall| stall.reason != StallReason::NoConsumer.label())
     };
     if let Some(Detail { topic, consumer, .. }) = details.iter().find(needs_help) {
         context.stdout.flush()?;

@@ -1,6 +1,8 @@
 //! The flags that set subscription options, for `trunkline subscribe` and `trunkline subscriptions update`.
 
-use trunkline_client::api::{AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, SubscriptionOptions};
+use trunkline_client::api::{
+    AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, StartPosition, SubscriptionOptions,
+};
 use trunkline_delivery::filter::{Filter, FilterError};
 
 use crate::args::{StartAt, api_duration, pair};
@@ -32,6 +34,9 @@ struct ChangeableFlags {
     /// Delete the subscription when no client has used it for this long [initially: never]
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     delete_after_idle: Option<prost_types::Duration>,
+    /// Deliver only the messages whose attributes match this filter, and skip the others. '' selects all messages
+    #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
+    filter: Option<String>,
     /// Set a label; can be repeated. An update replaces all existing labels
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
     labels: Vec<(String, String)>,
@@ -47,6 +52,7 @@ impl ChangeableFlags {
             ("dead_letter", self.dead_letter.is_some()),
             ("processing_time_max", self.processing_time_max.is_some()),
             ("delete_after_idle", self.delete_after_idle.is_some()),
+            ("filter", self.filter.is_some()),
             ("labels", !self.labels.is_empty()),
         ];
         options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
@@ -65,6 +71,7 @@ impl ChangeableFlags {
             }),
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,
+            filter: self.filter.unwrap_or_default(),
             labels: self.labels.into_iter().collect(),
             ..SubscriptionOptions::default()
         }
@@ -79,9 +86,6 @@ pub(crate) struct CreateFlags {
     from: StartAt,
     #[command(flatten)]
     changeable: ChangeableFlags,
-    /// Deliver only the messages whose attributes match this filter, and skip the others. It cannot be changed later
-    #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
-    filter: Option<String>,
     /// How messages with the same key are delivered. It cannot be changed later
     #[arg(long, value_enum, value_name = "MODE", default_value = "in-order")]
     key_delivery: KeyDeliveryArg,
@@ -92,7 +96,6 @@ impl CreateFlags {
     pub(crate) fn into_options(self, now_ms: u64) -> SubscriptionOptions {
         SubscriptionOptions {
             start: Some(self.from.start(now_ms)),
-            filter: self.filter.unwrap_or_default(),
             key_delivery: KeyDelivery::from(self.key_delivery).into(),
             ..self.changeable.into_options()
         }
@@ -109,9 +112,18 @@ pub struct UpdateFlags {
     /// Keep the subscription however long it is idle
     #[arg(long, conflicts_with = "delete_after_idle")]
     keep_when_idle: bool,
+    /// The first message to which the new filter applies: earliest, latest, a message ID, a timestamp, or an age such as
+    /// 2h. Messages that the old filter has skipped from there on are delivered if they match [default: latest]
+    #[arg(long, value_name = "ID|TIME", requires = "filter")]
+    filter_from: Option<StartAt>,
 }
 
 impl UpdateFlags {
+    /// Returns the position in `--filter-from`. An age counts back from `now_ms`, in milliseconds since the Unix epoch.
+    pub(crate) fn filter_from(&self, now_ms: u64) -> Option<StartPosition> {
+        self.filter_from.map(|at| at.start(now_ms))
+    }
+
     /// Returns the new values, and the paths of the update mask.
     pub(crate) fn into_update(self) -> (SubscriptionOptions, Vec<String>) {
         let mut paths = self.changeable.paths();
@@ -168,7 +180,7 @@ fn retry(text: &str) -> Result<RetryPolicy, String> {
 
 /// Checks the syntax of a filter. The error points to the column.
 fn filter(text: &str) -> Result<String, String> {
-    match text.parse::<Filter>() {
+    match (!text.is_empty()).then(|| text.parse::<Filter>()).transpose() {
         Ok(_) => Ok(text.to_owned()),
         Err(error @ FilterError::Syntax { column, .. }) => {
             let line = text.replace(char::is_control, " ");

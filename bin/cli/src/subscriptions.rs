@@ -14,6 +14,10 @@ use crate::subscription_options::UpdateFlags;
 use crate::{listing, losses, output, subscribe};
 pub(crate) use detail::Detail;
 
+const UPDATE_EXAMPLES: &str = "Examples:
+  trunkline subscriptions update orders billing --ack-deadline 2m
+  trunkline subscriptions update orders billing --filter 'attributes:region' --filter-from 1042";
+
 /// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
@@ -43,10 +47,10 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Change a subscription's options. Options that are not given keep their values. Changing the ack mode
-    /// redelivers all unacknowledged messages. After any other change, clients can still acknowledge the
-    /// messages that they have received
-    #[command(after_help = "Examples:\n  trunkline subscriptions update orders billing --ack-deadline 2m")]
+    /// Change a subscription's options. Options that are not given keep their values. Changing the ack mode or the
+    /// filter redelivers the unacknowledged messages. After any other change, clients keep the messages that they
+    /// have received
+    #[command(after_help = UPDATE_EXAMPLES)]
     Update {
         /// The topic's name
         topic: String,
@@ -57,8 +61,8 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Delete a subscription and its position. A subscription created later with the same name is independent
-    /// of the deleted one
+    /// Delete a subscription and its position. A subscription created later with the same name has its own
+    /// position and options
     #[command(after_help = "Examples:\n  trunkline subscriptions delete orders billing")]
     Delete {
         /// The topic's name
@@ -139,20 +143,26 @@ async fn update(
     connection: &Connection,
     context: &mut Context,
 ) -> Result<(), Failure> {
+    let filter_from = changes.filter_from(context.process.wall_clock_ms());
     let (options, paths) = changes.into_update();
+    let sets_filter = paths.iter().any(|path| path == "filter");
     if paths.is_empty() {
         let problem =
             "give at least one option to change; `trunkline subscriptions update --help` lists them";
         return Err(Failure::Usage(problem.to_owned()));
     }
     let update_mask = Some(prost_types::FieldMask { paths });
-    let request = UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask };
+    let request =
+        UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask, filter_from };
     let updated = context.client(connection)?.update_subscription(&request).await?;
     if connection.json {
         output::json(context, &subscribe::Line::new(&updated))?;
     } else {
         let options = updated.options.unwrap_or_default();
         writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, format_options(options))?;
+        if sets_filter {
+            writeln!(context.stdout, "the filter applies from message {}", updated.filter_from.max(1))?;
+        }
     }
     Ok(())
 }

@@ -30,6 +30,12 @@ pub(crate) struct Detail {
     ttl_expired: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     filter: Option<String>,
+    /// The first ID to which the filter applies, if earlier messages have another one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filter_from: Option<u64>,
+    /// The cause and the next step, if the access policy forbids the subscription's dead letters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dead_letters_blocked: Option<String>,
     /// The period that the counts from `redeliveries` to `ttl_expired` cover. `None` without a dispatcher.
     dispatcher_age_seconds: Option<f64>,
     oldest_attempts: Option<Attempts>,
@@ -119,6 +125,8 @@ impl Detail {
             filtered: status.filtered,
             ttl_expired: status.ttl_expired,
             filter: subscription.options.map(|options| options.filter).filter(|text| !text.is_empty()),
+            filter_from: Some(subscription.filter_from).filter(|&id| id > 0),
+            dead_letters_blocked: Some(status.dead_letters_blocked).filter(|text| !text.is_empty()),
             dispatcher_age_seconds: seconds(status.dispatcher_age),
             oldest_attempts: status.oldest_attempts.map(|oldest| Attempts {
                 attempts: oldest.attempts,
@@ -161,6 +169,7 @@ impl Detail {
             }
             None => rows.push(("stall", "none".to_owned())),
         }
+        rows.extend(self.dead_letters_blocked.clone().map(|text| ("dead letters blocked", text)));
         let recent = |count: u64| {
             or_dash(
                 self.dispatcher_age_seconds.map(|seconds| format!("{count} in the last {}", whole(seconds))),
@@ -182,6 +191,7 @@ impl Detail {
         if let Some(filter) = &self.filter {
             rows.extend([("filter", filter.clone()), ("skipped by the filter", recent(self.filtered))]);
         }
+        rows.extend(self.filter_from.map(|id| ("filter changed", format!("from message {id}"))));
         if self.ttl_expired > 0 {
             rows.push(("past their TTL", recent(self.ttl_expired)));
         }

@@ -25,7 +25,7 @@ fn start_server() -> (Fixture, Arc<AtomicUsize>) {
             consumer: "billing".to_owned(),
             options,
             position: 40,
-            generation: 0,
+            ..Default::default()
         }
     };
     let status = || SubscriptionStatus { lag_messages: 70, ..Default::default() };

@@ -19,6 +19,7 @@ fn subscription(consumer: &str, position: u64) -> Subscription {
         options: Some(SubscriptionOptions { ack_deadline, ..Default::default() }),
         position,
         generation: 2,
+        filter_from: 0,
     }
 }
 

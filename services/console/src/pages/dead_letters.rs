@@ -127,6 +127,8 @@ pub(super) struct Selection {
     page: String,
     /// The number of dead letters that the user has just redriven.
     redriven: Option<u64>,
+    /// The number of dead letters that this redrive has left out, because they are unverified.
+    unverified: u64,
 }
 
 /// The table rows of dead letters that have not been redriven, oldest first.
@@ -187,7 +189,7 @@ pub(super) async fn show(
     Query(selection): Query<Selection>,
 ) -> Result<Page, Page> {
     let Listing { rows, next, dead_letter_topic } = read(&session.client()?, &selection).await?;
-    let Selection { topic, consumer, redriven, .. } = &selection;
+    let Selection { topic, consumer, redriven, unverified, .. } = &selection;
     let subtitle = html! {
         "Subscription " a href=(urls::subscription(topic, consumer)) { (consumer) } " of " (topic)
         ", stored in " a href=(urls::topic(&dead_letter_topic)) { (dead_letter_topic) }
@@ -199,7 +201,14 @@ pub(super) async fn show(
     let body = html! {
         (heading("Dead letters", subtitle, ""))
         @if let Some(count) = *redriven {
-            (notice(Tone::Good, "Done", &format!("Redrove {}", format::plural(count, "dead letter")), "", None))
+            @let title = format!("Redrove {}", format::plural(count, "dead letter"));
+            @if *unverified == 0 {
+                (notice(Tone::Good, "Done", &title, "", None))
+            } @else {
+                @let left = format::plural(*unverified, "unverified dead letter");
+                @let text = format!("Left out {left}. Use `trunkline dead-letters redrive --force`.");
+                (notice(Tone::Warning, "Incomplete", &title, &text, None))
+            }
         }
         form.card method="post" action="/redrive" {
             input type="hidden" name="topic" value=(topic);
@@ -246,5 +255,9 @@ pub(super) async fn redrive(
     if id.is_some() && !response.not_found.is_empty() {
         return Err(Status::not_found("this dead letter does not exist, or has expired").into());
     }
-    Ok(Redirect::to(&format!("{url}&redriven={}", response.redriven.len())))
+    let mut url = format!("{url}&redriven={}", response.redriven.len());
+    if !response.unverified.is_empty() {
+        url += &format!("&unverified={}", response.unverified.len());
+    }
+    Ok(Redirect::to(&url))
 }

@@ -67,10 +67,11 @@ fn problems(status: &Result<StatusResponse, Status>, lagging: &Result<Lagging, S
         .collect();
     let unknown = rows.iter().filter(|(_, status)| status.error.is_some()).count() as u64;
     let dead_lettering = rows.iter().filter(|(_, status)| status.dead_letters > 0);
+    let blocked: Vec<_> = rows.iter().filter(|(_, status)| !status.dead_letters_blocked.is_empty()).collect();
     let is_healthy = status.as_ref().is_ok_and(trunkline_health::is_healthy);
     let all = Some(("/subscriptions", "Subscriptions"));
     html! {
-        @if is_healthy && lagging.is_ok() && stalled.is_empty() && unknown == 0 {
+        @if is_healthy && lagging.is_ok() && stalled.is_empty() && blocked.is_empty() && unknown == 0 {
             (notice(Tone::Good, "Healthy", "The cluster has no problems, and no subscription is stalled", "", None))
         }
         @for problem in cluster {
@@ -85,6 +86,12 @@ fn problems(status: &Result<StatusResponse, Status>, lagging: &Result<Lagging, S
         }
         @if stalled.len() > SUBSCRIPTIONS_MAX {
             (notice(Tone::Warning, "Stalled", "More subscriptions are stalled", "", all))
+        }
+        @for (subscription, status) in blocked.iter().take(SUBSCRIPTIONS_MAX) {
+            @let (topic, consumer) = (&subscription.topic, &subscription.consumer);
+            @let title = format!("The dead letters of subscription {consumer} of {topic} are blocked");
+            @let url = urls::subscription(topic, consumer);
+            (notice(Tone::Warning, "Warning", &title, &status.dead_letters_blocked, Some((&url, "Details"))))
         }
         @if unknown > 0 {
             @let title = format!("The status of {} is unknown", format::plural(unknown, "subscription"));

@@ -40,6 +40,9 @@ pub(super) async fn show(
                 @let oldest = urls::message(&topic, status.oldest_unacknowledged);
                 (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))
             }
+            @if !status.dead_letters_blocked.is_empty() {
+                (notice(Tone::Warning, "Warning", "Dead letters are blocked", &status.dead_letters_blocked, None))
+            }
             (figures(&status))
             section.card {
                 header { h2 { "Lag in messages" } small { "Sampled while the console is open" } }
@@ -141,6 +144,9 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
             @for (name, value) in options.describe(format::duration) {
                 dt { (format::capitalized(name)) }
                 dd { @if name == DEAD_LETTERS { a href=(urls::dead_letters(topic, consumer)) { (value) } } @else { (value) } }
+            }
+            @if subscription.filter_from > 0 {
+                dt { "Filter changed" } dd { "from message " (subscription.filter_from) }
             }
             @for (name, value) in &options.labels { dt { "Label" } dd { code { (name) "=" (value) } } }
         }

@@ -105,6 +105,7 @@ pub(super) fn state(status: &SubscriptionStatus) -> Markup {
     match &status.stall {
         _ if status.error.is_some() => badge(Tone::Bad, "Unknown"),
         Some(stall) => badge(Tone::Warning, &format!("Stalled: {}", stall.reason().label())),
+        None if !status.dead_letters_blocked.is_empty() => badge(Tone::Warning, "Dead letters blocked"),
         None if status.lag_messages == 0 => badge(Tone::Good, "Caught up"),
         None if status.client_count == 0 => badge(Tone::Neutral, "No clients"),
         None => badge(Tone::Good, "Consuming"),
