@@ -129,6 +129,8 @@ crate::named_enum! {
         RevocationsIgnored = "keep grants after they are revoked",
         /// A stream is authorized only when it opens, so it outlives its permission.
         StreamsAuthorizedOnce = "authorize a stream only when it opens",
+        /// A dispatcher copies dead letters without the permissions of the principal that set the policy.
+        DeadLettersAuthorizedOnce = "authorize dead letters only when their policy is set",
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
         /// A new dispatcher knows only the position, and not the acknowledgements after it.
@@ -143,7 +145,7 @@ crate::named_enum! {
         RenewalIgnored = "job queue: count only acknowledgements as use",
         /// A redriven message has no recipient, so every subscription receives it.
         RedriveReachesEveryone = "deliver a redriven message to every subscription",
-        /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
+        /// A redriven message names the wrong consumer, so its own subscription skips it too.
         RedriveSkippedByRecipient = "skip a redriven message in its own subscription",
         /// A dispatcher that takes over a subscription does not apply its filter.
         FilterLostAtTakeover = "ignore the filter after a takeover",
@@ -264,10 +266,13 @@ impl MutantHooks {
             Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
                 tamper::edit_options(stored, |options| options.processing_time_max = None);
             }))),
+            Mutant::DeadLettersAuthorizedOnce => {
+                Some(Arc::new(delivery::EditsAcquired(|stored| stored.dead_letter_owner.clear())))
+            }
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
-                Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
+                Some(Provenance { consumer: format!("{}-2", provenance.consumer), ..provenance })
             }))),
             Mutant::FilterLostAtTakeover => {
                 Some(Arc::new(delivery::EditsAcquired(skips::lose_filter_at_takeover)))

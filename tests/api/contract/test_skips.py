@@ -1,5 +1,6 @@
 """Filters and TTLs: the messages that a subscription skips."""
 
+import json
 import time
 
 import pytest
@@ -52,16 +53,23 @@ def test_syntax_error_names_its_column(nyc):
     assert "column 31" in raised.value.message
 
 
-def test_filter_is_immutable(nyc):
+def test_filter_changes_from_a_stated_id(shared, nyc):
+    names = nyc.topic, "c", "--dc", "nyc"
     nyc.subscribe(filter=EUROPE)
-    mask = {"paths": ["filter", "ack_deadline"]}
-    updated = nyc.UpdateSubscription(options={"filter": EUROPE, "ack_deadline": seconds(600)}, update_mask=mask)
-    assert updated.subscription.options.filter == EUROPE
-    for other in ("", "attributes:region"):
-        with fails("INVALID_ARGUMENT", field="options.filter"):
-            nyc.UpdateSubscription(options={"filter": other}, update_mask=mask)
-        with fails("FAILED_PRECONDITION"):
-            nyc.subscribe(filter=other)
+    nyc.push(US, EU, US, EU, US)
+    nyc.Ack(tokens=tokens(nyc.pop(2)))
+    pop_until_position(nyc, 5)
+    with fails("FAILED_PRECONDITION"):
+        nyc.subscribe(filter="attributes:region")
+    with fails("INVALID_ARGUMENT", field="filter_from"):
+        nyc.UpdateSubscription(options={"ack_deadline": seconds(9)}, filter_from={"message_id": 3})
+
+    changed = shared.cli("subscriptions", "update", *names, "--filter", "attributes:region", "--filter-from", "3")
+    assert "the filter applies from message 3" in changed.stdout
+    assert json.loads(shared.cli("subscriptions", "describe", *names, "--json").stdout)["filter_from"] == 3
+    assert ids(nyc.pop(2)) == [3, 5]
+    nyc.Seek(to={"earliest": {}})
+    assert ids(nyc.pop(4)) == [2, 3, 4, 5]
 
 
 def test_expired_message_is_skipped_but_can_be_read(nyc, sea):

@@ -153,6 +153,16 @@ def test_restored_redrive_reaches_only_its_subscription(dev, tmp_path):
     assert ids(client.using(topic="copy", consumer="other").pop(2)) == [1, 3]
 
 
+def test_restored_subscription_keeps_its_earlier_filter(dev, tmp_path):
+    client, location = dev.client(), tmp_path / "backups"
+    client.subscribe(filter="attributes:old")
+    client.push(*[{"attributes": {name: ""}} for name in ("old", "new", "old", "new")])
+    client.UpdateSubscription(options={"filter": "attributes:new"}, filter_from={"message_id": 3})
+    dev.cli("backup", "create", "--to", location)
+    dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    assert ids(client.using(topic="copy").pop(2)) == [1, 4]
+
+
 def test_damaged_backup_restores_nothing(dev, tmp_path):
     client, location = dev.client(), tmp_path / "backups"
     client.push(b"message")

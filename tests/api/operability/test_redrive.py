@@ -130,6 +130,20 @@ def test_dead_letters_of_a_deleted_subscription_need_force(shared, nyc, delete):
     assert payloads(nyc.pop()) == [b"job"]
 
 
+@pytest.mark.parametrize("start, forced", [({"message_id": 4}, []), ({"latest": {}}, [2])])
+def test_redriven_message_outlives_its_subscription(shared, nyc, start, forced):
+    subscribe(nyc).push(b"done", b"pending")
+    nyc.RedriveDeadLetters(ids=ids_of(fail(nyc, 2)))
+    nyc.Ack(tokens=tokens(nyc.pop()))
+    nyc.DeleteSubscription()
+    nyc.subscribe(start=start, dead_letter={"topic": f"{nyc.topic}.dead"})
+
+    command = ("dead-letters", "redrive", nyc.topic, "c", "--all", "--dc", "nyc")
+    assert ("1 unverified and not returned" in shared.cli(*command).stdout) == bool(forced)
+    assert json.loads(shared.cli(*command, "--force", "--json").stdout)["redriven"] == forced
+    assert payloads(nyc.pop()) == [b"pending"] and nyc.poll() == []
+
+
 def test_listing_fails_if_the_dead_letter_topic_is_replaced(nyc):
     subscribe(nyc).push(b"a", b"b")
     fail(nyc, 2)

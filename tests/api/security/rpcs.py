@@ -88,7 +88,7 @@ PERMISSIONS = {
     **dict.fromkeys(BACKUP_CALLS, {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
-# The calls on dead letters also need the consume permission on this topic.
+# The calls on dead letters also need the consume permission on this topic. A redrive also needs push on its own topic.
 DEAD_LETTER_TOPIC = "matrix-dead-letters"
 
 

@@ -1,6 +1,7 @@
 """The permission that each call needs, also for the topics that it reaches indirectly."""
 
 import base64
+import json
 import os
 
 import pytest
@@ -18,6 +19,8 @@ def holders(secured_cluster):
     permissions = ("push", "consume", "manage")
     secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
     secured_cluster.change_policy(*(f"acl grant only-{one} consume --prefix {DEAD_LETTER_TOPIC}" for one in permissions))
+    redrive_grants = ("manage,push --prefix table.", f"consume --prefix {DEAD_LETTER_TOPIC}")
+    secured_cluster.change_policy(*(f"acl grant manage-and-push {grant}" for grant in redrive_grants))
     secured_cluster.client(topic=DEAD_LETTER_TOPIC).CreateTopic()
     return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
 
@@ -36,6 +39,10 @@ def test_call_needs_its_permission(secured, holders, method):
     for permission in holders.keys() - PERMISSIONS[method.name]:
         assert result(holders[permission]) == "PERMISSION_DENIED", permission
     target.assert_unchanged(before, target.topic_state)
+    if method.name == "PopService/RedriveDeadLetters":
+        both = secured.principal("manage-and-push")
+        assert (result(holders["manage"]), result(secured.client(credential=both))) == ("PERMISSION_DENIED", "OK")
+        return
     for permission in PERMISSIONS[method.name] & holders.keys():
         assert result(holders[permission]) == "OK", permission
 
@@ -108,11 +115,11 @@ def test_push_stream_checks_every_topic(tenant, neighbor, large):
     assert neighbor.admin.push(b"first") == [1]
 
 
-def test_redrive_needs_consume_on_dead_letters_and_force_needs_push(secured, tenant, neighbor):
+def test_redrive_needs_consume_on_dead_letters_and_push_on_the_topic(secured, tenant, neighbor):
     tenant.admin.subscribe(dead_letter={"topic": neighbor.topic})
     forged = {"trunkline-dead-letter-topic": tenant.topic, "trunkline-dead-letter-consumer": "c"}
     neighbor.admin.push({"payload": b"forged", "attributes": forged})
-    user = tenant.user("consume,manage")
+    user = tenant.user("push,consume,manage")
     for call in (user.ListDeadLetters, lambda: user.RedriveDeadLetters(ids=[1])):
         with fails(*DENIED) as raised:
             call()
@@ -120,8 +127,10 @@ def test_redrive_needs_consume_on_dead_letters_and_force_needs_push(secured, ten
 
     secured.change_policy(f"acl grant {user.name} consume --prefix {neighbor.prefix}")
     wait_until(lambda: user.RedriveDeadLetters(ids=[1]).unverified == [1])
-    with fails(*DENIED):
-        user.RedriveDeadLetters(ids=[1], force=True)
+    secured.change_policy(f"acl revoke {user.name} push --prefix {tenant.prefix}")
+    for force in (False, True):
+        with fails(*DENIED):
+            user.RedriveDeadLetters(ids=[1], force=force)
     assert user.poll() == []
 
     secured.change_policy(f"acl grant {user.name} push --prefix {tenant.prefix}")
@@ -147,6 +156,38 @@ def test_dead_letter_target_needs_push(secured, tenant, neighbor):
     secured.change_policy(f"acl grant {user.name} push --prefix {neighbor.prefix}")
     user.Subscribe(consumer="new", options=policy)
     user.UpdateSubscription(**update)
+
+
+def test_manage_alone_cannot_copy_or_probe_messages(secured, tenant, neighbor):
+    tenant.admin.subscribe()
+    operator = tenant.user("manage")
+    secured.change_policy(f"acl grant {operator.name} push,consume,manage --prefix {neighbor.prefix}")
+    for options in ({"dead_letter": {"topic": neighbor.topic, "ttl_expired": True}}, {"filter": "attributes:salary"}):
+        with fails(*DENIED) as raised:
+            operator.UpdateSubscription(options=options)
+        assert "consume permission" in raised.value.message
+    assert neighbor.topics() == []
+
+
+def test_dead_letters_stop_when_their_owner_may_no_longer_consume(secured, tenant, neighbor):
+    def blocked():
+        described = secured.cli("subscriptions", "describe", tenant.topic, "c", "--json")
+        return json.loads(described.stdout).get("dead_letters_blocked", "")
+
+    workers, dead, policy = tenant.admin, neighbor.admin, {"topic": neighbor.topic, "attempts": 1}
+    workers.CreateTopic(), dead.CreateTopic()
+    partner = tenant.user("consume")
+    secured.change_policy(f"acl grant {partner.name} push --prefix {neighbor.prefix}")
+    partner.subscribe(dead_letter=policy)
+    secured.change_policy(f"acl revoke {partner.name} consume --prefix {tenant.prefix}")
+    assert f"{partner.name} does not have the consume permission" in blocked()
+
+    workers.push(b"later")
+    workers.Nack(tokens=tokens(workers.pop()))
+    stays(lambda: not workers.poll() and dead.GetTopic().watermark == 0, 1.5)
+    workers.UpdateSubscription(options={"dead_letter": policy})
+    wait_until(lambda: not workers.poll() and workers.position() == 1)
+    assert (blocked(), payloads(dead.read(1))) == ("", [b"later"])
 
 
 def test_dead_letter_target_is_created_only_with_manage(tenant):

@@ -51,10 +51,11 @@ pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
     name: "slow clients are bounded",
     description: "Clients that do not read hold at most the response budget, and do not starve other clients.",
 };
-const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
+/// [`crate::revoked_owner`] checks the part about dead letters.
+pub(crate) const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
     id: "G5",
     name: "access follows the policy",
-    description: "Only granted calls have an effect, a revoke ends calls and streams, and no committed change is lost.",
+    description: "Only granted calls have an effect, a revoke ends calls, streams and copies, and no committed change is lost.",
 };
 /// Checked by [`crate::replaced_dispatcher`], because it needs a large backlog.
 pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {

@@ -22,8 +22,8 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! Three scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! and the messages of [`bit_rot`] must not be read.
+//! Four scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! [`revoked_owner`] must know when a revoke has reached every server, and the messages of [`bit_rot`] must not be read.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -47,6 +47,7 @@ pub mod raft;
 pub mod rare;
 pub mod replaced_dispatcher;
 pub mod report;
+pub mod revoked_owner;
 mod roles;
 pub mod run;
 pub mod services;

@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{Simulation, World, bit_rot, check, replaced_dispatcher, run, slow_clients};
+use trunkline_simulation::{
+    Simulation, World, bit_rot, check, replaced_dispatcher, revoked_owner, run, slow_clients,
+};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -51,6 +53,7 @@ enum Scenario {
     SlowClients,
     ReplacedDispatcher,
     BitRot,
+    RevokedOwner,
 }
 
 impl Scenario {
@@ -78,6 +81,7 @@ impl Scenario {
             | Mutant::ReleaseTimeUnchecked
             | Mutant::StaleRoundAccepted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
+            Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
@@ -104,6 +108,7 @@ impl Scenario {
             Self::Faults(profile) => Box::pin(run::explore_with(world, profile, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
+            Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }
