@@ -35,7 +35,7 @@ use trunkline_wire::internal::MessageAddress;
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
 
-use self::dedup_keys::DedupKeyAllocator;
+use self::dedup_keys::{DedupKeyAllocator, with_origin};
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::stores::append::{Push, PushOutcome};
@@ -118,6 +118,11 @@ impl DeadLetterPublisher {
         let copy = |id: MessageId| {
             let DeadLetterMessage { dedup_key, counts, ttl_expired, message } = &batch.messages[&id];
             (*dedup_key, batch.subscription.dead_letter(message.received(), *counts, *ttl_expired))
+        };
+        let cluster = self.peers.ctx().map().cluster;
+        let copy = |id: MessageId| {
+            let (key, body) = copy(id);
+            (key, with_origin(body, cluster, topic))
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });

@@ -139,6 +139,8 @@ pub(super) struct MessageLine {
 #[derive(Serialize, Deserialize)]
 struct Provenance {
     kind: String,
+    #[serde(default, with = "as_text")]
+    origin: u64,
     #[serde(with = "as_text")]
     topic_id: u64,
     consumer: String,
@@ -168,6 +170,7 @@ impl MessageLine {
             producer_sequence: producer_id.map(|_| message.producer_sequence.to_string()),
             provenance: received.provenance.map(|provenance| Provenance {
                 kind: provenance.kind().as_str_name().to_owned(),
+                origin: provenance.origin,
                 topic_id: provenance.topic_id,
                 consumer: provenance.consumer,
                 subscription_instance: provenance.subscription_instance,
@@ -222,6 +225,7 @@ impl Provenance {
         let kind = v1::ProvenanceKind::from_str_name(&self.kind);
         Ok(v1::Provenance {
             kind: kind.ok_or_else(|| format!("provenance.kind: {} is not known", self.kind))?.into(),
+            origin: self.origin,
             topic_id: self.topic_id,
             consumer: self.consumer,
             subscription_instance: self.subscription_instance,

@@ -97,6 +97,7 @@ impl FailedSubscription {
     fn provenance(&self, kind: ProvenanceKind, original_id: u64) -> Provenance {
         Provenance {
             kind: kind.into(),
+            origin: 0,
             topic_id: self.key.topic.0,
             consumer: self.key.consumer.as_str().to_owned(),
             subscription_instance: self.instance,

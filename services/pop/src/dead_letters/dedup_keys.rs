@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_api::v1;
 use trunkline_types::limits::PRODUCER_RANGES_MAX;
-use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{ClusterId, MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_wire::internal::RecordBody;
 
 /// The number of keys per producer ID. An allocated key may never be pushed, which leaves a gap. Even if
 /// every other key is skipped, the producer stays within its limit of sequence ranges.
@@ -13,11 +15,27 @@ const KEYS_PER_PRODUCER: u64 = 2 * PRODUCER_RANGES_MAX as u64;
 /// letter.
 const TOPICS_MAX: usize = 10_000;
 
-/// Returns the key of the redrive of message `id` in the dead letter topic `topic`. Every server computes the same key.
-pub(super) fn redrive_key(topic: TopicId, id: MessageId) -> ProducerSeq {
+/// Records in a dead letter that it is pushed to `topic`. Topic IDs repeat in other clusters, into which a restore can
+/// bring both the dead letter and the keys of its redrives.
+pub(super) fn with_origin(mut dead_letter: RecordBody, cluster: ClusterId, topic: TopicId) -> RecordBody {
+    dead_letter.provenance.get_or_insert_default().origin = cluster.0 ^ topic.0;
+    dead_letter
+}
+
+/// Returns the key of the redrive of a dead letter that was read from `topic`. Every server computes the same key, also
+/// after a restore of that topic. Only a message that a client has pushed has no origin.
+pub(super) fn redrive_key(topic: TopicId, dead_letter: &v1::DeadLetter) -> ProducerSeq {
+    let received = dead_letter.message.as_ref();
+    let origin =
+        received.and_then(|received| received.provenance.as_ref()).map(|provenance| provenance.origin);
+    let id = MessageId(received.map_or(0, |received| received.message_id));
+    key_in_origin(origin.filter(|origin| *origin != 0).unwrap_or(topic.0), id)
+}
+
+fn key_in_origin(origin: u64, id: MessageId) -> ProducerSeq {
     // Message IDs are below 2^49, so the block number leaves the first three bytes free for a fixed prefix.
     let prefix = u128::from(u32::from_be_bytes(*b"\0rdv")) << 104;
-    let producer = prefix | u128::from(id.0 / KEYS_PER_PRODUCER) << 64 | u128::from(topic.0);
+    let producer = prefix | u128::from(id.0 / KEYS_PER_PRODUCER) << 64 | u128::from(origin);
     ProducerSeq { producer: ProducerId(producer.to_be_bytes()), sequence: id.0 % KEYS_PER_PRODUCER + 1 }
 }
 
@@ -71,7 +89,7 @@ mod tests {
 
     #[test]
     fn redrive_keys_are_distinct_and_stable() {
-        let key = |topic, id| redrive_key(TopicId(topic), MessageId(id));
+        let key = |topic, id| key_in_origin(topic, MessageId(id));
         // A change of these values would let every dead letter be redriven again after an upgrade.
         let producer = ProducerId(*b"rdv\0\0\0\0\x01\0\0\0\0\0\0\0\x07");
         assert_eq!(key(7, 2_048), ProducerSeq { producer, sequence: 1 });
@@ -79,6 +97,20 @@ mod tests {
         for other in [key(7, 2_047), key(7, 4_096), key(8, 2_048), key(7, (1 << 48) + 2_048)] {
             assert_ne!(other.producer, producer);
         }
+    }
+
+    #[test]
+    fn redrive_key_survives_a_restore_and_differs_between_clusters() {
+        let pushed_to = |cluster, topic| {
+            let provenance =
+                with_origin(RecordBody::default(), ClusterId(cluster), TopicId(topic)).provenance;
+            let message = Some(v1::ReceivedMessage { message_id: 3, provenance, ..Default::default() });
+            v1::DeadLetter { message, ..Default::default() }
+        };
+        let key = redrive_key(TopicId(7), &pushed_to(100, 7));
+        assert_eq!(redrive_key(TopicId(8), &pushed_to(100, 7)), key, "restored as topic 8");
+        assert_ne!(redrive_key(TopicId(8), &pushed_to(100, 8)), key, "the ID was issued again");
+        assert_ne!(redrive_key(TopicId(7), &pushed_to(200, 7)), key, "another cluster");
     }
 
     #[test]

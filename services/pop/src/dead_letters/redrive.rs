@@ -203,7 +203,7 @@ impl RedriveHandler {
             let id = MessageId(received.message_id);
             let written_ms = received.push_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
             let Some(mut dead_letter) = subscription.parse(received) else { continue };
-            let key = redrive_key(topic, id);
+            let key = redrive_key(topic, &dead_letter);
             let found = match producers.entry(key.producer) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
@@ -239,7 +239,7 @@ impl RedriveHandler {
             self.access.charge_bytes(caller, usize::try_from(bytes).unwrap_or(usize::MAX));
             large = Some(MessageAddress { topic_id: source.0, message_id: id.0 });
         }
-        let copy = |id: MessageId| (redrive_key(source, id), subscription.redriven(&batch[&id]));
+        let copy = |id: MessageId| (redrive_key(source, &batch[&id]), subscription.redriven(&batch[&id]));
         let topic = subscription.key.topic;
         let push = Push { peers: &self.peers, topic, copy: &copy, large, deduplicate: true, deadline };
         let mut outcome = PushOutcome::new(batch.keys().copied().collect());
