@@ -116,10 +116,20 @@ impl Authorizer {
         permission: Permission,
         topic: &TopicName,
     ) -> PermissionDenied {
+        self.until_denied(caller, || self.check(caller, permission, topic)).await
+    }
+
+    /// Like [`Self::revoked`], for the admin permission.
+    pub async fn admin_revoked(&self, caller: &Caller) -> Status {
+        self.until_denied(caller, || self.check_admin(caller)).await
+    }
+
+    /// Runs `check` now and after each change of the policy, and returns its first error.
+    async fn until_denied<E>(&self, caller: &Caller, check: impl Fn() -> Result<(), E>) -> E {
         let mut map = self.map.clone();
         loop {
             map.mark_unchanged();
-            if let Err(denied) = self.check(caller, permission, topic) {
+            if let Err(denied) = check() {
                 return denied;
             }
             if caller.principal().is_none() || map.changed().await.is_err() {

@@ -194,6 +194,12 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.ledger.acks().lowest() - 1
     }
 
+    /// Returns the lowest ID that still needs a client. In ack mode IMMEDIATE, that can be a reserved message, which the
+    /// position has already passed.
+    pub fn oldest_unfinished(&self) -> MessageId {
+        self.messages.ledger.oldest_unfinished()
+    }
+
     /// Returns whether message `id` is acknowledged, which may not be committed yet.
     pub fn is_acknowledged(&self, id: MessageId) -> bool {
         self.messages.ledger.acks().is_acknowledged(id)

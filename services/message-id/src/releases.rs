@@ -75,11 +75,15 @@ impl ReleaseServer {
     }
 
     fn state(&self, member: &Member, log: TopicId) -> GetReleasesResponse {
-        let (releases, next_id) = member.read(|state| match state.topics().get(log) {
-            Some(log) => (log.releases.as_deref().map(Into::into), log.next_id.0),
-            None => (None, 1),
+        let (releases, next_id, topic_next_id) = member.read(|state| {
+            let topic_next_id = state.topics().get(log.base()).map_or(0, |topic| topic.next_id.0);
+            match state.topics().get(log) {
+                Some(log) => (log.releases.as_deref().map(Into::into), log.next_id.0, topic_next_id),
+                None => (None, 1, topic_next_id),
+            }
         });
         GetReleasesResponse {
+            topic_next_id,
             releases,
             next_id,
             commit_time_ms: self.clocks.agreed_ms(member.id()).max(member.view().commit_ms_min()),

@@ -23,28 +23,40 @@ use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Re
 
 use self::restore::Restorer;
 use self::save::Saver;
+use crate::calls::access::AccessControl;
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::positions::PositionClient;
+use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
 
 /// Serves the calls of `BackupService`.
 pub(crate) struct BackupServer {
+    access: Arc<AccessControl>,
     saver: Saver,
     restorer: Restorer,
 }
 
 impl BackupServer {
     pub(crate) fn new(
+        access: &Arc<AccessControl>,
         peers: &PeerSelector,
         topics: &Arc<TopicResolver>,
         positions: &Arc<PositionClient>,
         stores: &Arc<StoreClient>,
+        dispatch: &Arc<DispatchRouter>,
     ) -> Self {
         let (ctx, topics, positions, stores) =
             (peers.ctx().clone(), topics.clone(), positions.clone(), stores.clone());
         Self {
-            saver: Saver { ctx, topics: topics.clone(), positions: positions.clone(), stores },
+            access: access.clone(),
+            saver: Saver {
+                ctx,
+                topics: topics.clone(),
+                positions: positions.clone(),
+                stores,
+                dispatch: dispatch.clone(),
+            },
             restorer: Restorer { peers: peers.clone(), topics, positions },
         }
     }
@@ -132,7 +144,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, PopError> {
-        self.restorer.subscription(request, validate::deadline(&context)).await
+        self.restorer.subscription(&context.caller, request, validate::deadline(&context)).await
     }
 
     async fn restore_producers(
@@ -165,7 +177,12 @@ impl BackupService for BackupServer {
         requests: Receiver<v1::RestoreLargeMessageRequest>,
         responses: Responder<v1::RestoreLargeMessageResponse>,
     ) -> Result<(), PopError> {
-        let next_id = self.restorer.large_message(&context, requests).await?.0;
+        // The other calls are authorized one by one. This one lasts as long as its client takes to send the chunks.
+        let next_id = tokio::select! {
+            biased;
+            denied = self.access.admin_revoked(&context.caller) => return Err(denied),
+            next_id = self.restorer.large_message(&context, requests) => next_id?.0,
+        };
         let sent = responses.send(&v1::RestoreLargeMessageResponse { next_id }).await;
         sent.map_err(|_| PopError::ClientDisconnected)
     }

@@ -104,8 +104,8 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
-    let backup = BackupServer::new(&peers, &topics, &positions, &stores);
     let dispatch = DispatchRouter::new(context);
+    let backup = BackupServer::new(&access, &peers, &topics, &positions, &stores, &dispatch);
     let starts = StartResolver::new(stores.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),

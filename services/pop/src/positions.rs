@@ -117,6 +117,8 @@ pub(crate) struct ListFilter<'a> {
     pub(crate) prefix: &'a str,
     pub(crate) topic: &'a str,
     pub(crate) consumer: &'a str,
+    /// Makes the read linearizable.
+    pub(crate) confirmed: bool,
 }
 
 /// Subscriptions of one position group.
@@ -429,6 +431,7 @@ impl PositionClient {
                 after_topic,
                 after_consumer,
                 min_index: self.changes.listing_index(group),
+                confirmed: filter.confirmed,
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;

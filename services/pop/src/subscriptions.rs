@@ -368,8 +368,13 @@ impl SubscriptionHandler {
             // Request one more, to find out whether there is another page.
             if !is_on_earlier_page && all.len() <= size {
                 all.extend(
-                    self.list_groups(ListFilter { prefix, topic, consumer }, &after, size + 1, deadline)
-                        .await?,
+                    self.list_groups(
+                        ListFilter { prefix, topic, consumer, confirmed: false },
+                        &after,
+                        size + 1,
+                        deadline,
+                    )
+                    .await?,
                 );
             }
         }

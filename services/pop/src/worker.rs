@@ -218,6 +218,7 @@ impl Worker {
         let summary = self.dispatcher.ack_summary();
         DispatchStatus {
             position: self.dispatcher.position().0,
+            oldest_unfinished: self.dispatcher.oldest_unfinished().0,
             outstanding: self.dispatcher.outstanding() as u64,
             instance: self.subscription.epoch.instance,
             generation: self.subscription.epoch.generation,

@@ -265,10 +265,13 @@ impl PositionService for PositionServer {
         context: CallContext,
         request: PositionListRequest,
     ) -> Result<PositionListResponse, PositionError> {
-        self.admit(&context, request.envelope.as_ref())?;
+        let until = self.admit(&context, request.envelope.as_ref())?;
         let id = GroupId::from_u32(request.group).ok_or(Malformed("group"))?;
         let member = self.groups.get(id)?;
         member.catch_up(request.min_index).await?;
+        if request.confirmed {
+            member.group.confirm(until).await?;
+        }
         let stale = !member.group.is_current();
         let topic = if request.topic.is_empty() { None } else { Some(convert::topic(request.topic)?) };
         let consumer =

@@ -20,11 +20,11 @@ use trunkline_wire::internal::order_service::{
     LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    GetReleasesRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    TopicDescription, TopicQuery,
+    GetReleasesRequest, GetReleasesResponse, OrderBeginRestoreRequest, OrderCreateTopicRequest,
+    OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
+    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
+    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, TopicDescription, TopicQuery,
 };
 
 use super::describe;
@@ -183,10 +183,28 @@ impl TopicClient {
     /// # Errors
     /// See [`TopicClient`].
     pub async fn releases(&self, topic: TopicId, deadline: Instant) -> Result<(Releases, MessageId), Status> {
+        let found = self.get_releases(topic, deadline).await?;
+        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
+    }
+
+    /// Like [`Self::releases`], but returns the next ID of the topic itself, from the same state as the releases. That
+    /// ID is 0 if the topic is deleted.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn releases_and_next_id(
+        &self,
+        topic: TopicId,
+        deadline: Instant,
+    ) -> Result<(Releases, MessageId), Status> {
+        let found = self.get_releases(topic, deadline).await?;
+        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.topic_next_id)))
+    }
+
+    async fn get_releases(&self, topic: TopicId, deadline: Instant) -> Result<GetReleasesResponse, Status> {
         let (envelope, topic_id) = (Some(self.ctx().envelope()), topic.delay_log().0);
         let request = GetReleasesRequest { envelope, topic_id, confirmed: true };
-        let found = self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await?;
-        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
+        self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await
     }
 
     /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.

@@ -15,19 +15,23 @@ use trunkline_api::{Message as _, status, v1};
 use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_rpc::{CallContext, Receiver};
+use trunkline_rpc::{CallContext, Caller, Receiver};
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
-    BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_IDLE_MAX,
+    ACKNOWLEDGED_RANGES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES,
+    PAYLOAD_IDLE_MAX,
 };
-use trunkline_types::{Checksum, MessageId, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::{Checksum, IntervalSet, MessageId, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::internal::{ChunkedPayload, RecordBody};
 
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::{NewSubscription, PositionClient};
+use crate::positions::ownership::dead_letter_owner_name;
+use crate::positions::{
+    CommitData, CommitResult, NewSubscription, OwnerEpoch, PositionClient, SubscriptionKey,
+};
 use crate::stores::append::Push;
 
 /// Handler of the calls that restore a topic.
@@ -65,13 +69,16 @@ impl Restorer {
 
     pub(super) async fn subscription(
         &self,
+        caller: &Caller,
         request: v1::RestoreSubscriptionRequest,
         deadline: Instant,
     ) -> Result<v1::RestoreSubscriptionResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
         let saved = request.subscription.unwrap_or_default();
         let (consumer, options) = (validate::consumer(&saved.consumer)?, validate::options(saved.options)?);
-        let owner = saved.dead_letter_owner;
+        // Without an owner, the dead letters would be copied whatever the access policy says.
+        let owner = Some(saved.dead_letter_owner).filter(|owner| !owner.is_empty());
+        let owner = owner.unwrap_or_else(|| dead_letter_owner_name(caller).to_owned());
         if !owner.is_empty() && owner.parse::<PrincipalName>().is_err() {
             return Err(invalid("subscription.dead_letter_owner", "must be empty or a principal's name"));
         }
@@ -82,15 +89,42 @@ impl Restorer {
             let problem = format!("is {}, must be at most the last restored ID, {last_id}", saved.position);
             return Err(invalid("subscription.position", problem));
         }
+        let acknowledged = acknowledged_ids(&saved.acknowledged, saved.position, last_id)?;
+        let key = validate::key(found.id, &consumer);
         let new = NewSubscription {
-            key: validate::key(found.id, &consumer),
+            key: key.clone(),
             topic: found.name,
             options: options.into(),
             dead_letter_owner: owner,
             start_id: MessageId(saved.position + 1),
         };
         let (stored, _) = self.positions.create(new, deadline).await?;
+        if !acknowledged.is_empty() {
+            self.acknowledge(&key, stored.instance, acknowledged).await?;
+        }
         Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
+    }
+
+    /// Commits the saved acknowledgements of a new subscription, as a dispatcher would.
+    async fn acknowledge(
+        &self,
+        key: &SubscriptionKey,
+        instance: u64,
+        acknowledged: IntervalSet,
+    ) -> Result<(), PopError> {
+        // This epoch ends with the first acquisition or seek, so a late retry cannot affect a subscription in use.
+        let epoch = OwnerEpoch { instance, generation: 0, token: 0 };
+        let progress = CommitData {
+            acknowledged,
+            counts: BTreeMap::new(),
+            released: IntervalSet::new(),
+            dead_letter_keys: BTreeMap::new(),
+        };
+        match self.positions.commit(key, epoch, &progress).await {
+            CommitResult::Committed { .. } => Ok(()),
+            CommitResult::Rejected(_) => Err(PopError::Contended),
+            CommitResult::Failed(error) => Err(error.into()),
+        }
     }
 
     pub(super) async fn producers(
@@ -267,6 +301,24 @@ impl Restorer {
         }
         Ok(self.topics.client().releases(found.id, deadline).await?.1)
     }
+}
+
+/// Validates the acknowledgements that a saved subscription has above its `position`.
+fn acknowledged_ids(
+    ranges: &[v1::AcknowledgedRange],
+    position: u64,
+    last_id: u64,
+) -> Result<IntervalSet, PopError> {
+    let field = "subscription.acknowledged";
+    validate::at_most(field, ranges.len(), ACKNOWLEDGED_RANGES_MAX, "ranges")?;
+    let is_valid = |range: &v1::AcknowledgedRange| {
+        position < range.from && range.from < range.to && range.to - 1 <= last_id
+    };
+    if !ranges.iter().all(is_valid) {
+        let problem = format!("must have non-empty ranges of the IDs {} to {last_id}", position + 1);
+        return Err(invalid(field, problem));
+    }
+    Ok(ranges.iter().map(|range| range.from..range.to).collect())
 }
 
 /// Returns the topic's restore, unless there is none or it is complete.

@@ -1,29 +1,40 @@
 //! The calls that read a topic for a backup.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_api::v1;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
-use trunkline_types::limits::{PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
-use trunkline_types::releases::DueKey;
+use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::releases::{Cutoff, DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
+use trunkline_wire::internal::StoredSubscription;
 
 use super::record;
 use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::{ListFilter, PositionClient, position};
+use crate::positions::{ListFilter, PositionClient, SubscriptionKey, position};
+use crate::routing::DispatchRouter;
 use crate::stores::{ReadBatch, ReadRange, StoreClient};
+use crate::worker::diagnosis::{DescribeQuery, Described};
 
 /// How long a read waits for a message that has an ID but has not reached the store.
 const READ_WAIT: Duration = Duration::from_secs(1);
+/// How long the dispatcher of a subscription may take to report its reserved messages.
+const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum number of subscriptions on a page. Each needs a linearizable read of its own.
+const PAGE_SUBSCRIPTIONS_MAX: usize = 100;
+/// The number of subscriptions that one call reads concurrently.
+const CONCURRENT_SUBSCRIPTIONS: usize = 16;
 
 /// Handler of the calls that read a topic for a backup.
 pub(super) struct Saver {
@@ -31,6 +42,7 @@ pub(super) struct Saver {
     pub(super) topics: Arc<TopicResolver>,
     pub(super) positions: Arc<PositionClient>,
     pub(super) stores: Arc<StoreClient>,
+    pub(super) dispatch: Arc<DispatchRouter>,
 }
 
 impl Saver {
@@ -45,7 +57,7 @@ impl Saver {
             validate::consumer(&request.page_token).map_err(|_| invalid_page_token())?;
         }
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        let filter = ListFilter { topic: found.name.as_str(), ..ListFilter::default() };
+        let filter = ListFilter { topic: found.name.as_str(), confirmed: true, ..ListFilter::default() };
         let after = match request.page_token.as_str() {
             "" => Default::default(),
             token => (found.name.as_str().to_owned(), token.to_owned()),
@@ -54,29 +66,74 @@ impl Saver {
         let listings = (0..self.ctx.map().position_groups).map(|group| {
             self.positions.list(GroupId::position(group), filter, after.clone(), usize::MAX, deadline)
         });
-        let listings = try_join_all(listings).await?;
-        if listings.iter().any(|listing| listing.is_stale) {
-            return Err(PopError::Stale("subscriptions"));
-        }
-        let mut subscriptions: Vec<_> = listings
+        let mut consumers: Vec<String> = try_join_all(listings)
+            .await?
             .into_iter()
             .flat_map(|listing| listing.subscriptions)
             .filter(|stored| stored.topic_id == found.id.0)
-            .map(|stored| v1::SavedSubscription {
-                position: position(&stored),
-                consumer: stored.consumer,
-                options: stored.options.map(StoredOptions::into_known),
-                instance: stored.instance,
-                dead_letter_owner: stored.dead_letter_owner,
-            })
+            .map(|stored| stored.consumer)
             .collect();
-        subscriptions.sort_by(|a, b| a.consumer.cmp(&b.consumer));
-        let mut next_page_token = String::new();
-        if subscriptions.len() > PAGE_SIZE_MAX {
-            subscriptions.truncate(PAGE_SIZE_MAX);
-            next_page_token.clone_from(&subscriptions[PAGE_SIZE_MAX - 1].consumer);
+        consumers.sort();
+
+        let (topic, mut page, mut bytes) = (found.id, v1::ListSavedSubscriptionsResponse::default(), 0);
+        let reads = stream::iter(consumers).map(|consumer| self.subscription(topic, consumer, deadline));
+        let mut reads = pin!(reads.buffered(CONCURRENT_SUBSCRIPTIONS));
+        while let Some(read) = reads.try_next().await? {
+            let Some(saved) = read else { continue };
+            bytes += saved.encoded_len();
+            if bytes >= PAGE_BYTES_MAX || page.subscriptions.len() + 1 == PAGE_SUBSCRIPTIONS_MAX {
+                page.next_page_token.clone_from(&saved.consumer);
+            }
+            page.subscriptions.push(saved);
+            if !page.next_page_token.is_empty() {
+                break;
+            }
         }
-        Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
+        Ok(page)
+    }
+
+    /// Returns the whole state of a subscription, which a listing omits, or `None` if it has been deleted.
+    async fn subscription(
+        &self,
+        topic: TopicId,
+        consumer: String,
+        deadline: Instant,
+    ) -> Result<Option<v1::SavedSubscription>, PopError> {
+        let key = validate::key(topic, &validate::consumer(&consumer)?);
+        let Some(stored) = self.positions.find_confirmed(&key, deadline).await? else { return Ok(None) };
+        let end = self.first_reserved(&key, &stored, deadline).await.unwrap_or(u64::MAX);
+        let position = position(&stored).min(end.saturating_sub(1));
+        let ranges = stored.acknowledged.iter().filter(|range| position < range.from && range.from < end);
+        Ok(Some(v1::SavedSubscription {
+            position,
+            acknowledged: ranges
+                .map(|range| v1::AcknowledgedRange { from: range.from, to: range.to.min(end) })
+                .collect(),
+            consumer: stored.consumer,
+            options: stored.options.map(StoredOptions::into_known),
+            instance: stored.instance,
+            dead_letter_owner: stored.dead_letter_owner,
+        }))
+    }
+
+    /// In ack mode IMMEDIATE, returns the ID from which the committed acknowledgements may be reservations of messages
+    /// that no client has received. Returns `None` if no dispatcher responds, because its reservations end with it.
+    async fn first_reserved(
+        &self,
+        key: &SubscriptionKey,
+        stored: &StoredSubscription,
+        deadline: Instant,
+    ) -> Option<u64> {
+        if stored.options.as_ref()?.ack_mode() != v1::AckMode::Immediate {
+            return None;
+        }
+        let query = DescribeQuery { watermark: MessageId(0), with_clients: false };
+        let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
+        let Described::Running(status) = self.dispatch.describe(key, stored, query, until).await else {
+            return None;
+        };
+        let is_same = (status.instance, status.generation) == (stored.instance, stored.generation);
+        is_same.then_some(status.oldest_unfinished)
     }
 
     /// Returns a page of producers. The page token is the ordering group's number of the previous page's last producer.
@@ -103,11 +160,21 @@ impl Saver {
     ) -> Result<v1::GetTopicRangeResponse, PopError> {
         let reference = request.topic.unwrap_or_default();
         let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
+        let (mut next_id, mut released) = (found.next_id, None);
+        if request.with_released {
+            let (releases, current_next_id) =
+                self.topics.client().releases_and_next_id(found.id, deadline).await?;
+            if current_next_id < next_id {
+                return Err(PopError::NoTopic(found.name));
+            }
+            (next_id, released) = (current_next_id, Some(released_messages(&releases)));
+        }
         Ok(v1::GetTopicRangeResponse {
             topic: Some(found.topic),
             first_id: found.earliest_id.0,
-            last_id: found.next_id.0.saturating_sub(1),
+            last_id: next_id.0.saturating_sub(1),
             cluster_id: self.ctx.envelope().cluster,
+            released,
         })
     }
 
@@ -212,6 +279,18 @@ impl Saver {
             saved.commit_time = Some(timestamp::from_ms(row.commit_time_ms.max(1)));
         }
         Ok(())
+    }
+}
+
+fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
+    let cutoff = |&Cutoff { end, last }: &Cutoff| v1::ReleasedCutoff {
+        end: end.0,
+        last_due_ms: last.due_ms,
+        last_position: last.id.0,
+    };
+    v1::ReleasedMessages {
+        cutoffs: releases.cutoffs.iter().map(cutoff).collect(),
+        pending: releases.pending.iter().map(|id| id.0).collect(),
     }
 }
 

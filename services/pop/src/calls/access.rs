@@ -50,6 +50,11 @@ impl AccessControl {
         Ok(self.authorizer.check_admin(caller)?)
     }
 
+    /// Waits until `caller` does not have the admin permission.
+    pub(crate) async fn admin_revoked(&self, caller: &Caller) -> PopError {
+        self.authorizer.admin_revoked(caller).await.into()
+    }
+
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
     pub(crate) async fn while_consuming<T>(
         &self,

@@ -223,7 +223,8 @@ impl Clients {
     /// Returns a topic and its IDs. The read is linearizable.
     pub(super) async fn range(&self, topic: &str) -> Result<v1::GetTopicRangeResponse, Status> {
         let topic = Some(v1::TopicReference { name: topic.to_owned(), topic_id: 0 });
-        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic }).await
+        self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: false })
+            .await
     }
 
     /// Returns the messages of a topic, at least up to its current last ID, as `client` reads them.

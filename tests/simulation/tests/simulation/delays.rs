@@ -291,9 +291,11 @@ fn waiting_messages_are_saved_and_restored() {
 
         let topic = Some(v1::TopicReference { name: TOPIC.to_owned(), topic_id: 0 });
         let range = client
-            .call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic })
+            .call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: true })
             .await
             .expect("a range");
+        let released = range.released.expect("it was requested");
+        assert_eq!((range.last_id, released.cutoffs.len(), released.pending.len()), (1, 1, 0));
         let source = range.topic.expect("a topic");
         let reference = |topic: &v1::Topic| {
             Some(v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id })
