@@ -8,7 +8,7 @@ use trunkline_wire::internal::{
     self, AccessGrant, GrantRequest, ListGrantsRequest, RevokeRequest, access_service,
 };
 
-use crate::admin::call;
+use crate::admin::{call, read};
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -143,7 +143,8 @@ async fn list(
     context: &mut Context,
 ) -> Result<(), Failure> {
     let request = ListGrantsRequest { principal: principal.map(String::from).unwrap_or_default() };
-    let response = call(context, connection, access_service::LIST_GRANTS, &request).await?;
+    let response =
+        read(context, connection, access_service::LIST_GRANTS, &request, |listed| !listed.stale).await?;
     note_stale(context, response.stale);
     let mut table = output::table(&["principal", "permission", "topic prefix"], &[]);
     for AccessGrant { principal, permission, prefix } in &response.grants {

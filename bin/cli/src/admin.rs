@@ -5,10 +5,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
+use trunkline_api::retry::{ErrorClass, classify};
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status};
+use trunkline_health::reaches_quorum;
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
-use trunkline_wire::internal::{CutRequest, HealRequest, StartNodeRequest, StopNodeRequest, admin_service};
+use trunkline_wire::internal::{
+    CutRequest, HealRequest, StartNodeRequest, StatusRequest, StatusResponse, StopNodeRequest, admin_service,
+};
 
 use crate::args::AdminConnection;
 use crate::context::Context;
@@ -29,7 +33,7 @@ pub(crate) const STOP_EXAMPLES: &str = "Examples:
 pub(crate) const ADMIN_SETTING: &str = "--admin or TRUNKLINE_ADMIN";
 
 /// Timeout of a call to one admin address, after which the next address is tried.
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The arguments of a command that acts on one datacenter.
 #[derive(Clone, Debug, clap::Args)]
@@ -99,6 +103,49 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
         .await
 }
 
+/// Like [`call`], for a method that also responds in a datacenter that is cut off. See [`call_each`] for `is_current`.
+pub(crate) async fn read<Q: Message, A: Message + Default>(
+    context: &Context,
+    connection: &AdminConnection,
+    method: Unary<Q, A>,
+    request: &Q,
+    is_current: fn(&A) -> bool,
+) -> Result<A, Failure> {
+    let (network, addresses) = (context.network_for(&connection.credentials)?, connection.addresses()?);
+    let result = call_each(&network, &addresses, method, request, CALL_TIMEOUT, is_current).await;
+    result.map(|(_, response)| response).map_err(|error| Failure::from_status(&error, ADMIN_SETTING))
+}
+
+/// Returns the status of the cluster from the first address that reaches a quorum, or else from the first that responds.
+pub(crate) async fn status(
+    context: &Context,
+    connection: &AdminConnection,
+) -> Result<StatusResponse, Failure> {
+    read(context, connection, admin_service::STATUS, &StatusRequest {}, reaches_quorum).await
+}
+
+/// Like [`call`], for a method that the called node passes on to the other nodes.
+pub(crate) async fn broadcast<Q: Message, A: Message + Default>(
+    context: &Context,
+    connection: &AdminConnection,
+    method: Unary<Q, A>,
+    request: &Q,
+) -> Result<A, Failure> {
+    let network = context.network_for(&connection.credentials)?;
+    call_first(&network, &quorum_first(&network, connection.addresses()?).await, method, request).await
+}
+
+/// Rotates `addresses` so that they start with a node that reaches a quorum, if there is one.
+pub(crate) async fn quorum_first(network: &Network, mut addresses: Vec<String>) -> Vec<String> {
+    if addresses.len() > 1 {
+        let (method, request) = (admin_service::STATUS, StatusRequest {});
+        let found = call_each(network, &addresses, method, &request, CALL_TIMEOUT, reaches_quorum).await;
+        // The caller's own call reports an error.
+        addresses.rotate_left(found.map_or(0, |(index, _)| index));
+    }
+    addresses
+}
+
 /// Calls the admin RPC `method` on each address in turn, and returns the response of the first node that is
 /// reachable.
 ///
@@ -110,42 +157,45 @@ pub async fn call_first<Q: Message, A: Message + Default>(
     method: Unary<Q, A>,
     request: &Q,
 ) -> Result<A, Failure> {
-    let result = call_any(network, addresses, method, request).await;
-    result.map_err(|error| Failure::from_status(&error, ADMIN_SETTING))
+    let result = call_each(network, addresses, method, request, CALL_TIMEOUT, |_| true).await;
+    result.map(|(_, response)| response).map_err(|error| Failure::from_status(&error, ADMIN_SETTING))
 }
 
-/// Like [`call_first`], for a caller that needs the status.
-pub(crate) async fn call_any<Q: Message, A: Message + Default>(
-    network: &Network,
-    addresses: &[String],
-    method: Unary<Q, A>,
-    request: &Q,
-) -> Result<A, Status> {
-    call_any_within(network, addresses, method, request, CALL_TIMEOUT).await
-}
-
-/// Like [`call_any`], with the given timeout for each address.
-pub(crate) async fn call_any_within<Q: Message, A: Message + Default>(
+/// Calls each address in turn, for up to `timeout`, until one returns a final error or a response that `is_current`.
+/// If none does, the first other response is the result. Also returns the index of the address that has responded.
+pub(crate) async fn call_each<Q: Message, A: Message + Default>(
     network: &Network,
     addresses: &[String],
     method: Unary<Q, A>,
     request: &Q,
     timeout: Duration,
-) -> Result<A, Status> {
+    is_current: fn(&A) -> bool,
+) -> Result<(usize, A), Status> {
     let mut last_error =
         Status::invalid_argument("no admin address is given; use --admin or TRUNKLINE_ADMIN");
-    for address in addresses {
+    let mut outdated = None;
+    for (index, address) in addresses.iter().enumerate() {
         let peer = Peer::new(address.trim(), TrafficClass::Calls);
         let options = CallOptions::until(Instant::now() + timeout);
         match network.call(&peer, method, request, options).await {
-            Err(error) if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) => {
+            Ok(response) if is_current(&response) => return Ok((index, response)),
+            Ok(response) => outdated = outdated.or(Some((index, response))),
+            Err(error) if is_local_fault(&error) => {
                 // A node that has responded explains more than an address at which nothing listens.
                 if !is_connect_failure(&error) || last_error.code() == Code::InvalidArgument {
                     last_error = error;
                 }
             }
-            result => return result,
+            Err(error) => return outdated.ok_or(error),
         }
     }
-    Err(last_error)
+    outdated.ok_or(last_error)
+}
+
+/// Returns whether a call that has failed with `error` can succeed at another address.
+pub(crate) fn is_local_fault(error: &Status) -> bool {
+    matches!(
+        classify(error),
+        ErrorClass::Unreachable | ErrorClass::NoResponse | ErrorClass::Draining | ErrorClass::Unavailable
+    )
 }

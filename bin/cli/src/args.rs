@@ -154,7 +154,7 @@ impl AdminConnection {
 /// The `--admin` flag, which lists the addresses of the nodes' admin listeners that a command calls.
 #[derive(Clone, Debug, Args)]
 pub struct Admin {
-    /// Admin addresses, tried in order [default: those of `trunkline dev`]
+    /// Admin addresses, tried in order. One that is cut off is used only if no other responds [default: those of `trunkline dev`]
     #[arg(long, env = "TRUNKLINE_ADMIN", value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address)]
     admin: Vec<String>,
 }

@@ -8,7 +8,9 @@ use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
 use serde_json::json;
-use trunkline_backup::{Error, Location, Progress, PruneOptions, RestoreOptions, RestoredTopic, Stage};
+use trunkline_backup::{
+    Error, Gap, Location, Progress, PruneOptions, RestoreOptions, RestoreReport, RestoredTopic, Stage,
+};
 use trunkline_types::ByteSize;
 
 use crate::args::{Admin, Connection, duration, size};
@@ -35,7 +37,7 @@ pub enum Command {
         #[command(flatten)]
         source: Source,
     },
-    /// Read a whole backup, and fail if any part is damaged or missing
+    /// Read a whole backup, and fail if it is damaged or incomplete
     #[command(after_help = "Examples:
   trunkline backup verify --from s3://example-backups/trunkline
   trunkline backup verify --from /mnt/backups --all")]
@@ -56,7 +58,7 @@ pub enum Command {
   # one topic, next to the existing one
   trunkline backup restore --from /mnt/backups --topic orders --as orders-old
 
-Messages keep their IDs and timestamps, but each topic gets a new topic ID.")]
+Messages keep their IDs and timestamps, but each topic gets a new topic ID. If the backup is incomplete, the command restores what it has, and exits with 1.")]
     Restore(RestoreArgs),
     /// Delete old backups, and the data that only they need
     #[command(after_help = "Examples:
@@ -82,7 +84,7 @@ pub struct RestoreArgs {
     /// The location: a directory, or a URL that starts with s3://, gs:// or az://
     #[arg(long, value_name = "URL")]
     from: String,
-    /// The backup's number [default: the newest; with --topic, the newest that has the topic]
+    /// The backup's number [default: the newest; with --topic, the newest that has the topic, unless several topics had that name]
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
     /// Restore only this topic with its subscriptions, and no grants or quotas
@@ -94,6 +96,9 @@ pub struct RestoreArgs {
     /// Do not restore grants and quotas
     #[arg(long)]
     no_acls: bool,
+    /// Restore all grants and quotas, even those that were revoked or changed after the backup
+    #[arg(long, conflicts_with_all = ["no_acls", "topic"])]
+    force_acls: bool,
     /// Maximum bytes per second, such as 50MB [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<ByteSize>,
@@ -111,7 +116,7 @@ pub struct RestoreArgs {
 /// The arguments of `trunkline backup prune`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PruneArgs {
-    /// Retain this many of the newest backups
+    /// Retain this many of the newest backups, and at least as many complete ones
     #[arg(long, value_name = "N", value_parser = keep)]
     keep: usize,
     /// Also retain all backups that are younger than this, such as 30d
@@ -181,6 +186,17 @@ fn progress(context: &Context) -> impl Fn(Progress) + use<> {
     }
 }
 
+fn state(missing: &[Gap]) -> &'static str {
+    if missing.is_empty() { "complete" } else { "incomplete" }
+}
+
+/// Prints what the backup `number` lacks to standard error.
+fn note_gaps(context: &mut Context, number: u64, missing: &[Gap]) {
+    for gap in missing {
+        context.note(&format!("backup {number} is incomplete: {gap}"));
+    }
+}
+
 async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
     let backups = trunkline_backup::list(&Location::open(&source.from)?).await?;
     // An object store has no directories, so a mistyped URL looks like an empty location.
@@ -188,7 +204,7 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
         return Err(Error::NoBackup.into());
     }
     let mut table =
-        output::table(&["backup", "started", "topics", "messages", "size", "new"], &[0, 2, 3, 4, 5]);
+        output::table(&["backup", "started", "topics", "messages", "size", "new", "state"], &[0, 2, 3, 4, 5]);
     for backup in &backups {
         if source.json {
             output::json(context, backup)?;
@@ -200,6 +216,7 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
             backup.messages.to_string(),
             ByteSize(backup.bytes).to_string(),
             ByteSize(backup.new_bytes).to_string(),
+            state(&backup.missing).to_owned(),
         ]);
     }
     if !source.json {
@@ -210,7 +227,10 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
 
 async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
     let mut table = output::table(&["topic", "id", "first message", "last message"], &[1, 2, 3]);
-    for topic in trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await? {
+    let (summary, topics) =
+        trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await?;
+    note_gaps(context, backup, &summary.missing);
+    for topic in topics {
         let (name, topic_id, first_id, last_id) = (topic.name, topic.topic_id, topic.first_id, topic.last_id);
         if source.json {
             let line =
@@ -240,11 +260,12 @@ async fn verify(
     if selected.is_empty() {
         return Err(Error::NoBackup.into());
     }
-    let (mut is_damaged, mut printed) = (false, Ok(()));
+    let (mut is_damaged, mut is_incomplete, mut printed) = (false, false, Ok(()));
     for backup in selected {
         let report = trunkline_backup::verify(&location, backup, &progress(context)).await?;
         let (backup, topics, messages, bytes) = (report.backup, report.topics, report.messages, report.bytes);
         is_damaged |= !report.damaged.is_empty();
+        is_incomplete |= !report.missing.is_empty();
         let result = if source.json {
             let line = json!({
                 "backup": backup,
@@ -252,12 +273,15 @@ async fn verify(
                 "messages": messages,
                 "bytes": bytes,
                 "damaged": report.damaged,
+                "missing": report.missing,
             });
             output::json(context, &line)
-        } else if report.damaged.is_empty() {
+        } else if report.damaged.is_empty() && report.missing.is_empty() {
             writeln!(context.stdout, "backup {backup} is intact: {}", contents(topics, messages, bytes))
         } else {
-            report.damaged.iter().try_for_each(|damage| writeln!(context.stdout, "backup {backup}: {damage}"))
+            let damaged = report.damaged.iter().map(|damage| format!("backup {backup}: {damage}"));
+            let missing = report.missing.iter().map(|gap| format!("backup {backup} is incomplete: {gap}"));
+            damaged.chain(missing).try_for_each(|line| writeln!(context.stdout, "{line}"))
         };
         printed = printed.and(result);
     }
@@ -265,6 +289,10 @@ async fn verify(
     if is_damaged {
         let next_step = "take a new one with `trunkline backup create --full`";
         return Err(Failure::Failed(format!("a backup is damaged; {next_step}")));
+    }
+    if is_incomplete {
+        let problem = "a backup is incomplete; take a new one with `trunkline backup create`";
+        return Err(Failure::Failed(problem.to_owned()));
     }
     Ok(printed?)
 }
@@ -275,27 +303,91 @@ fn contents(topics: u64, messages: u64, bytes: u64) -> String {
 }
 
 async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure> {
-    let RestoreArgs { from, backup, topic, rename, no_acls, rate, dry_run, confirm, admin, connection } =
-        args;
-    let cluster = RemoteCluster::with_admin(context, &connection, &admin)?;
-    let location = Location::open(&from)?;
-    if topic.is_none() && !no_acls && !dry_run {
-        let consequences = "This restores all topics of the backup. It also adds the backup's grants, including \
-                            those that were revoked later, and overwrites quotas. To avoid that, use --no-acls.";
-        confirm.ask(context, consequences)?;
+    let cluster = RemoteCluster::with_admin(context, &args.connection, &args.admin)?;
+    let location = Location::open(&args.from)?;
+    if args.topic.is_none() && !args.no_acls && !args.dry_run {
+        let consequences = "This restores all topics of the backup. It can also add grants that were revoked after the \
+                            backup, and overwrite quotas. To avoid that, use --no-acls.";
+        args.confirm.ask(context, consequences)?;
     }
-    let options = RestoreOptions { backup, topic, rename, skip_policy: no_acls, rate, dry_run };
+    let options = RestoreOptions {
+        backup: args.backup,
+        topic: args.topic,
+        rename: args.rename,
+        skip_policy: args.no_acls,
+        force_policy: args.force_acls,
+        rate: args.rate,
+        dry_run: args.dry_run,
+    };
     let report = trunkline_backup::restore(&cluster, &location, &options, &progress(context)).await?;
-    for topic in &report.topics {
-        print_restored(context, connection.json, Some(report.backup), topic)?;
+    let printed = print_restore(context, args.connection.json, args.dry_run, &report);
+    note_omissions(context, &report);
+    // Next to the original topic, its global names are expected to be taken.
+    let is_skipping =
+        options.rename.is_none() && report.topics.iter().any(|topic| !topic.skipped_consumers.is_empty());
+    if is_skipping || !report.missing.is_empty() {
+        return Err(Failure::Failed(
+            "the restore is incomplete; the lines above name what is missing".to_owned(),
+        ));
     }
-    if !connection.json {
+    Ok(printed?)
+}
+
+fn print_restore(
+    context: &mut Context,
+    json: bool,
+    dry_run: bool,
+    report: &RestoreReport,
+) -> std::io::Result<()> {
+    for topic in &report.topics {
+        print_restored(context, json, Some(report.backup), topic)?;
+    }
+    let changed: Vec<_> = report.topics.iter().filter(|topic| !topic.already_restored).collect();
+    if !json {
         let verb = if dry_run { "would restore" } else { "restored" };
-        let topics = count(report.topics.len() as u64, "topic");
         let policy = if report.policy { ", the grants and the quotas" } else { "" };
+        let topics = count(changed.len() as u64, "topic");
         writeln!(context.stdout, "{verb} {topics}{policy} from backup {}", report.backup)?;
     }
-    Ok(())
+    let started = humantime::format_rfc3339_seconds(report.started);
+    let mut warnings = Vec::new();
+    if changed.iter().any(|topic| topic.subscriptions > 0) {
+        warnings.push(format!("messages that were acknowledged after {started} may be delivered again"));
+    }
+    if report.policy {
+        warnings.push(format!("repeat the revocations that were made after {started}"));
+    }
+    for warning in warnings {
+        // With --json, standard output has one object per topic and nothing else.
+        if json { context.note(&warning) } else { writeln!(context.stdout, "{warning}")? }
+    }
+    context.stdout.flush()
+}
+
+/// Prints everything that a restore has left out to standard error.
+fn note_omissions(context: &mut Context, report: &RestoreReport) {
+    let number = report.backup;
+    for RestoredTopic { name, skipped_consumers, .. } in &report.topics {
+        for consumer in skipped_consumers {
+            context.note(&format!(
+                "{name}: skipped the subscription {consumer}, because another topic has that global name"
+            ));
+        }
+    }
+    for topic in &report.absent_dead_letter_topics {
+        context.note(&format!(
+            "warning: messages that had failed are not delivered again, and the cluster lacks their dead letters; \
+             restore those with --backup {number} --topic {topic}"
+        ));
+    }
+    if !report.withheld.is_empty() {
+        context.note(&format!(
+            "warning: not restored, because they were revoked or changed after the backup: {}; add --force-acls to \
+             restore them",
+            report.withheld.join(", ")
+        ));
+    }
+    note_gaps(context, number, &report.missing);
 }
 
 /// Prints a restored or imported topic. Its topic ID is 0 in a dry run.
@@ -314,12 +406,8 @@ fn print_restored(
         subscriptions,
         has_delayed,
         skipped_consumers,
+        already_restored,
     } = topic;
-    for consumer in skipped_consumers {
-        context.note(&format!(
-            "{name}: skipped the subscription {consumer}, because another topic has that global name"
-        ));
-    }
     let topic_id = Some(*topic_id).filter(|&id| id > 0);
     if json {
         let line = json!({
@@ -330,8 +418,17 @@ fn print_restored(
             "first_id": first_id,
             "last_id": last_id,
             "subscriptions": subscriptions,
+            "skipped_consumers": skipped_consumers,
+            "already_restored": already_restored,
         });
         return output::json(context, &line);
+    }
+    if *already_restored {
+        return writeln!(
+            context.stdout,
+            "{}: already restored, so nothing was changed",
+            output::escape(name)
+        );
     }
     let identity = topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
     let (messages, subscriptions) = (id_range(*first_id, *last_id), count(*subscriptions, "subscription"));

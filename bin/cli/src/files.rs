@@ -120,6 +120,7 @@ impl<'a> Output<'a> {
 
     pub(crate) fn finish(mut self) -> io::Result<()> {
         if let Some(temporary) = &self.temporary {
+            self.file.sync_all()?;
             std::fs::rename(temporary, self.path)?;
             self.temporary = None;
         }

@@ -12,7 +12,7 @@ use trunkline_client::{Client, Code, StartAt};
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_types::{ByteSize, NodeId, Role};
 use trunkline_wire::convert::duration::to_std;
-use trunkline_wire::internal::{GetStatusResponse, NodeStatus, StatusRequest, admin_service};
+use trunkline_wire::internal::{GetStatusResponse, NodeStatus};
 
 use crate::args::AdminConnection;
 use crate::context::Context;
@@ -205,7 +205,7 @@ async fn stateful_nodes(
     context: &Context,
     connection: &AdminConnection,
 ) -> Result<Vec<(NodeStatus, GetStatusResponse)>, Failure> {
-    let response = admin::call(context, connection, admin_service::STATUS, &StatusRequest::default()).await?;
+    let response = admin::status(context, connection).await?;
     let nodes =
         response.nodes.into_iter().filter_map(|mut node| node.status.take().map(|status| (node, status)));
     Ok(nodes.filter(|(_, status)| status.role.parse::<Role>().is_ok_and(|role| role.is_stateful())).collect())

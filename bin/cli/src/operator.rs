@@ -2,7 +2,7 @@
 
 use trunkline_wire::internal::{AdminConfirmCommitTimeRequest, DeclareDatacenterRequest, admin_service};
 
-use crate::admin::{DatacenterArgs, call};
+use crate::admin::{DatacenterArgs, broadcast, call};
 use crate::args::AdminConnection;
 use crate::confirm::Confirm;
 use crate::context::Context;
@@ -51,7 +51,7 @@ pub enum DatacentersCommand {
 pub(crate) async fn commit_time(command: CommitTimeCommand, context: &mut Context) -> Result<(), Failure> {
     let CommitTimeCommand::Confirm(ConfirmArgs { connection }) = command;
     let request = AdminConfirmCommitTimeRequest {};
-    let response = call(context, &connection, admin_service::CONFIRM_COMMIT_TIME, &request).await?;
+    let response = broadcast(context, &connection, admin_service::CONFIRM_COMMIT_TIME, &request).await?;
     if connection.json {
         let line = serde_json::json!({ "groups": response.groups, "unreachable": response.unreachable });
         crate::output::json(context, &line)?;

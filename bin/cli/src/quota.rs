@@ -9,7 +9,7 @@ use trunkline_wire::internal::{
     access_service,
 };
 
-use crate::admin::call;
+use crate::admin::{call, read};
 use crate::args::{AdminConnection, duration, size};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -117,8 +117,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         }
         Command::Delete { target, connection } => change(target, None, &connection, context).await,
         Command::List { connection } => {
-            let response =
-                call(context, &connection, access_service::LIST_QUOTAS, &ListQuotasRequest {}).await?;
+            let (method, request) = (access_service::LIST_QUOTAS, ListQuotasRequest {});
+            let response = read(context, &connection, method, &request, |listed| !listed.stale).await?;
             note_stale(context, response.stale);
             if connection.json { print_json(context, &response) } else { print_tables(context, &response) }
         }

@@ -23,7 +23,7 @@ use trunkline_wire::internal::{
 
 use self::report::{Outcome, Report};
 use self::watch::{Goal, Timeout, watch};
-use crate::admin::{ADMIN_SETTING, call_any_within};
+use crate::admin::{ADMIN_SETTING, call_each};
 use crate::args::{AdminConnection, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
@@ -149,7 +149,7 @@ impl ChangeClient {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        call_any_within(&self.network, &self.addresses, method, request, CALL_TIMEOUT).await
+        Ok(call_each(&self.network, &self.addresses, method, request, CALL_TIMEOUT, |_| true).await?.1)
     }
 }
 

@@ -11,7 +11,7 @@ use trunkline_wire::internal::{
     NodeStatus, ScrubPass, ScrubRequest, ScrubStart, ScrubStatus, StatusRequest, admin_service,
 };
 
-use crate::admin::call_first;
+use crate::admin::{call_first, quorum_first};
 use crate::args::{AdminConnection, size};
 use crate::context::Context;
 use crate::failure::Failure;
@@ -62,8 +62,8 @@ impl From<NodeStatus> for Report {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let (network, addresses) =
-        (context.network_for(&args.connection.credentials)?, args.connection.addresses()?);
+    let network = context.network_for(&args.connection.credentials)?;
+    let addresses = quorum_first(&network, args.connection.addresses()?).await;
     let reports = if args.status {
         let mut reports = query(&network, &addresses).await?;
         reports.retain(|report| args.store.as_ref().is_none_or(|store| *store == report.store));

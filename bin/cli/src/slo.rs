@@ -29,7 +29,7 @@ pub struct Args {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let response =
-        admin::call(context, &args.connection, admin_service::GET_SLOS, &GetSlosRequest {}).await?;
+        admin::broadcast(context, &args.connection, admin_service::GET_SLOS, &GetSlosRequest {}).await?;
     for ProbeStatus { name, error, report, .. } in &response.probes {
         match (report, args.connection.json) {
             (Some(report), true) => print_json(context, name, report)?,

@@ -3,9 +3,7 @@
 use serde_json::{Value, json};
 use trunkline_health::{disk_left, is_healthy, scrub_state, segment_space, used_percent};
 use trunkline_types::{ByteSize, ClusterMap};
-use trunkline_wire::internal::{
-    NodeState, NodeStatus, ProblemSeverity, StatusRequest, StatusResponse, admin_service,
-};
+use trunkline_wire::internal::{NodeState, NodeStatus, ProblemSeverity, StatusResponse};
 
 use crate::admin;
 use crate::args::AdminConnection;
@@ -35,7 +33,7 @@ pub struct Args {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let response = admin::call(context, &args.connection, admin_service::STATUS, &StatusRequest {}).await?;
+    let response = admin::status(context, &args.connection).await?;
     let printed =
         if args.connection.json { print_json(context, &response) } else { print(context, &response) };
     // The exit code must report an unhealthy cluster even if standard output is closed.

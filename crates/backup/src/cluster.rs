@@ -16,7 +16,7 @@ pub trait Cluster {
     /// be missing.
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status>;
 
-    /// Returns the current grants and quotas.
+    /// Returns the current grants and quotas, from a linearizable read.
     async fn policy(&self) -> Result<AccessPolicy, Status>;
 
     /// Adds the grants of `policy` and sets its quotas. Removes nothing.

@@ -1,6 +1,16 @@
 //! Takes a backup.
+//!
+//! A message can move while it is saved: from a delay log to its topic, and from a subscription to a dead-letter topic.
+//! The backup therefore reads the place that a message leaves before the place that it reaches. It completes each of
+//! these steps for all topics before it starts the next:
+//!
+//! 1. The producer state and the waiting delayed messages.
+//! 2. The subscriptions. Steps 1 and 2 are repeated once, for the topics that have appeared meanwhile.
+//! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
+//! 4. The messages.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::time::SystemTime;
 
@@ -8,10 +18,12 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::Instant;
+use trunkline_api::convert::timestamp;
 use trunkline_api::{Code, v1};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 use trunkline_types::limits::PEER_NUMBER_MAX;
-use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
+use trunkline_types::releases::{Cutoff, DueKey};
+use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, MessageId};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -19,9 +31,9 @@ use crate::format::{
     Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_of, large_of, sha256,
 };
 use crate::location::Location;
-use crate::manifest::{Backup, Manifest, Root};
+use crate::manifest::{Backup, Gap, Manifest, Root};
 use crate::producers::Producers;
-use crate::reader::{Item, Reader, fetch_payload, reference_to, topic_range};
+use crate::reader::{Item, Reader, fetch_payload, reference_to, subscriptions, topic_range};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer, pause};
 
 /// The size limit of a message object, apart from a few bytes of framing per message.
@@ -48,6 +60,9 @@ impl Default for CreateOptions {
 }
 
 /// Takes a backup of all topics and of the access policy. Copies only the messages that the previous backup lacks.
+///
+/// If messages expire before they are copied, or a topic has an unreadable message, the backup is committed without
+/// them or without that topic. The caller must check [`Backup::missing`].
 ///
 /// Omits the cluster's own topics, topics whose restore is incomplete, and topics that are deleted meanwhile. If the
 /// call fails or is dropped, the earlier backups stay valid, and the next call reuses the topics that it finished.
@@ -82,18 +97,14 @@ pub async fn create(
     bases.extend(finished_topics(location, number, cluster_id, options.full).await?);
 
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
-    let topics = cluster.list_topics().await?.into_iter().filter(|topic| {
-        topic.name != BACKUP_STATUS_TOPIC
-            && !topic.name.starts_with(PROBE_TOPIC_PREFIX)
-            && !topic.is_restoring()
-    });
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
-    let run = Run { cluster, location, transfer: &transfer, number, cluster_id, bases };
-    let saves = stream::iter(topics).map(|topic| run.save_unless_deleted(reference_to(&topic)));
-    let saved: Vec<_> = saves.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
-
-    let (mut topics, sizes): (Vec<TopicEntry>, Vec<Sizes>) = saved.into_iter().flatten().unzip();
+    let (missing, skipped) = (RefCell::default(), RefCell::default());
+    let run = Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped };
+    let (mut topics, sizes): (Vec<TopicEntry>, Vec<Sizes>) = run.save_all().await?.into_iter().unzip();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
+    let (mut missing, mut skipped) = (run.missing.take(), run.skipped.take());
+    missing.sort_by(|a, b| a.topic.cmp(&b.topic));
+    skipped.retain(|name| topics.binary_search_by(|entry| entry.name.cmp(name)).is_err());
     let contents = Contents { policy, topics };
     let object = location.put(number, "contents", contents.encode_to_vec().into()).await?;
     let summary = Backup {
@@ -105,6 +116,8 @@ pub async fn create(
         messages: contents.topics.iter().map(TopicEntry::message_count).sum(),
         bytes: object.bytes + sizes.iter().map(|sizes| sizes.all).sum::<u64>(),
         new_bytes: object.bytes + sizes.iter().map(|sizes| sizes.new).sum::<u64>(),
+        missing,
+        skipped_topics: skipped.into_iter().collect(),
     };
     retained.push(number);
     let root = Root { summary: summary.clone(), contents: object };
@@ -142,6 +155,18 @@ struct Sizes {
     new: u64,
 }
 
+/// The part of a topic that has been read so far.
+#[derive(Default)]
+struct Draft {
+    topic: v1::TopicReference,
+    index: TopicIndex,
+    producers: Producers,
+    /// The producer state covers the messages up to this ID, apart from producers that have been forgotten.
+    covered_id: u64,
+    /// The due time of each saved waiting message, and its position in the topic's delay log.
+    waiting_keys: Vec<DueKey>,
+}
+
 /// One attempt to take the backup `number`.
 struct Run<'a, C> {
     cluster: &'a C,
@@ -151,45 +176,106 @@ struct Run<'a, C> {
     cluster_id: u64,
     /// The indexes whose objects can be reused, by topic ID.
     bases: BTreeMap<u64, ObjectReference>,
+    missing: RefCell<Vec<Gap>>,
+    /// The names of the topics that were found deleted, or in the middle of a restore.
+    skipped: RefCell<BTreeSet<String>>,
 }
 
 impl<C: Cluster> Run<'_, C> {
-    async fn save_unless_deleted(
-        &self,
-        topic: v1::TopicReference,
-    ) -> Result<Option<(TopicEntry, Sizes)>, Error> {
-        match self.save(&topic).await {
-            // A node that lags behind can also return NOT_FOUND, so a linearizable read must confirm it.
-            Err(Error::Cluster(status)) if status.code() == Code::NotFound => {
-                match topic_range(self.cluster, &topic).await {
-                    Err(confirmed) if confirmed.code() == Code::NotFound => Ok(None),
-                    _ => Err(status.into()),
-                }
-            }
-            other => other.map(Some),
+    /// Runs the steps that the module's documentation lists.
+    async fn save_all(&self) -> Result<Vec<(TopicEntry, Sizes)>, Error> {
+        let (mut seen, mut drafts) = (BTreeSet::new(), Vec::new());
+        // A subscription can have passed a message whose dead letter is in a topic that the first listing lacks.
+        for _ in 0..2 {
+            let new = self.new_topics(&mut seen).await?;
+            let new = self.each(new, |draft| self.read_producers_and_waiting(draft)).await?;
+            drafts.extend(self.each(new, |draft| self.read_subscriptions(draft)).await?);
         }
+        let drafts = self.each(drafts, |draft| self.read_last_id(draft)).await?;
+        self.each(drafts, |draft| self.copy_messages(draft)).await
     }
 
-    /// The order of the reads matters. Positions and producers are read before the last ID, so that neither refers
-    /// to a message that the backup lacks. The waiting messages are read in between, so that one that gets its ID
-    /// meanwhile is saved at least once.
-    async fn save(&self, topic: &v1::TopicReference) -> Result<(TopicEntry, Sizes), Error> {
-        let subscriptions = self.subscriptions(topic).await?;
-        // The producer state covers the messages up to this ID, apart from producers that have been forgotten.
-        let covered_id = topic_range(self.cluster, topic).await?.last_id;
-        let mut producers = self.producers(topic).await?;
-        let waiting = self.waiting(topic, &mut producers).await?;
-        let range = topic_range(self.cluster, topic).await?;
-        let mut index = TopicIndex {
-            cluster_id: self.cluster_id,
-            topic: range.topic.unwrap_or_default(),
-            first_id: range.first_id,
-            last_id: range.last_id,
-            subscriptions,
-            waiting,
-            ..TopicIndex::default()
-        };
-        let base = self.bases.get(&topic.topic_id);
+    /// Returns the topics to save whose IDs are not in `seen`, and adds their IDs.
+    async fn new_topics(&self, seen: &mut BTreeSet<u64>) -> Result<Vec<Draft>, Error> {
+        let mut drafts = Vec::new();
+        for topic in self.cluster.list_topics().await? {
+            let is_own = topic.name == BACKUP_STATUS_TOPIC || topic.name.starts_with(PROBE_TOPIC_PREFIX);
+            if topic.is_restoring() {
+                self.skipped.borrow_mut().insert(topic.name);
+            } else if !is_own && seen.insert(topic.topic_id) {
+                drafts.push(Draft { topic: reference_to(&topic), ..Draft::default() });
+            }
+        }
+        Ok(drafts)
+    }
+
+    /// Runs one step for all topics, and returns the results of those that the backup can still save.
+    async fn each<T, F>(&self, drafts: Vec<Draft>, step: impl Fn(Draft) -> F) -> Result<Vec<T>, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let steps = stream::iter(drafts).map(|draft| self.unless_omitted(draft.topic.clone(), step(draft)));
+        let results: Vec<Option<T>> = steps.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
+        Ok(results.into_iter().flatten().collect())
+    }
+
+    /// Runs `step`. If it fails for a reason that concerns only `topic`, records that and returns `None`.
+    async fn unless_omitted<T>(
+        &self,
+        topic: v1::TopicReference,
+        step: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Option<T>, Error> {
+        match step.await {
+            // A node that lags behind can also return NOT_FOUND, so a linearizable read must confirm it.
+            Err(Error::Cluster(status)) if status.code() == Code::NotFound => {
+                let confirmed = topic_range(self.cluster, &topic).await;
+                if !confirmed.is_err_and(|error| error.code() == Code::NotFound) {
+                    return Err(status.into());
+                }
+                self.skipped.borrow_mut().insert(topic.name);
+            }
+            Err(Error::Cluster(status)) if status.code() == Code::DataLoss => {
+                let problem = format!("the whole topic is missing, because {}", status.message());
+                self.missing.borrow_mut().push(Gap { topic: topic.name, problem });
+            }
+            other => return other.map(Some),
+        }
+        Ok(None)
+    }
+
+    /// The producers come first. The key of a message that the backup lacks would make a restored topic discard a retry.
+    async fn read_producers_and_waiting(&self, mut draft: Draft) -> Result<Draft, Error> {
+        let range = topic_range(self.cluster, &draft.topic).await?;
+        (draft.index.first_id, draft.covered_id) = (range.first_id, range.last_id);
+        draft.producers = self.producers(&draft.topic).await?;
+        draft.index.waiting =
+            self.waiting(&draft.topic, &mut draft.producers, &mut draft.waiting_keys).await?;
+        Ok(draft)
+    }
+
+    async fn read_subscriptions(&self, mut draft: Draft) -> Result<Draft, Error> {
+        draft.index.subscriptions = subscriptions(self.cluster, &draft.topic).await?;
+        Ok(draft)
+    }
+
+    /// Decides which messages the backup must have.
+    async fn read_last_id(&self, mut draft: Draft) -> Result<Draft, Error> {
+        let (topic, keys) = (Some(draft.topic.clone()), mem::take(&mut draft.waiting_keys));
+        let request = v1::GetTopicRangeRequest { topic, with_released: !keys.is_empty() };
+        let range = self.cluster.get_topic_range(request).await?;
+        let index = &mut draft.index;
+        // A message that has expired since the first step is still needed if a saved subscription has not passed it.
+        let unfinished = index.subscriptions.iter().map(|saved| saved.position + 1);
+        index.first_id = unfinished.fold(range.first_id, u64::min).max(index.first_id);
+        index.last_id = range.last_id;
+        index.released = released_numbers(&keys, &range.released.unwrap_or_default());
+        (index.cluster_id, index.topic) = (self.cluster_id, range.topic.unwrap_or_default());
+        Ok(draft)
+    }
+
+    async fn copy_messages(&self, draft: Draft) -> Result<(TopicEntry, Sizes), Error> {
+        let Draft { topic, mut index, mut producers, covered_id, .. } = draft;
+        let (base, wanted_id) = (self.bases.get(&topic.topic_id), index.first_id);
         if let Some(base) = base {
             reuse(&mut index, self.location.decode(base).await?);
         }
@@ -214,21 +300,27 @@ impl<C: Cluster> Run<'_, C> {
         }
         index.ranges.extend(self.put_batch(batch).await?);
         index.producers = producers.into_saved();
+        if index.first_id > wanted_id {
+            let problem = format!("messages {wanted_id} to {} expired during the backup", index.first_id - 1);
+            self.missing.borrow_mut().push(Gap { topic: topic.name, problem });
+        }
         self.put_index(index, base).await
     }
 
-    /// Saves the delayed messages that have no ID yet, numbered from 1, and adds their keys to `producers`.
+    /// Saves the delayed messages that have no ID yet, numbered from 1. Adds their deduplication keys to `producers`,
+    /// and their places in the order of release to `keys`.
     async fn waiting(
         &self,
         topic: &v1::TopicReference,
         producers: &mut Producers,
+        keys: &mut Vec<DueKey>,
     ) -> Result<Vec<MessageRange>, Error> {
         let read = |from, last_id| {
             let request =
                 v1::ReadSavedMessagesRequest { topic: Some(topic.clone()), from, last_id, waiting: true };
             self.cluster.read_saved_messages(request)
         };
-        let (mut ranges, mut batch, mut count) = (Vec::new(), Batch::default(), 0);
+        let (mut ranges, mut batch) = (Vec::new(), Batch::default());
         let (mut from, mut last, mut since) = (1, PEER_NUMBER_MAX, Instant::now());
         while from <= last {
             let page = read(from, last).await?;
@@ -251,8 +343,10 @@ impl<C: Cluster> Run<'_, C> {
                     }
                     self.transfer.done(0, bytes).await;
                 }
-                count += 1;
-                message.received.get_or_insert_default().message_id = count;
+                let received = message.received.get_or_insert_default();
+                let due_ms = received.due_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
+                keys.push(DueKey { due_ms, id: MessageId(position) });
+                received.message_id = keys.len() as u64;
                 producers.add_message(&message);
                 ranges.extend(self.add(&mut batch, message, payload).await?);
             }
@@ -283,19 +377,6 @@ impl<C: Cluster> Run<'_, C> {
         batch.bytes += bytes;
         batch.messages.push(message);
         Ok(written)
-    }
-
-    async fn subscriptions(&self, topic: &v1::TopicReference) -> Result<Vec<v1::SavedSubscription>, Error> {
-        let (mut subscriptions, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let request = v1::ListSavedSubscriptionsRequest { topic: Some(topic.clone()), page_token };
-            let page = self.cluster.list_saved_subscriptions(request).await?;
-            subscriptions.extend(page.subscriptions);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                return Ok(subscriptions);
-            }
-        }
     }
 
     async fn producers(&self, topic: &v1::TopicReference) -> Result<Producers, Error> {
@@ -355,6 +436,19 @@ struct Batch {
     messages: Vec<v1::SavedMessage>,
     payloads: BTreeMap<u64, ObjectReference>,
     bytes: usize,
+}
+
+/// Returns the numbers, counted from 1, of those `keys` that `released` contains.
+fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64> {
+    let pending: BTreeSet<u64> = released.pending.iter().copied().collect();
+    let covers = |cutoff: &v1::ReleasedCutoff, key: DueKey| {
+        let last = DueKey { due_ms: cutoff.last_due_ms, id: MessageId(cutoff.last_position) };
+        Cutoff { end: MessageId(cutoff.end), last }.covers(key)
+    };
+    let has_id = |key: DueKey| {
+        !pending.contains(&key.id.0) && released.cutoffs.iter().any(|cutoff| covers(cutoff, key))
+    };
+    (1_u64..).zip(keys).filter(|(_, key)| has_id(**key)).map(|(number, _)| number).collect()
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same topic, whose messages have not all expired.

@@ -42,6 +42,22 @@ pub enum Error {
     /// No selected backup has the topic.
     #[error("topic {0} is not in the backup; `trunkline backup list --backup N` shows the topics")]
     TopicNotSaved(String),
+    /// The backups have different topics with the selected name.
+    #[error(
+        "the backups have several topics named {topic}, because it was deleted and created again; select one with {}",
+        .choices.join(" or ")
+    )]
+    AmbiguousTopic {
+        /// The name of the topics.
+        topic: String,
+        /// For each topic, the flag that selects its newest backup, and a summary. Newest first.
+        choices: Vec<String>,
+    },
+    /// An earlier attempt has completed the restore or the import, and the topic no longer matches its source.
+    #[error(
+        "nothing was changed: topic {0} was restored from this source before, and now differs from it; delete the topic, or use another name"
+    )]
+    TopicChanged(String),
     /// The name is taken by a topic that does not come from the same restore.
     #[error("topic {0} already exists; delete it, or use another name")]
     TopicExists(String),

@@ -72,6 +72,13 @@ impl TopicEntry {
     pub(crate) fn message_count(&self) -> u64 {
         id_count(self.first_id, self.last_id)
     }
+
+    /// Returns whether `topic` is a restore of this topic, up to at least the same last ID.
+    pub(crate) fn is_restored_in(&self, topic: &v1::Topic) -> bool {
+        topic.restore().is_some_and(|restore| {
+            restore.source_topic_id == self.topic_id && restore.last_id >= self.last_id
+        })
+    }
 }
 
 /// A `.topic` object: everything about one topic except its messages.
@@ -95,9 +102,18 @@ pub(crate) struct TopicIndex {
     /// The delayed messages that had no ID yet, numbered from 1 in the order of their arrival.
     #[prost(message, repeated, tag = "14")]
     pub(crate) waiting: Vec<MessageRange>,
+    /// The numbers of the messages in `waiting` that got an ID up to `last_id` after they were saved, in ascending
+    /// order. A restore omits them.
+    #[prost(uint64, repeated, tag = "15")]
+    pub(crate) released: Vec<u64>,
 }
 
 impl TopicIndex {
+    /// Returns the number of delayed messages that had no ID when `last_id` was read.
+    pub(crate) fn waiting_count(&self) -> u64 {
+        self.waiting.last().map_or(0, |range| range.last_id).saturating_sub(self.released.len() as u64)
+    }
+
     /// Returns the message objects and the payload objects.
     pub(crate) fn objects(&self) -> impl Iterator<Item = &ObjectReference> {
         self.ranges

@@ -22,6 +22,24 @@ use crate::writer::{RestoredTopic, Writer};
 /// The size limit of a line: the largest payload in base64, and room for the other fields.
 const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX / 3 * 4 + (1 << 20);
 
+/// The result of [`export`].
+#[derive(Clone, Debug)]
+pub struct ExportReport {
+    /// The topic and the range of its lines.
+    pub topic: SavedTopic,
+    /// The number of messages that expired before they were read. The export is complete only if this is 0.
+    pub expired: u64,
+}
+
+/// The result of [`import`].
+#[derive(Clone, Debug)]
+pub struct ImportReport {
+    /// The new topic.
+    pub topic: RestoredTopic,
+    /// The number of messages of which the input has only the ID.
+    pub lost: u64,
+}
+
 /// Writes a header line for `topic` to `output`, and then one line per message, up to `last_id` or to the topic's
 /// current end. A message that expires meanwhile or is declared lost gets a line with `"lost":true`. Delayed
 /// messages that have no ID yet are omitted.
@@ -34,7 +52,7 @@ pub async fn export(
     last_id: Option<u64>,
     mut output: impl Write,
     progress: OnProgress<'_>,
-) -> Result<SavedTopic, Error> {
+) -> Result<ExportReport, Error> {
     let range = topic_range(cluster, &v1::TopicReference { name: topic.to_owned(), topic_id: 0 }).await?;
     let topic = range.topic.unwrap_or_default();
     if topic.is_restoring() {
@@ -49,7 +67,7 @@ pub async fn export(
     let transfer = Transfer::start(Stage::Copy, 0, None, progress);
     let mut reader = Reader::new(cluster, &transfer, reference_to(&topic), first_id, last_id);
     // An expired message gets the time of its predecessor, so that commit times never decrease.
-    let mut commit_time = None;
+    let (mut commit_time, mut expired) = (None, 0);
     while let Some(item) = reader.next().await? {
         match item {
             Item::Message(message, payload) => {
@@ -57,8 +75,9 @@ pub async fn export(
                 let payload = payload.as_ref().map(|payload| &payload.content[..]);
                 write_line(&mut output, &Line::Message(MessageLine::new(*message, payload)))?;
             }
-            Item::Expired(expired) => {
-                for id in expired {
+            Item::Expired(ids) => {
+                expired += ids.end - ids.start;
+                for id in ids {
                     write_line(
                         &mut output,
                         &Line::Message(MessageLine::new(placeholder(id, commit_time), None)),
@@ -68,7 +87,10 @@ pub async fn export(
         }
     }
     output.flush()?;
-    Ok(SavedTopic { name: topic.name, topic_id: topic.topic_id, first_id, last_id })
+    Ok(ExportReport {
+        topic: SavedTopic { name: topic.name, topic_id: topic.topic_id, first_id, last_id },
+        expired,
+    })
 }
 
 fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
@@ -81,6 +103,7 @@ fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
 ///
 /// # Errors
 /// - [`Error::TopicExists`] if the name is taken.
+/// - [`Error::TopicChanged`] if an earlier import has completed the topic, and its messages differ from the input.
 /// - [`Error::InvalidLine`], [`Error::UnknownFormat`], [`Error::Io`], [`Error::Cluster`] and [`Error::Stalled`]. If
 ///   the topic has been created, it stays hidden from clients until the import is repeated or the topic is deleted.
 pub async fn import(
@@ -88,7 +111,7 @@ pub async fn import(
     topic: &str,
     input: impl BufRead,
     progress: OnProgress<'_>,
-) -> Result<RestoredTopic, Error> {
+) -> Result<ImportReport, Error> {
     let mut lines = Lines { input, number: 0 };
     let Some(Line::Topic(header)) = lines.next()? else {
         return Err(lines.invalid("expected the header that `trunkline export` writes"));
@@ -100,7 +123,11 @@ pub async fn import(
     let transfer =
         Transfer::start(Stage::Restore, id_count(restore.first_id, restore.last_id), None, progress);
     let mut writer = Writer::begin(cluster, &transfer, topic, options, restore).await?;
-    let mut producers = Producers::default();
+    // The header does not cover the messages, so a topic that is complete already must be compared with them.
+    let mut stored = writer
+        .completed()
+        .map(|existing| Reader::new(cluster, &transfer, existing.clone(), restore.first_id, restore.last_id));
+    let (mut producers, mut lost) = (Producers::default(), 0);
     for id in restore.first_id..=restore.last_id {
         let Some(Line::Message(line)) = lines.next()? else {
             return Err(lines
@@ -110,6 +137,12 @@ pub async fn import(
         if id_of(&message) != id {
             return Err(lines.invalid(format!("message_id must be {id}, because IDs are consecutive")));
         }
+        if let Some(reader) = &mut stored
+            && !matches!(reader.next().await?, Some(Item::Message(found, _)) if has_same_content(&found, &message))
+        {
+            return Err(Error::TopicChanged(topic.to_owned()));
+        }
+        lost += u64::from(message.lost);
         producers.add_message(&message);
         writer.append(message, payload).await?;
     }
@@ -120,7 +153,18 @@ pub async fn import(
     }
     producers.forget_idle();
     writer.add_producers(&producers.into_saved()).await?;
-    Ok(RestoredTopic { topic_id: writer.finish().await?, ..RestoredTopic::new(topic, &restore, 0) })
+    let (topic_id, already_restored) = (writer.finish().await?, stored.is_some());
+    Ok(ImportReport {
+        topic: RestoredTopic { topic_id, already_restored, ..RestoredTopic::new(topic, &restore, 0) },
+        lost,
+    })
+}
+
+fn has_same_content(a: &v1::SavedMessage, b: &v1::SavedMessage) -> bool {
+    a.received
+        .as_ref()
+        .zip(b.received.as_ref())
+        .is_some_and(|(a, b)| a.message == b.message && a.large == b.large)
 }
 
 /// Parses the lines of an export.

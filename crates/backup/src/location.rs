@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::local::LocalFileSystem;
+use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
@@ -43,6 +44,11 @@ impl Location {
             problem: problem.to_string(),
         })?;
         Ok(Self::new(location, store))
+    }
+
+    /// Returns an empty location in memory, for the simulator.
+    pub fn in_memory() -> Self {
+        Self::new("memory", Arc::new(InMemory::new()))
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {

@@ -1,5 +1,6 @@
 //! Manifests, which commit backups and prunes. They are never deleted, so no number is used twice.
 
+use std::fmt;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
@@ -30,6 +31,26 @@ pub struct Backup {
     pub bytes: u64,
     /// The size of the objects that this backup added.
     pub new_bytes: u64,
+    /// The data that the backup could not save, sorted by topic. The backup is complete only if this is empty.
+    pub missing: Vec<Gap>,
+    /// The topics that were deleted during the backup or were being restored, sorted. Clients could not use them either,
+    /// so the backup is complete without them.
+    pub skipped_topics: Vec<String>,
+}
+
+/// Data of one topic that an incomplete backup lacks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// The name of the topic.
+    pub topic: String,
+    /// A description of the missing data and the cause.
+    pub problem: String,
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "topic {}: {}", self.topic, self.problem)
+    }
 }
 
 /// A topic in a backup or an export.
@@ -182,17 +203,21 @@ pub async fn list(location: &Location) -> Result<Vec<Backup>, Error> {
     Ok(backups)
 }
 
-/// Returns the topics of the backup with the number `backup`, or of the newest one, sorted by name.
+/// Returns the backup with the number `backup`, or the newest one, and its topics sorted by name.
 ///
 /// # Errors
 /// [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::Damaged`] and [`Error::Store`].
-pub async fn list_topics(location: &Location, backup: Option<u64>) -> Result<Vec<SavedTopic>, Error> {
-    let contents = Root::find(location, backup).await?.read_contents(location).await?;
+pub async fn list_topics(
+    location: &Location,
+    backup: Option<u64>,
+) -> Result<(Backup, Vec<SavedTopic>), Error> {
+    let root = Root::find(location, backup).await?;
+    let contents = root.read_contents(location).await?;
     let topics = contents.topics.into_iter().map(|entry| SavedTopic {
         name: entry.name,
         topic_id: entry.topic_id,
         first_id: entry.first_id,
         last_id: entry.last_id,
     });
-    Ok(topics.collect())
+    Ok((root.summary, topics.collect()))
 }

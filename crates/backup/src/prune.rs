@@ -15,7 +15,8 @@ use crate::transfer::CONCURRENT_TOPICS;
 /// The options of [`prune`].
 #[derive(Clone, Debug)]
 pub struct PruneOptions {
-    /// The number of newest backups to keep. The newest one is always kept.
+    /// The number of newest backups to keep, at least 1. If some of them are incomplete, as many complete backups are
+    /// kept too.
     pub keep: usize,
     /// Also keeps the backups that started at or after this time.
     pub keep_since: Option<SystemTime>,
@@ -47,17 +48,22 @@ pub struct PruneReport {
 /// - [`Error::Store`]. The next call deletes the remaining objects.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneReport, Error> {
     let latest = Manifest::latest(location).await?.ok_or(Error::NoBackup)?;
-    let (older, newest) = latest.retained.split_at(latest.retained.len().saturating_sub(options.keep.max(1)));
-    let (mut retained, mut removed) = (Vec::new(), Vec::new());
-    for &number in older {
-        match options.keep_since {
-            Some(since) if Root::read(location, number).await?.summary.started >= since => {
-                retained.push(number)
-            }
-            _ => removed.push(number),
+    let keep = options.keep.max(1);
+    let (mut retained, mut removed, mut complete) = (Vec::new(), Vec::new(), 0);
+    for (newer, &number) in latest.retained.iter().rev().enumerate() {
+        let mut is_kept = false;
+        // A manifest is read only if it matters, so that a damaged old backup can be removed.
+        if complete < keep || options.keep_since.is_some() {
+            let backup = Root::read(location, number).await?.summary;
+            is_kept = newer < keep
+                || (complete < keep && backup.missing.is_empty())
+                || options.keep_since.is_some_and(|since| backup.started >= since);
+            complete += usize::from(backup.missing.is_empty());
         }
+        if is_kept { retained.push(number) } else { removed.push(number) }
     }
-    retained.extend(newest);
+    retained.reverse();
+    removed.reverse();
     let referenced = referenced_objects(location, &retained).await?;
 
     // A backup that can still commit has a higher number, and shares objects only with the retained backups.

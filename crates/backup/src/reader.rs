@@ -81,6 +81,8 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 return Ok(Some(self.skip_to(response.earliest).await));
             }
             if self.page.is_empty() {
+                // This read needs a quorum, so it moves the client out of a datacenter that is cut off.
+                topic_range(self.cluster, &self.topic).await?;
                 pause(since, &self.topic.name, from).await?;
             }
         }
@@ -141,7 +143,26 @@ pub(crate) async fn topic_range(
     cluster: &impl Cluster,
     topic: &v1::TopicReference,
 ) -> Result<v1::GetTopicRangeResponse, Status> {
-    cluster.get_topic_range(v1::GetTopicRangeRequest { topic: Some(topic.clone()) }).await
+    cluster
+        .get_topic_range(v1::GetTopicRangeRequest { topic: Some(topic.clone()), with_released: false })
+        .await
+}
+
+/// Returns all subscriptions of `topic`, sorted by consumer.
+pub(crate) async fn subscriptions(
+    cluster: &impl Cluster,
+    topic: &v1::TopicReference,
+) -> Result<Vec<v1::SavedSubscription>, Status> {
+    let (mut subscriptions, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let request = v1::ListSavedSubscriptionsRequest { topic: Some(topic.clone()), page_token };
+        let page = cluster.list_saved_subscriptions(request).await?;
+        subscriptions.extend(page.subscriptions);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(subscriptions);
+        }
+    }
 }
 
 pub(crate) fn reference_to(topic: &v1::Topic) -> v1::TopicReference {

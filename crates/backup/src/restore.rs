@@ -1,18 +1,20 @@
 //! Restores a backup, or one topic of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde::Serialize;
 use trunkline_api::v1;
 use trunkline_types::ByteSize;
-use trunkline_types::access::AccessPolicy;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{Contents, MessageRange, Messages, TopicEntry, TopicIndex, id_of};
+use crate::format::{MessageRange, Messages, TopicEntry, TopicIndex, id_of};
 use crate::location::Location;
-use crate::manifest::{self, Root};
+use crate::manifest::Gap;
+use crate::policy::{self, PolicyPlan};
+use crate::reader::{reference_to, subscriptions, topic_range};
+use crate::selection::Selection;
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 use crate::verify::verify_topics;
 use crate::writer::{RestoredTopic, Writer};
@@ -28,6 +30,8 @@ pub struct RestoreOptions {
     pub rename: Option<String>,
     /// Leaves the access policy alone.
     pub skip_policy: bool,
+    /// Restores all saved grants and quotas, even those that may have been revoked or changed since.
+    pub force_policy: bool,
     /// The limit on the bytes that are sent to the cluster per second.
     pub rate: Option<ByteSize>,
     /// Only verifies the backup and checks that the names are free.
@@ -35,22 +39,33 @@ pub struct RestoreOptions {
 }
 
 /// The result of [`restore`].
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug)]
 pub struct RestoreReport {
     /// The number of the backup.
     pub backup: u64,
+    /// When the backup started. Later acknowledgements and revocations may be undone.
+    pub started: SystemTime,
     /// The topics, sorted by name.
     pub topics: Vec<RestoredTopic>,
-    /// Whether the restore includes the grants and quotas.
+    /// Whether the restore includes the grants and quotas, apart from `withheld`.
     pub policy: bool,
+    /// Describes the saved grants and quotas that were not restored, because a later policy lacks them.
+    pub withheld: Vec<String>,
+    /// The data of the selected topics that the backup lacks.
+    pub missing: Vec<Gap>,
+    /// The dead-letter topics of the restored subscriptions whose saved messages the cluster does not have.
+    pub absent_dead_letter_topics: Vec<String>,
 }
 
-/// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions and producer state, and adds the saved grants
-/// and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
+/// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions and producer state, and
+/// adds the saved grants and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
+///
+/// An incomplete backup is restored too. The caller must check [`RestoreReport::missing`].
 ///
 /// # Errors
-/// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::Damaged`],
-///   [`Error::TopicExists`] and [`Error::TopicsExist`]. These are checked before the cluster is changed.
+/// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::AmbiguousTopic`],
+///   [`Error::Damaged`], [`Error::TopicExists`], [`Error::TopicsExist`] and [`Error::TopicChanged`]. These are checked
+///   before the cluster is changed.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`]. Unfinished topics stay hidden from clients.
 pub async fn restore(
     cluster: &impl Cluster,
@@ -58,41 +73,58 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: OnProgress<'_>,
 ) -> Result<RestoreReport, Error> {
-    let (root, Contents { policy, topics }) = select(location, options).await?;
-    let policy = (options.topic.is_none() && !options.skip_policy)
-        .then(|| serde_json::from_slice::<AccessPolicy>(&policy))
-        .transpose()
-        .map_err(|problem| Error::damaged(&root.contents.name, problem))?;
+    let selection =
+        Selection::new(location, options.backup, options.topic.as_deref(), options.rename.as_deref()).await?;
+    let Selection { backup, topics, .. } = &selection;
     // The names come first, because verification can take hours.
-    check_names(cluster, &topics).await?;
-    let damaged = verify_topics(location, &topics, progress).await?;
+    check_names(cluster, topics).await?;
+    let damaged = verify_topics(location, topics, progress).await?;
     if !damaged.is_empty() {
         return Err(Error::Damaged(damaged));
     }
+    let existing = check_names(cluster, topics).await?;
+    check_repetition(cluster, location, topics, &existing).await?;
 
-    let cluster_id = root.summary.cluster_id;
-    let mut report =
-        RestoreReport { backup: root.summary.number, topics: Vec::new(), policy: policy.is_some() };
+    let mut plan = PolicyPlan::default();
+    if options.topic.is_none() && !options.skip_policy {
+        let saved = selection.policy()?;
+        plan = if options.force_policy {
+            PolicyPlan { add: Some(saved), withheld: Vec::new() }
+        } else {
+            let is_resumed = has_progress(cluster, topics, &existing).await?;
+            policy::plan(cluster, location, backup, saved, is_resumed).await?
+        };
+    }
+    let mut report = RestoreReport {
+        backup: backup.number,
+        started: backup.started,
+        topics: Vec::new(),
+        policy: plan.add.is_some(),
+        withheld: plan.withheld,
+        missing: selection.missing.clone(),
+        absent_dead_letter_topics: absent_dead_letter_topics(cluster, location, &selection, &existing)
+            .await?,
+    };
     if options.dry_run {
-        for entry in &topics {
+        for entry in topics {
             let index: TopicIndex = location.decode(&entry.index).await?;
-            report.topics.push(summary(entry, &index));
+            let already_restored = completed(entry, &existing).is_some();
+            report.topics.push(RestoredTopic { already_restored, ..summary(entry, &index) });
         }
         return Ok(report);
     }
 
     // All topics are created first, so that no client takes a name by automatic creation.
-    check_names(cluster, &topics).await?;
-    let messages = topics.iter().map(TopicEntry::message_count).sum();
+    let (cluster_id, messages) = (backup.cluster_id, topics.iter().map(TopicEntry::message_count).sum());
     let transfer = &Transfer::start(Stage::Restore, messages, options.rate, progress);
-    let begins = stream::iter(&topics).map(|entry| async move {
+    let begins = stream::iter(topics).map(|entry| async move {
         let options = location.decode::<TopicIndex>(&entry.index).await?.topic.options.unwrap_or_default();
         let writer =
             Writer::begin(cluster, transfer, &entry.name, options, describe(entry, cluster_id)).await?;
         Ok::<_, Error>((entry, writer))
     });
     let writers: Vec<_> = begins.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
-    if let Some(policy) = &policy {
+    if let Some(policy) = &plan.add {
         cluster.add_policy(policy).await?;
     }
     let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, writer));
@@ -101,40 +133,100 @@ pub async fn restore(
     Ok(report)
 }
 
-/// Returns the backup, and its contents with only the selected topics, under the names that they will get.
-async fn select(location: &Location, options: &RestoreOptions) -> Result<(Root, Contents), Error> {
-    let mut root = Root::find(location, options.backup).await?;
-    let mut contents = root.read_contents(location).await?;
-    let Some(topic) = &options.topic else { return Ok((root, contents)) };
-    let mut older = if options.backup.is_none() { manifest::retained(location).await? } else { Vec::new() };
-    older.retain(|number| *number < root.summary.number);
-    loop {
-        contents.topics.retain(|entry| entry.name == *topic);
-        if let Some(entry) = contents.topics.first_mut() {
-            entry.name.clone_from(options.rename.as_ref().unwrap_or(topic));
-            return Ok((root, contents));
-        }
-        root = Root::read(location, older.pop().ok_or_else(|| Error::TopicNotSaved(topic.clone()))?).await?;
-        contents = root.read_contents(location).await?;
-    }
-}
+/// The topics of a cluster, by name.
+type Existing = BTreeMap<String, v1::Topic>;
 
-/// Fails if a name is taken by a topic that does not come from an earlier attempt of the same restore.
-async fn check_names(cluster: &impl Cluster, topics: &[TopicEntry]) -> Result<(), Error> {
-    let wanted: BTreeMap<&str, u64> =
-        topics.iter().map(|entry| (entry.name.as_str(), restore_id(entry))).collect();
-    let mut taken = Vec::new();
-    for topic in cluster.list_topics().await? {
-        let existing = topic.restore().map(|restore| restore.restore_id);
-        if wanted.get(topic.name.as_str()).is_some_and(|id| existing != Some(*id)) {
-            taken.push(topic.name);
-        }
-    }
+/// Returns the cluster's topics. Fails if a name is taken by a topic that does not come from an earlier attempt of the
+/// same restore.
+async fn check_names(cluster: &impl Cluster, topics: &[TopicEntry]) -> Result<Existing, Error> {
+    let existing: Existing =
+        cluster.list_topics().await?.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
+    let is_taken = |entry: &&TopicEntry| {
+        let found = existing.get(&entry.name).map(v1::Topic::restore);
+        found.is_some_and(|restore| restore.is_none_or(|restore| restore.restore_id != restore_id(entry)))
+    };
+    let mut taken: Vec<String> = topics.iter().filter(is_taken).map(|entry| entry.name.clone()).collect();
     match taken.len() {
-        0 => Ok(()),
+        0 => Ok(existing),
         1 => Err(Error::TopicExists(taken.remove(0))),
         count => Err(Error::TopicsExist { count, first: taken.remove(0) }),
     }
+}
+
+/// Returns the topic of `entry` if an earlier attempt has completed it.
+fn completed<'a>(entry: &TopicEntry, existing: &'a Existing) -> Option<&'a v1::Topic> {
+    existing.get(&entry.name).filter(|topic| !topic.is_restoring())
+}
+
+/// Fails if there is nothing to resume, and a topic is no longer as it was saved. The caller then expects that state
+/// back, which only a restore to a new topic can give.
+async fn check_repetition(
+    cluster: &impl Cluster,
+    location: &Location,
+    topics: &[TopicEntry],
+    existing: &Existing,
+) -> Result<(), Error> {
+    let complete: Option<Vec<&v1::Topic>> = topics.iter().map(|entry| completed(entry, existing)).collect();
+    let progress = |all: Vec<v1::SavedSubscription>| -> Vec<_> {
+        all.into_iter().map(|one| (one.consumer, one.position, one.acknowledged)).collect()
+    };
+    for (entry, topic) in topics.iter().zip(complete.unwrap_or_default()) {
+        let (topic, index) = (reference_to(topic), location.decode::<TopicIndex>(&entry.index).await?);
+        let range = topic_range(cluster, &topic).await?;
+        if (range.first_id, range.last_id) != (entry.first_id, entry.last_id)
+            || progress(subscriptions(cluster, &topic).await?) != progress(index.subscriptions)
+        {
+            return Err(Error::TopicChanged(topic.name));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether an earlier attempt has restored a message or completed a topic. It has then added the policy too.
+async fn has_progress(
+    cluster: &impl Cluster,
+    topics: &[TopicEntry],
+    existing: &Existing,
+) -> Result<bool, Error> {
+    for entry in topics {
+        let Some(topic) = existing.get(&entry.name) else { continue };
+        if !topic.is_restoring()
+            || topic_range(cluster, &reference_to(topic)).await?.last_id >= entry.first_id
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the names of the topics outside the selection that hold dead letters of its subscriptions, unless the
+/// cluster has the original or a restore of it. The subscriptions do not receive those messages again.
+async fn absent_dead_letter_topics(
+    cluster: &impl Cluster,
+    location: &Location,
+    selection: &Selection,
+    existing: &Existing,
+) -> Result<Vec<String>, Error> {
+    let (mut names, mut absent) = (BTreeSet::new(), Vec::new());
+    if selection.others.is_empty() {
+        return Ok(absent);
+    }
+    for entry in &selection.topics {
+        let saved = location.decode::<TopicIndex>(&entry.index).await?.subscriptions;
+        names.extend(saved.into_iter().filter_map(|saved| Some(saved.options?.dead_letter?.topic)));
+    }
+    for entry in selection.others.iter().filter(|entry| names.contains(&entry.name)) {
+        let is_present = match existing.get(&entry.name) {
+            Some(topic) if topic.topic_id == entry.topic_id => {
+                topic_range(cluster, &reference_to(topic)).await?.cluster_id == selection.backup.cluster_id
+            }
+            other => other.is_some_and(|topic| entry.is_restored_in(topic)),
+        };
+        if !is_present && entry.message_count() > 0 {
+            absent.push(entry.name.clone());
+        }
+    }
+    Ok(absent)
 }
 
 /// Returns the start of the index's hash, which covers all content of the topic.
@@ -157,7 +249,7 @@ fn describe(entry: &TopicEntry, source_cluster_id: u64) -> v1::TopicRestore {
 fn summary(entry: &TopicEntry, index: &TopicIndex) -> RestoredTopic {
     let topic =
         RestoredTopic::new(&entry.name, &describe(entry, index.cluster_id), index.subscriptions.len());
-    RestoredTopic { has_delayed: !index.waiting.is_empty(), ..topic }
+    RestoredTopic { has_delayed: index.waiting_count() > 0, ..topic }
 }
 
 async fn fill<C: Cluster>(
@@ -167,31 +259,38 @@ async fn fill<C: Cluster>(
     mut writer: Writer<'_, C>,
 ) -> Result<RestoredTopic, Error> {
     let index: TopicIndex = location.decode(&entry.index).await?;
-    let restored = summary(entry, &index);
+    let restored = RestoredTopic { already_restored: writer.completed().is_some(), ..summary(entry, &index) };
     writer.add_subscriptions(index.subscriptions.clone()).await?;
     writer.add_producers(&index.producers).await?;
-    append(location, transfer, &index.ranges, &mut writer).await?;
-    writer.begin_waiting(index.waiting.last().map_or(0, |range| range.last_id)).await?;
-    append(location, transfer, &index.waiting, &mut writer).await?;
+    append(location, transfer, &index.ranges, &[], &mut writer).await?;
+    writer.begin_waiting(index.waiting_count()).await?;
+    append(location, transfer, &index.waiting, &index.released, &mut writer).await?;
     // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
     let skipped_consumers = writer.add_subscriptions(index.subscriptions).await?;
     let subscriptions = restored.subscriptions - skipped_consumers.len() as u64;
     Ok(RestoredTopic { topic_id: writer.finish().await?, subscriptions, skipped_consumers, ..restored })
 }
 
+/// Appends the messages of `ranges`, except those with the ascending IDs in `omitted`. The later ones take their IDs.
 async fn append<C: Cluster>(
     location: &Location,
     transfer: &Transfer<'_>,
     ranges: &[MessageRange],
+    omitted: &[u64],
     writer: &mut Writer<'_, C>,
 ) -> Result<(), Error> {
+    let new_id = |id: u64| id.saturating_sub(omitted.partition_point(|other| *other <= id) as u64);
     for range in ranges {
-        if !writer.needs(range.last_id) {
+        if !writer.needs(new_id(range.last_id)) {
             continue;
         }
-        for message in location.decode::<Messages>(&range.object).await?.messages {
+        for mut message in location.decode::<Messages>(&range.object).await?.messages {
             let id = id_of(&message);
-            match range.payloads.get(&id).filter(|_| writer.needs(id)) {
+            if omitted.binary_search(&id).is_ok() || !writer.needs(new_id(id)) {
+                continue;
+            }
+            message.received.get_or_insert_default().message_id = new_id(id);
+            match range.payloads.get(&id) {
                 Some(object) => {
                     let _room = transfer.reserve(object.bytes).await;
                     writer.append(message, Some(location.get(object).await?)).await?;

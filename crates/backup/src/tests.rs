@@ -1,6 +1,7 @@
 //! Tests of all operations against a cluster and an object store in memory.
 
 mod cluster;
+mod completeness;
 mod store;
 
 use std::cell::Cell;
@@ -12,7 +13,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
-use trunkline_api::{Code, Status, v1};
+use trunkline_api::{Status, v1};
 use trunkline_types::access::{Grant, Permission};
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
@@ -38,6 +39,8 @@ fn source() -> FakeCluster {
     cluster.topic("orders").options.retention_age = Some(prost_types::Duration { seconds: 60, nanos: 0 });
     cluster.topic("orders").subscribe("billing", 5);
     cluster.topic("orders").subscribe("shipping", 0);
+    cluster.topic("orders").content.subscriptions[1].acknowledged =
+        vec![v1::AcknowledgedRange { from: 3, to: 7 }];
     cluster
 }
 
@@ -329,8 +332,10 @@ async fn trim_overtakes_backup() {
         let (cluster, _, location) = backed_up().await;
         push(&cluster, "orders", 8);
         cluster.before(method, nth, move |cluster| cluster.topic("orders").trim(earliest));
-        back_up(&cluster, &location).await.unwrap();
-        assert_eq!(list_topics(&location, None).await.unwrap()[1].first_id, earliest);
+        let missing = back_up(&cluster, &location).await.unwrap().missing;
+        let expected = format!("topic orders: messages 1 to {} expired during the backup", earliest - 1);
+        assert_eq!(Vec::from_iter(missing.iter().map(ToString::to_string)), [expected]);
+        assert_eq!(list_topics(&location, None).await.unwrap().1[1].first_id, earliest);
         assert_eq!(restored(&location, None).await, cluster.contents());
     }
 }
@@ -340,10 +345,10 @@ async fn only_declared_loss_becomes_a_placeholder() {
     let (cluster, location) = (source(), Store::default().location());
     cluster.topic("orders").content.payloads.remove(&4);
     cluster.topic("orders").options.declared_lost_below = 4;
-    let result = back_up(&cluster, &location).await;
-    assert!(matches!(result, Err(Error::Cluster(status)) if status.code() == Code::DataLoss));
+    let backup = back_up(&cluster, &location).await.unwrap();
+    assert_eq!((backup.topics, backup.missing[0].topic.as_str()), (1, "orders"), "the other topic is saved");
     cluster.topic("orders").options.declared_lost_below = 5;
-    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(back_up(&cluster, &location).await.unwrap().missing, []);
     let messages = &restored(&location, None).await["orders"].messages;
     assert_eq!(
         messages.iter().filter(|(_, message)| message.lost).map(|(id, _)| *id).collect::<Vec<_>>(),
@@ -367,7 +372,9 @@ async fn own_incomplete_and_deleted_topics_are_omitted() {
     cluster.topic("trunkline-probe.a");
     cluster.topic("incomplete").options.restore = Some(v1::TopicRestore::default());
     cluster.before("read", 2, |cluster| drop(cluster.topics.borrow_mut().remove("orders")));
-    back_up(&cluster, &location).await.unwrap();
+    let backup = back_up(&cluster, &location).await.unwrap();
+    assert_eq!(backup.skipped_topics, ["incomplete", "orders"]);
+    assert_eq!(backup.missing, []);
     assert_eq!(restored(&location, None).await.into_keys().collect::<Vec<_>>(), ["empty"]);
 }
 
@@ -493,35 +500,13 @@ async fn deleted_topic_comes_from_the_newest_backup_that_has_it() {
 fn provenance(kind: v1::ProvenanceKind, topic_id: u64, instance: u64) -> Box<v1::Provenance> {
     Box::new(v1::Provenance {
         kind: kind.into(),
+        origin: u64::MAX - 1,
         topic_id,
         consumer: "billing".into(),
         subscription_instance: instance,
         original_id: 1,
         replaced_attributes: [("a".to_owned(), "b".to_owned())].into(),
     })
-}
-
-#[tokio::test]
-async fn redriven_copy_follows_its_subscription() {
-    use v1::ProvenanceKind::{DeadLetter, Redrive};
-    let (cluster, target, location) = (source(), FakeCluster::new(2), Store::default().location());
-    let old = cluster.topic("orders").id;
-    for (kind, instance) in [(Redrive, old), (Redrive, 5), (DeadLetter, old)] {
-        cluster.topic("orders").push(b"", false).provenance = Some(provenance(kind, old, instance));
-    }
-    back_up(&cluster, &location).await.unwrap();
-    restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
-    let topic = target.topic("orders").clone();
-    let found: Vec<_> =
-        topic.content.messages.into_values().filter_map(|saved| saved.received?.provenance).collect();
-    assert_eq!(
-        found,
-        [
-            provenance(Redrive, topic.id, topic.id),
-            provenance(Redrive, 0, 5),
-            provenance(DeadLetter, old, old)
-        ]
-    );
 }
 
 async fn exported(cluster: &FakeCluster, last_id: Option<u64>) -> String {
@@ -587,7 +572,7 @@ async fn invalid_import_stays_incomplete_and_resumes() {
         let result = import(&target, "copy", input.as_bytes(), QUIET).await;
         assert!(matches!(result, Err(Error::InvalidLine { line, .. }) if line == expected), "{result:?}");
         assert!(target.list_topics().await.unwrap()[0].is_restoring());
-        assert_eq!(import(&target, "copy", text.as_bytes(), QUIET).await.unwrap().last_id, 8);
+        assert_eq!(import(&target, "copy", text.as_bytes(), QUIET).await.unwrap().topic.last_id, 8);
         assert_eq!(
             target.topic("copy").content.producers[0].sequences,
             [v1::SequenceRange { from: 1, to: 9 }]

@@ -2,13 +2,14 @@
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
+use trunkline_api::v1;
 
 use crate::error::{Damage, Error};
 use crate::format::{
     MessageRange, Messages, TopicEntry, TopicIndex, describe_payload, id_count, id_of, large_of,
 };
 use crate::location::Location;
-use crate::manifest::Root;
+use crate::manifest::{Gap, Root};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 
 /// The result of [`verify`].
@@ -24,6 +25,8 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// The damaged objects, sorted by name. Empty if the backup can be restored.
     pub damaged: Vec<Damage>,
+    /// The data that the backup could not save. Empty if it is complete.
+    pub missing: Vec<Gap>,
 }
 
 /// Reads every object of the backup with the number `backup`, or of the newest one. Checks the sizes and hashes, and
@@ -49,6 +52,7 @@ pub async fn verify(
         messages: summary.messages,
         bytes: summary.bytes,
         damaged,
+        missing: summary.missing,
     })
 }
 
@@ -112,12 +116,16 @@ fn check_index(entry: &TopicEntry, index: TopicIndex) -> Result<TopicIndex, Erro
         "the message objects do not cover the topic's ID range"
     } else if index.waiting.iter().try_fold(1, follow).is_none() {
         "the objects of the waiting messages have a gap"
-    } else if index.subscriptions.iter().any(|subscription| subscription.position > index.last_id) {
-        "a subscription's position is above the last ID"
+    } else if index.subscriptions.iter().any(|saved| last_acknowledged(saved) > index.last_id) {
+        "a subscription has acknowledged a message above the last ID"
     } else {
         return Ok(index);
     };
     Err(Error::damaged(&entry.index.name, problem))
+}
+
+fn last_acknowledged(saved: &v1::SavedSubscription) -> u64 {
+    saved.acknowledged.last().map_or(saved.position, |range| range.to.saturating_sub(1))
 }
 
 fn check_messages(range: &MessageRange, first_id: u64, object: Messages) -> Result<Messages, Error> {

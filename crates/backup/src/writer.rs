@@ -1,7 +1,5 @@
 //! Writes one topic to a cluster, for a restore or an import.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use prost::Message as _;
 use serde::Serialize;
@@ -40,6 +38,8 @@ pub struct RestoredTopic {
     pub has_delayed: bool,
     /// Subscriptions that were not restored because another topic has taken their global name.
     pub skipped_consumers: Vec<String>,
+    /// Whether an earlier attempt had completed the topic, so that this one has not changed it.
+    pub already_restored: bool,
 }
 
 impl RestoredTopic {
@@ -53,6 +53,7 @@ impl RestoredTopic {
             subscriptions: subscriptions as u64,
             has_delayed: false,
             skipped_consumers: Vec::new(),
+            already_restored: false,
         }
     }
 }
@@ -62,12 +63,9 @@ pub(crate) struct Writer<'a, C> {
     cluster: &'a C,
     transfer: &'a Transfer<'a>,
     topic: v1::TopicReference,
-    source_topic_id: u64,
     is_complete: bool,
     /// The topic's next ID, as last reported by the cluster.
     next_id: u64,
-    /// The new instance of each subscription, by its consumer name and its saved instance.
-    instances: BTreeMap<(String, u64), u64>,
     /// Consecutive messages that have not been sent yet.
     batch: Vec<v1::SavedMessage>,
     batch_bytes: usize,
@@ -96,13 +94,16 @@ impl<'a, C: Cluster> Writer<'a, C> {
             cluster,
             transfer,
             topic: reference_to(&topic),
-            source_topic_id: restore.source_topic_id,
             is_complete,
             next_id,
-            instances: BTreeMap::new(),
             batch: Vec::new(),
             batch_bytes: 0,
         })
+    }
+
+    /// Returns the topic if an earlier attempt has completed it. The other methods then change nothing.
+    pub(crate) fn completed(&self) -> Option<&v1::TopicReference> {
+        self.is_complete.then_some(&self.topic)
     }
 
     /// Returns whether the topic still lacks the message `id`.
@@ -110,11 +111,11 @@ impl<'a, C: Cluster> Writer<'a, C> {
         id >= self.next_id
     }
 
-    /// Creates the subscriptions. Call this before [`Self::append`], which refers to them.
+    /// Creates the subscriptions.
     ///
     /// Returns the global consumer names that were skipped because subscriptions to other topics have them.
     pub(crate) async fn add_subscriptions(
-        &mut self,
+        &self,
         subscriptions: Vec<v1::SavedSubscription>,
     ) -> Result<Vec<String>, Error> {
         let mut skipped = Vec::new();
@@ -122,14 +123,14 @@ impl<'a, C: Cluster> Writer<'a, C> {
             return Ok(skipped);
         }
         for subscription in subscriptions {
-            let key = (subscription.consumer.clone(), subscription.instance);
+            let consumer = subscription.consumer.clone();
             let request = v1::RestoreSubscriptionRequest {
                 topic: Some(self.topic.clone()),
                 subscription: Some(subscription),
             };
             match self.cluster.restore_subscription(request).await {
-                Err(error) if error.code() == Code::AlreadyExists => skipped.push(key.0),
-                restored => _ = self.instances.insert(key, restored?.instance),
+                Err(error) if error.code() == Code::AlreadyExists => skipped.push(consumer),
+                restored => _ = restored?,
             }
         }
         Ok(skipped)
@@ -160,13 +161,12 @@ impl<'a, C: Cluster> Writer<'a, C> {
     /// Appends the message that follows the previous one. `payload` is set if the message is large.
     pub(crate) async fn append(
         &mut self,
-        mut message: v1::SavedMessage,
+        message: v1::SavedMessage,
         payload: Option<Bytes>,
     ) -> Result<(), Error> {
         if !self.needs(id_of(&message)) {
             return Ok(());
         }
-        self.redirect_redrive(&mut message);
         let bytes = message.encoded_len();
         if payload.is_some()
             || self.batch.len() == BATCH_MESSAGES_MAX
@@ -234,22 +234,5 @@ impl<'a, C: Cluster> Writer<'a, C> {
         self.next_id += restored;
         self.transfer.done(restored, bytes as u64).await;
         if restored == 0 { pause(since, &self.topic.name, self.next_id).await } else { Ok(()) }
-    }
-
-    /// Addresses a redriven copy to the restored subscription, which would otherwise skip it. A copy for any other
-    /// subscription gets the topic ID 0, so that it matches none.
-    fn redirect_redrive(&self, message: &mut v1::SavedMessage) {
-        let provenance = message.received.as_mut().and_then(|received| received.provenance.as_mut());
-        let Some(provenance) =
-            provenance.filter(|provenance| provenance.kind() == v1::ProvenanceKind::Redrive)
-        else {
-            return;
-        };
-        match self.instances.get(&(provenance.consumer.clone(), provenance.subscription_instance)) {
-            Some(&instance) if provenance.topic_id == self.source_topic_id => {
-                (provenance.topic_id, provenance.subscription_instance) = (self.topic.topic_id, instance);
-            }
-            _ => provenance.topic_id = 0,
-        }
     }
 }

@@ -36,7 +36,7 @@ impl Client {
 }
 
 impl Backup {
-    /// Returns one page of a topic's subscriptions, with their committed positions.
+    /// Returns one page of a topic's subscriptions, with their committed acknowledgements.
     ///
     /// # Errors
     /// Returns the status of the failed call.

@@ -34,6 +34,8 @@ pub struct Client {
     measured: watch::Receiver<bool>,
     /// The index of the endpoint to which this client is pinned. A pinned client never fails over.
     pinned_endpoint: Option<usize>,
+    /// Whether calls start at the endpoint that served the last one. See [`Client::sticky`].
+    is_sticky: bool,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
     /// The traceparent sent with every call. See [`Client::traced`].
@@ -72,6 +74,7 @@ impl Client {
             inner,
             measured,
             pinned_endpoint: None,
+            is_sticky: false,
             producer: Arc::default(),
             trace: None,
             assigns_producer_ids: options.producers,
@@ -88,6 +91,14 @@ impl Client {
             return Err(UnknownDatacenter { name: datacenter.to_owned(), available: datacenters.join(", ") });
         };
         Ok(Self { pinned_endpoint: Some(index), producer: Arc::default(), ..self.clone() })
+    }
+
+    /// Returns a client that stays in the datacenter that served its last call, until a call fails there. This suits a
+    /// long series of calls that need a quorum, each of which would otherwise first fail in a nearer datacenter that is
+    /// cut off.
+    #[must_use]
+    pub fn sticky(&self) -> Self {
+        Self { is_sticky: true, ..self.clone() }
     }
 
     /// Returns a client that sends the given [W3C traceparent](https://www.w3.org/TR/trace-context/) with its
@@ -140,7 +151,8 @@ impl Client {
             () = sleep_until(deadline) => {}
         }
         let order = self.inner.ranked_endpoints();
-        let best = order.into_iter().min_by_key(|&endpoint| attempts[endpoint]);
+        let last = if self.is_sticky { self.inner.serving() } else { None };
+        let best = last.into_iter().chain(order).min_by_key(|&endpoint| attempts[endpoint]);
         best.expect("there is an endpoint")
     }
 

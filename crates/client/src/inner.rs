@@ -106,6 +106,11 @@ impl Inner {
         }
     }
 
+    /// Returns the endpoint that served the last call that could have gone to any of them.
+    pub(crate) fn serving(&self) -> Option<usize> {
+        self.state().serving
+    }
+
     pub(crate) fn failovers(&self) -> u64 {
         self.state().failovers
     }

@@ -41,6 +41,12 @@ pub fn is_healthy(response: &StatusResponse) -> bool {
     response.problems.iter().all(|problem| problem.severity() == ProblemSeverity::Notice)
 }
 
+/// Returns whether the node that made the report reaches a quorum of every Raft group. A node in a datacenter that is
+/// cut off does not, and reports the rest of the cluster as unreachable.
+pub fn reaches_quorum(response: &StatusResponse) -> bool {
+    response.map_version > 0 && response.groups.iter().all(summary::has_quorum)
+}
+
 /// Returns the used share of a disk, from 0 to 100, rounded down.
 pub fn used_percent(disk: &DiskStatus) -> u64 {
     let size = disk.used_bytes.saturating_add(disk.free_bytes);

@@ -6,8 +6,9 @@ import time
 
 from client import MIB, TIMEOUT, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY, Dev, Processes
-from test_redrive import fail, ids_of, subscribe
+from test_redrive import fail, ids_of, listed, subscribe
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_TOPIC_DELETED
 
 
@@ -151,6 +152,86 @@ def test_restored_redrive_reaches_only_its_subscription(dev, tmp_path):
     dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
     assert ids(client.using(topic="copy").pop(2)) == [2, 3]
     assert ids(client.using(topic="copy", consumer="other").pop(2)) == [1, 3]
+
+
+def test_restore_delivers_exactly_the_unfinished_messages(dev, tmp_path):
+    client, location = subscribe(dev.client()), tmp_path / "backups"
+    immediate = client.using(consumer="immediate")
+    immediate.subscribe(ack_mode=ACK_MODE_IMMEDIATE)
+    client.push(*[b"job"] * 20)
+    # The server acknowledges more than these in advance.
+    assert [ids(immediate.pop()) for _ in range(6)] == [[n] for n in range(1, 7)]
+    held = client.pop(4)
+    client.Ack(tokens=tokens([held[1], held[3]]))
+    assert ids(client.pop(16)) == list(range(5, 21))
+
+    # Two jobs fail while the backup copies messages.
+    for n in range(16):
+        client.using(topic=f"t.other{n}").push(bytes(20_000))
+    dev.spawn("create", [BINARY, "backup", "create", "--to", location, "--rate", "100kB"], dev.cli_env())
+    wait_until(lambda: any(location.rglob("*.topic")))
+    client.Nack(tokens=tokens([held[0], held[2]]))
+    wait_until(lambda: not client.poll() and len(listed(client)) == 2)
+    assert dev.processes["create"].wait(TIMEOUT) == 0, dev.log("create")
+
+    done = dev.cli("backup", "restore", "--from", location, "--topic", "t", "--as", "copy")
+    assert "may be delivered again" in done.stdout
+    assert ids(client.using(topic="copy").pop(18)) == [1, 3, *range(5, 21)]
+    assert ids(immediate.using(topic="copy").pop()) == [7]
+
+
+def test_restored_dead_letter_is_redriven_once(dev, tmp_path):
+    client, location = subscribe(dev.client()), tmp_path / "backups"
+    dead = client.using(topic="t.dead")
+    client.push(b"finished", b"waiting")
+    fail(client, 2)
+    assert client.RedriveDeadLetters(ids=[1]).redriven
+    client.Ack(tokens=tokens(client.pop()))
+    dev.cli("backup", "create", "--to", location)
+    restore = "backup", "restore", "--from", location, "--topic"
+
+    dead.DeleteTopic()
+    dev.cli(*restore, dead.topic)
+    assert [(one.redriven, one.unverified) for one in wait_until(lambda: listed(client))] == [(True, False), (False, False)]
+
+    client.DeleteTopic()
+    dead.DeleteTopic()
+    assert "--topic t.dead" in dev.cli(*restore, "t").stderr
+    dev.cli(*restore, dead.topic)
+    result = wait_until(lambda: client.RedriveDeadLetters(ids=[1, 2], force=True))
+    assert (result.already_redriven, result.redriven) == ([1], [2])
+    assert payloads(client.pop()) == [b"waiting"] and not client.poll()
+
+
+def test_backup_that_retention_overtakes_fails(dev, tmp_path):
+    client, location = dev.client(), tmp_path / "backups"
+    client.push(*[bytes(MIB // 2)] * 12, batch=4)
+    client.using(topic="empty").CreateTopic()
+    # The command saves the empty topic at once, and pauses for about five seconds after the first page of the other.
+    dev.spawn("create", [BINARY, "backup", "create", "--to", location, "--rate", "500kB"], dev.cli_env())
+    wait_until(lambda: any(location.rglob("*.topic")))
+    client.update_topic(retention_bytes=MIB)
+    assert dev.processes["create"].wait(TIMEOUT) == 1
+    assert "topic t: messages 1 to" in dev.log("create")
+
+    assert "incomplete" in dev.cli("backup", "list", "--from", location).stdout
+    for command in (["verify"], ["restore", "--topic", "t", "--as", "copy"]):
+        done = dev.cli("backup", *command, "--from", location, check=False)
+        assert done.returncode == 1 and "expired during the backup" in done.stdout + done.stderr
+    assert run(dev, "backup", "create", "--to", location)[0]["missing"] == []
+
+
+def test_backup_and_restore_avoid_a_datacenter_that_is_cut_off(dev, tmp_path):
+    location, admins = tmp_path / "backups", {"TRUNKLINE_ADMIN": ",".join(dev.admins.values())}
+    mci = dev.client("mci")
+    dev.cli("cut", "nyc")
+    # More topics than a client has retries to spend on failing over.
+    for n in range(25):
+        mci.using(topic=f"t{n}").push(b"message")
+    [backup] = run(dev, "backup", "create", "--to", location, env=admins)
+    assert (backup["topics"], backup["messages"]) == (25, 25)
+    dev.cli("backup", "restore", "--from", location, "--topic", "t0", "--as", "copy", env=admins)
+    assert payloads(mci.using(topic="copy").read(1)) == [b"message"]
 
 
 def test_damaged_backup_restores_nothing(dev, tmp_path):

@@ -1,5 +1,6 @@
 //! Implements the calls that a backup or a restore makes, with the client and the admin listeners.
 
+use std::cell::RefCell;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tokio::time::sleep;
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
 use trunkline_backup::Cluster;
-use trunkline_client::{Backup, Client, Code, Status, api};
+use trunkline_client::{Backup, Client, Status, api};
 use trunkline_rpc::Network;
 use trunkline_types::ClusterMap;
 use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
@@ -33,15 +34,16 @@ pub(super) struct RemoteCluster {
     client: Client,
     backup: Backup,
     network: Network,
-    admin_addresses: Vec<String>,
+    /// Starts with the address that gave the last response.
+    admin_addresses: RefCell<Vec<String>>,
 }
 
 impl RemoteCluster {
     /// Connects for an export or an import, which call no admin listener.
     pub(super) fn new(context: &Context, connection: &Connection) -> Result<Self, Failure> {
         let network = context.network_for(&connection.credentials)?;
-        let client = context.client_over(network.clone(), connection)?;
-        Ok(Self { backup: client.backup(), client, network, admin_addresses: Vec::new() })
+        let client = context.client_over(network.clone(), connection)?.sticky();
+        Ok(Self { backup: client.backup(), client, network, admin_addresses: RefCell::default() })
     }
 
     /// Connects for a backup or a restore. Fails if the admin addresses are unknown.
@@ -55,7 +57,7 @@ impl RemoteCluster {
             let problem = "the cluster's admin addresses are not set: use --admin or TRUNKLINE_ADMIN";
             return Err(Failure::Usage(problem.to_owned()));
         }
-        Ok(Self { admin_addresses, ..Self::new(context, connection)? })
+        Ok(Self { admin_addresses: RefCell::new(admin_addresses), ..Self::new(context, connection)? })
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -68,19 +70,46 @@ impl RemoteCluster {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        for _ in 1..ATTEMPTS {
-            match admin::call_any(&self.network, &self.admin_addresses, method, request).await {
-                Err(error) if error.code() == Code::Unavailable => sleep(RETRY_DELAY).await,
-                result => return result,
+        self.read_admin(method, request, |_| true).await
+    }
+
+    /// Like [`Self::call_admin`]. See [`admin::call_each`] for `is_current`.
+    async fn read_admin<Q: Message, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+        is_current: fn(&A) -> bool,
+    ) -> Result<A, Status> {
+        let (mut addresses, mut attempts) = (self.admin_addresses.borrow().clone(), 1);
+        loop {
+            match admin::call_each(
+                &self.network,
+                &addresses,
+                method,
+                request,
+                admin::CALL_TIMEOUT,
+                is_current,
+            )
+            .await
+            {
+                Ok((index, response)) => {
+                    addresses.rotate_left(index);
+                    self.admin_addresses.replace(addresses);
+                    return Ok(response);
+                }
+                Err(error) if admin::is_local_fault(&error) && attempts < ATTEMPTS => attempts += 1,
+                Err(error) => return Err(error),
             }
+            sleep(RETRY_DELAY).await;
         }
-        admin::call_any(&self.network, &self.admin_addresses, method, request).await
     }
 }
 
 impl Cluster for RemoteCluster {
     async fn cluster_id(&self) -> Result<u64, Status> {
-        let status = self.call_admin(admin_service::STATUS, &StatusRequest {}).await?;
+        let status = self
+            .read_admin(admin_service::STATUS, &StatusRequest {}, |status| status.map_version > 0)
+            .await?;
         match serde_json::from_slice::<ClusterMap>(&status.map) {
             Ok(map) if status.map_version > 0 => Ok(map.cluster.0),
             _ => Err(Status::failed_precondition("the node has no cluster map; see `trunkline status`")),
@@ -102,8 +131,14 @@ impl Cluster for RemoteCluster {
 
     async fn policy(&self) -> Result<AccessPolicy, Status> {
         for _ in 0..ATTEMPTS {
-            let grants = self.call_admin(access_service::LIST_GRANTS, &ListGrantsRequest::default()).await?;
-            let quotas = self.call_admin(access_service::LIST_QUOTAS, &ListQuotasRequest {}).await?;
+            let grants = self
+                .read_admin(access_service::LIST_GRANTS, &ListGrantsRequest::default(), |listed| {
+                    !listed.stale
+                })
+                .await?;
+            let quotas = self
+                .read_admin(access_service::LIST_QUOTAS, &ListQuotasRequest {}, |listed| !listed.stale)
+                .await?;
             if !grants.stale && !quotas.stale && grants.policy_version == quotas.policy_version {
                 return decode_policy(&grants, &quotas).ok_or_else(|| {
                     Status::internal("this version cannot read the cluster's grants and quotas; upgrade it")

@@ -9,7 +9,7 @@ use trunkline_client::{Client, Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
 
 use super::cluster::RemoteCluster;
-use super::{contents, describe_prune, keep, progress, rate};
+use super::{contents, describe_prune, keep, note_gaps, progress, rate, state};
 use crate::args::{Admin, Connection, duration};
 use crate::context::Context;
 use crate::failure::{Failure, describe};
@@ -20,7 +20,9 @@ pub(super) const EXAMPLES: &str = "Examples:
   # now and then daily, retaining a week of backups
   trunkline backup create --to /mnt/backups --every 24h --keep 7
 
-The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).";
+The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).
+
+Exit codes: 0 if the backup is complete, 1 if it has failed or lacks anything, such as messages that expired before they were copied.";
 
 /// The label of the status topic that turns the alert on.
 const AGE_MAX_LABEL: &str = "age-max-ms";
@@ -42,7 +44,7 @@ pub struct Args {
     /// Keep running, and start a backup at this interval, such as 24h. A failed run is retried within 5 minutes
     #[arg(long, value_name = "TIME", value_parser = interval)]
     every: Option<Duration>,
-    /// After each backup, delete all but this many of the newest, without asking
+    /// After each backup, run `backup prune --keep N`, without asking
     #[arg(long, value_name = "N", value_parser = keep)]
     keep: Option<usize>,
     /// Raise an alert when the last backup is older than this [default: twice --every; otherwise the alert stays as it is]
@@ -109,17 +111,26 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     let location = Location::open(&args.to)?;
     let options = CreateOptions { full: args.full, rate: args.rate, ..CreateOptions::default() };
     let backup = trunkline_backup::create(cluster, &location, &options, &progress(context)).await?;
-    let number = backup.number;
-    let recorded = record(cluster.client(), status(number, backup.topics, backup.bytes)).await;
-    if args.connection.json {
-        output::json(context, &backup)?;
+    let (number, state) = (backup.number, state(&backup.missing));
+    // An incomplete backup is not recorded, so that the alert fires unless a complete one follows.
+    let recorded = match backup.missing.is_empty() {
+        true => record(cluster.client(), status(number, backup.topics, backup.bytes)).await,
+        false => Ok(()),
+    };
+    // A closed standard output must neither prevent the prune nor hide an error.
+    let printed = if args.connection.json {
+        output::json(context, &backup)
     } else {
         let (all, new) = (contents(backup.topics, backup.messages, backup.bytes), ByteSize(backup.new_bytes));
-        writeln!(context.stdout, "backup {number} is complete: {all}, of which {new} are new")?;
+        writeln!(context.stdout, "backup {number} is {state}: {all}, of which {new} are new")
+    };
+    let printed = printed.and_then(|()| context.stdout.flush());
+    for topic in &backup.skipped_topics {
+        context.note(&format!("skipped topic {topic}, which has been deleted or is being restored"));
     }
-    context.stdout.flush()?;
+    note_gaps(context, number, &backup.missing);
 
-    let failed = |problem| Failure::Failed(format!("backup {number} is complete, but {problem}"));
+    let failed = |problem| Failure::Failed(format!("backup {number} is {state}, but {problem}"));
     if let Some(keep) = args.keep {
         let options = PruneOptions { keep, keep_since: None, dry_run: false };
         let pruned = trunkline_backup::prune(&location, &options).await;
@@ -130,7 +141,12 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     }
     recorded.map_err(|error| {
         failed(format!("it cannot be recorded in the topic {BACKUP_STATUS_TOPIC}: {}", describe(&error)))
-    })
+    })?;
+    if !backup.missing.is_empty() {
+        let next_step = "run the command again, which reuses the saved messages";
+        return Err(Failure::Failed(format!("backup {number} is incomplete; {next_step}")));
+    }
+    Ok(printed?)
 }
 
 /// Creates the topic whose labels describe the last backup, unless it exists.

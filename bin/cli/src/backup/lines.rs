@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, BufWriter};
 use std::path::PathBuf;
 
 use serde_json::json;
+use trunkline_backup::{ExportReport, ImportReport};
 
 use super::cluster::RemoteCluster;
 use super::{id_range, print_restored, progress};
@@ -58,20 +59,36 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
     }
     let Some(path) = &args.to else {
         // A progress bar would mix with the lines on a terminal.
-        trunkline_backup::export(&cluster, topic, last_id, &mut context.stdout, &|_| {}).await?;
-        return Ok(());
+        let report = trunkline_backup::export(&cluster, topic, last_id, &mut context.stdout, &|_| {}).await?;
+        return check_complete(report.expired);
     };
     let file = Output::create(path).map_err(|error| file_error(path, &error))?;
-    let saved =
+    let ExportReport { topic: saved, expired } =
         trunkline_backup::export(&cluster, topic, last_id, BufWriter::new(file.file()), &progress(context))
             .await?;
     file.finish().map_err(|error| file_error(path, &error))?;
     let (topic_id, first_id, last_id) = (saved.topic_id, saved.first_id, saved.last_id);
-    if args.connection.json {
-        let line = json!({ "topic": topic, "topic_id": topic_id, "first_id": first_id, "last_id": last_id });
-        return Ok(output::json(context, &line)?);
+    let printed = if args.connection.json {
+        let line = json!({
+            "topic": topic, "topic_id": topic_id, "first_id": first_id, "last_id": last_id, "expired": expired,
+        });
+        output::json(context, &line)
+    } else {
+        let rest = if expired > 0 { ", except the expired ones," } else { "" };
+        writeln!(context.stdout, "{}{rest} written to {}", id_range(first_id, last_id), path.display())
+    };
+    check_complete(expired)?;
+    Ok(printed?)
+}
+
+fn check_complete(expired: u64) -> Result<(), Failure> {
+    if expired == 0 {
+        return Ok(());
     }
-    Ok(writeln!(context.stdout, "{} written to {}", id_range(first_id, last_id), path.display())?)
+    let messages = output::count(expired, "message");
+    Err(Failure::Failed(format!(
+        "the export is incomplete: it has only the IDs of {messages} that expired meanwhile"
+    )))
 }
 
 pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<(), Failure> {
@@ -82,6 +99,13 @@ pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<()
             Failure::Usage("the input is missing; give it with --from, or on standard input".to_owned())
         })?,
     };
-    let topic = trunkline_backup::import(&cluster, &args.topic, input, &progress(context)).await?;
+    let ImportReport { topic, lost } =
+        trunkline_backup::import(&cluster, &args.topic, input, &progress(context)).await?;
+    if lost > 0 {
+        let messages = output::count(lost, "message");
+        context.note(&format!(
+            "warning: the input has only the IDs of {messages}; readers receive an expired range"
+        ));
+    }
     Ok(print_restored(context, args.connection.json, None, &topic)?)
 }

@@ -114,6 +114,20 @@ async fn quota_set_sends_only_the_given_limits() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn list_prefers_an_address_with_a_quorum() {
+    let fixture = Fixture::new();
+    for (address, stale) in [("127.0.0.1:8120", true), ("127.0.0.1:8220", false)] {
+        let grants = if stale { Vec::new() } else { vec![push_everywhere()] };
+        let response = ListGrantsResponse { grants, policy_version: 1, stale };
+        let router = Router::new()
+            .unary(access_service::LIST_GRANTS, move |_, _| std::future::ready(Ok(response.clone())));
+        fixture.network.listen(&fixture.server.process, address, router);
+    }
+    let (exit, out, err) = fixture.run("acl list --admin 127.0.0.1:8120,127.0.0.1:8220").await;
+    assert!(exit == Exit::Done && out.contains("shop") && err.is_empty(), "{out}{err}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn lists_are_tables() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let grants = ListGrantsResponse { grants: vec![push_everywhere()], policy_version: 1, stale: true };

@@ -94,6 +94,14 @@ impl Topic {
         self.content.subscriptions.push(subscription);
     }
 
+    /// Adds a subscription at position 0 that has the dead-letter topic `to`.
+    pub(super) fn subscribe_with_dead_letters(&mut self, consumer: &str, to: &str) {
+        self.subscribe(consumer, 0);
+        let dead_letter = Some(v1::DeadLetterPolicy { topic: to.into(), ..Default::default() });
+        self.content.subscriptions.last_mut().unwrap().options =
+            Some(v1::SubscriptionOptions { dead_letter, ..Default::default() });
+    }
+
     pub(super) fn trim(&mut self, earliest: u64) {
         self.content.messages.retain(|id, _| *id >= earliest);
         self.content.payloads.retain(|id, _| *id >= earliest);
@@ -273,7 +281,12 @@ impl Cluster for FakeCluster {
         request: v1::GetTopicRangeRequest,
     ) -> Result<v1::GetTopicRangeResponse, Status> {
         let topic = self.find("range", request.topic.as_ref())?;
+        let waiting = topic.content.waiting.iter().flatten().map(|(saved, _)| id_of(saved));
+        let all = v1::ReleasedCutoff { end: u64::MAX, last_due_ms: u64::MAX, last_position: u64::MAX };
         Ok(v1::GetTopicRangeResponse {
+            released: request
+                .with_released
+                .then(|| v1::ReleasedMessages { cutoffs: vec![all], pending: waiting.collect() }),
             topic: Some(topic.describe(&request.topic.unwrap().name)),
             first_id: topic.earliest(),
             last_id: topic.content.next_id - 1,

@@ -59,6 +59,18 @@ async fn client_fails_over_and_back() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sticky_client_stays_where_its_last_call_succeeded() {
+    let fixture = Fixture::new();
+    let sticky = fixture.client.sticky();
+    sleep_ms(200).await;
+    fixture.server("nyc").fail_calls([not_stored(&unavailable(reason::NO_QUORUM, "cut off"))]);
+    for client in [&sticky, &sticky, &fixture.client] {
+        client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
+    }
+    assert_eq!(fixture.accepted(), [1, 2, 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failovers_are_counted() {
     let (fixture, request) = (Fixture::new(), ListTopicsRequest::default());
     let bound = fixture.client.only("sea").expect("sea has an endpoint");
