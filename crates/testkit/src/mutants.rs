@@ -13,7 +13,7 @@
 //! - `skips`: bugs in filters and TTLs.
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
-//! - `restore`: bugs in restoring a topic.
+//! - `restore`: bugs in saving and restoring a topic.
 //! - `delay`: bugs in releasing delayed messages.
 
 mod access;
@@ -159,6 +159,10 @@ crate::named_enum! {
         RestoreLosesCommitTimes = "restore a message without its commit time",
         /// A restored topic has no deduplication state for the producers of its messages.
         RestoreLosesProducers = "restore a topic without its producer state",
+        /// A backup has the last ID that a dead-letter topic had before the subscriptions were read.
+        BackupEndsBeforeDeadLetters = "back up a dead-letter topic before its subscriptions",
+        /// A backup has only the position of a subscription, and not the acknowledgements above it.
+        BackupKeepsOnlyPosition = "back up only the position of a subscription",
         /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
         ReleaseTimeUnchecked = "release delayed messages by a store's clock",
         /// A round that was computed from an old state takes effect, so it releases messages again.
@@ -281,6 +285,8 @@ impl MutantHooks {
                 Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
+            Mutant::BackupEndsBeforeDeadLetters => Some(Arc::new(restore::KeepsEarlierLastIds::default())),
+            Mutant::BackupKeepsOnlyPosition => Some(Arc::new(restore::SavesOnlyPositions)),
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),

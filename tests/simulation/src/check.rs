@@ -95,7 +95,7 @@ const INCREMENTAL_CATCH_UP: Invariant = Invariant {
 pub(crate) const RESTORE_MATCHES_BACKUP: Invariant = Invariant {
     id: "G9",
     name: "a restore matches its backup",
-    description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them.",
+    description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them. Every unfinished job is delivered again or is a dead letter, and none that was finished before the backup is.",
 };
 const CHANGES_COMPLETE: Invariant = Invariant {
     id: "G10",

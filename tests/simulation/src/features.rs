@@ -10,6 +10,7 @@ mod delays;
 mod job_queue;
 mod leases;
 mod redrive;
+mod restored_jobs;
 mod skips;
 mod subscription;
 
@@ -24,6 +25,7 @@ pub use self::delays::Delays;
 pub use self::job_queue::JobQueue;
 use self::leases::Leases;
 use self::redrive::Redrives;
+pub use self::restored_jobs::RestoredJobs;
 use self::skips::Skips;
 use crate::services::Options;
 
@@ -34,9 +36,10 @@ const USED_FOR: Duration = Duration::from_secs(45);
 
 /// Starts all workloads, and returns the future that runs them.
 pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
-    let (backup, delays, jobs, leases, redrives, skips) = tokio::join!(
+    let (backup, restored_jobs, delays, jobs, leases, redrives, skips) = tokio::join!(
         biased;
         Backup::start(clients, &options.push),
+        RestoredJobs::start(clients),
         Delays::start(clients, DELAYED_PUSH_INTERVAL),
         JobQueue::start(clients, JOBS),
         Leases::start(clients),
@@ -45,6 +48,7 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
     );
     let workloads = FuturesUnordered::from_iter([
         async move { backup.run().await }.boxed_local(),
+        async move { restored_jobs.run().await }.boxed_local(),
         async move { delays.run().await }.boxed_local(),
         async move { jobs.run(USED_FOR).await }.boxed_local(),
         async move { leases.run().await }.boxed_local(),

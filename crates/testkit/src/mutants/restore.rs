@@ -1,13 +1,17 @@
-//! Bugs in restoring a topic.
+//! Bugs in saving and restoring a topic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 
 use bytes::Bytes;
-use trunkline_api::Message as _;
+use trunkline_api::v1::{GetTopicRangeResponse, ListSavedSubscriptionsResponse, backup_service};
+use trunkline_api::{Message as _, Status};
 use trunkline_types::{ProducerId, checksum};
 use trunkline_wire::internal::{
     AppendRequest, OrderRestoreProducersRequest, Record, RecordBody, order_service, store_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit};
+use super::tamper::{Tamper, TamperStream, edit, lock};
 
 /// Changes each restored record on its way to a store.
 #[derive(Clone, Copy, Debug)]
@@ -54,5 +58,62 @@ impl Tamper for LosesProducers {
                 producer.producer_id = Bytes::from_static(&[1; 16]);
             }
         })
+    }
+}
+
+/// Removes the acknowledgements above the position from each saved subscription.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SavesOnlyPositions;
+
+impl Tamper for SavesOnlyPositions {
+    fn response(
+        &self,
+        path: &'static str,
+        _: &Bytes,
+        result: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != backup_service::LIST_SAVED_SUBSCRIPTIONS.path() {
+            return result;
+        }
+        Ok(edit(result?, |page: &mut ListSavedSubscriptionsResponse| {
+            page.subscriptions.iter_mut().for_each(|saved| saved.acknowledged.clear());
+        }))
+    }
+}
+
+/// Once a subscription has been saved, the range of its dead-letter topic keeps the last ID that was read before.
+#[derive(Debug, Default)]
+pub(super) struct KeepsEarlierLastIds {
+    /// The last ID that was returned for each topic, by name.
+    last_ids: Mutex<BTreeMap<String, u64>>,
+    dead_letter_topics: Mutex<BTreeSet<String>>,
+}
+
+impl Tamper for KeepsEarlierLastIds {
+    fn response(
+        &self,
+        path: &'static str,
+        _: &Bytes,
+        result: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path == backup_service::LIST_SAVED_SUBSCRIPTIONS.path() {
+            return Ok(edit(result?, |page: &mut ListSavedSubscriptionsResponse| {
+                let policies = page
+                    .subscriptions
+                    .iter()
+                    .filter_map(|saved| saved.options.as_ref()?.dead_letter.as_ref());
+                lock(&self.dead_letter_topics).extend(policies.map(|policy| policy.topic.clone()));
+            }));
+        }
+        if path != backup_service::GET_TOPIC_RANGE.path() {
+            return result;
+        }
+        Ok(edit(result?, |range: &mut GetTopicRangeResponse| {
+            let name = range.topic.as_ref().map(|topic| topic.name.clone()).unwrap_or_default();
+            let is_frozen = lock(&self.dead_letter_topics).contains(&name);
+            let mut last_ids = lock(&self.last_ids);
+            let last_id = last_ids.entry(name).or_insert(range.last_id);
+            if is_frozen { range.last_id = *last_id } else { *last_id = range.last_id }
+        }))
     }
 }

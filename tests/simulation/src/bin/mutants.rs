@@ -75,6 +75,8 @@ impl Scenario {
             | Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers
+            | Mutant::BackupEndsBeforeDeadLetters
+            | Mutant::BackupKeepsOnlyPosition
             | Mutant::ReleaseTimeUnchecked
             | Mutant::StaleRoundAccepted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),

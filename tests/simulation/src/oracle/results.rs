@@ -42,5 +42,7 @@ trunkline_testkit::named_enum! {
         GlobalName = "global name contested",
         /// A topic was backed up and restored.
         Restore = "topic restored",
+        /// A subscription was restored together with dead letters.
+        RestoredJobs = "dead letters restored",
     }
 }

@@ -6,7 +6,7 @@ use trunkline_api::status::{reason, reason_of};
 use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, topic_service};
 use trunkline_api::{Code, Status};
 use trunkline_simulation::cluster::Cluster;
-use trunkline_simulation::features::{Backup, Clients};
+use trunkline_simulation::features::{Backup, Clients, RestoredJobs};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_wire::convert::timestamp;
@@ -31,6 +31,16 @@ fn restore_with_a_payload_of_several_chunks_matches_backup() {
             }
         };
         assert_eq!(clients.run_during(backup.run(), restarts).await, Vec::<String>::new());
+    });
+}
+
+#[test]
+fn restore_loses_no_job_and_repeats_no_finished_one() {
+    Simulation::check(3, |world| async move {
+        let (cluster, _) = start(&world).await;
+        let clients = Clients::standalone(&world, &cluster);
+        let jobs = RestoredJobs::start(&clients).await;
+        assert_eq!(clients.run_during(jobs.run(), async {}).await, Vec::<String>::new());
     });
 }
 
@@ -111,6 +121,32 @@ fn restore_accepts_only_its_next_ids() {
         restore.finish().await.unwrap();
         assert_eq!(restore.messages(&[saved(8)]).await.unwrap_err().code(), Code::FailedPrecondition);
         assert_eq!(client.push(TOPIC, "new", AckLevel::Ordered, TIMEOUT).await.unwrap().message_id, 9);
+    });
+}
+
+#[test]
+fn restore_rejects_acknowledgements_outside_its_ids() {
+    Simulation::check(1, |world| async move {
+        let (_cluster, client) = start(&world).await;
+        let restore = Restore::begin(&client, 1, 8).await;
+        for (from, to, expected) in [
+            (2, 4, Code::InvalidArgument),
+            (5, 5, Code::InvalidArgument),
+            (8, 10, Code::InvalidArgument),
+            (4, 9, Code::Ok),
+        ] {
+            let acknowledged = vec![v1::AcknowledgedRange { from, to }];
+            let saved = v1::SavedSubscription {
+                consumer: CONSUMER.to_owned(),
+                position: 2,
+                acknowledged,
+                ..Default::default()
+            };
+            let request =
+                v1::RestoreSubscriptionRequest { topic: restore.topic.clone(), subscription: Some(saved) };
+            let result = client.call(backup_service::RESTORE_SUBSCRIPTION, &request).await;
+            assert_eq!(result.map_or_else(|error| error.code(), |_| Code::Ok), expected, "{from}..{to}");
+        }
     });
 }
 
