@@ -229,7 +229,7 @@ impl RedriveHandler {
             let id = MessageId(received.message_id);
             let written_ms = received.push_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
             let Some(mut dead_letter) = subscription.parse(received) else { continue };
-            let key = redrive_key(topic, id);
+            let key = redrive_key(topic, &dead_letter);
             let found = match producers.entry(key.producer) {
                 Entry::Occupied(entry) => entry.into_mut(),
                 Entry::Vacant(entry) => {
@@ -290,10 +290,11 @@ impl RedriveHandler {
             large = Some(MessageAddress { topic_id: source.0, message_id: id.0 });
         }
         let subscription = &target.subscription;
-        let skipped_copy = |id: MessageId| target.skipped.copy_of(redrive_key(source, id));
+        let first_key = |id: MessageId| redrive_key(source, &batch[&id]);
+        let skipped_copy = |id: MessageId| target.skipped.copy_of(first_key(id));
         let copy = |id: MessageId| {
             let skipped = skipped_copy(id);
-            let key = skipped.map_or(redrive_key(source, id), repeated_redrive_key);
+            let key = skipped.map_or(first_key(id), repeated_redrive_key);
             (key, subscription.redriven(&batch[&id], skipped))
         };
         let topic = subscription.key.topic;
@@ -306,7 +307,7 @@ impl RedriveHandler {
         let appended = self.access.while_copying(caller, &target.source, &subscription.topic, append).await;
         self.redriven.inc_by(outcome.copies.len() as u64);
 
-        let copies = outcome.copies.iter().map(|(&id, &copy)| (copy, redrive_key(source, id)));
+        let copies = outcome.copies.iter().map(|(&id, &copy)| (copy, first_key(id)));
         let copies = Redrives::new(copies.collect());
         let replaced: IntervalSet =
             outcome.moved.iter().filter_map(|&id| skipped_copy(id)).map(|copy| copy.0..copy.0 + 1).collect();
