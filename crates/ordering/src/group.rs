@@ -39,7 +39,7 @@ mod state;
 mod topics;
 
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
-pub use commit_time::{CommitClock, EntryTime, VoterClocks, agreed_clock, majority_clock};
+pub use commit_time::{CommitClock, EntryTime, VoterClocks};
 pub use digest::digest;
 pub use entry::{ApplyResult, DrainedStore, Entry, Fence, InvalidApplyResult, InvalidEntry, Trim, TrimPart};
 pub use event::{EntryEvents, OrderEvent, OrderedRun};

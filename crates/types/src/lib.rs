@@ -4,6 +4,7 @@
 //! - [`ids`]: identifiers of nodes, topics, logs, messages, producers and Raft groups.
 //! - [`names`]: validated topic and consumer names.
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
+//! - [`clock`]: bounds on the true time.
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`releases`]: which delayed messages of a topic have been released.
 //! - [`RateLimiter`]: a limit on an amount per second.
@@ -14,6 +15,7 @@
 
 pub mod access;
 mod bucket_role;
+pub mod clock;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;

@@ -225,17 +225,14 @@ pub const POLICY_BYTES_MAX: usize = 1_280 * KIB;
 
 // Ordering.
 
-/// The resolution of *commit time*, the timestamp that a message gets with its ID. The leader advances the
-/// timestamp at most once per interval. This saves bytes, because a Raft entry omits a timestamp that has not
-/// changed.
-pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
 /// The largest change of the voters' wall clocks that an ordering group treats as normal drift and not as a clock
 /// jump.
 ///
 /// The leader predicts the wall-clock time: the last time that it accepted, plus the time since then on its
 /// monotonic clock. If the voters' clocks differ from the prediction by more than this, they have jumped.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
-/// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator.
+/// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator. A
+/// larger step of a monotonic clock counts as a jump too.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 /// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
 /// new time without an operator's confirmation.

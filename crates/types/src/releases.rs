@@ -91,14 +91,14 @@ impl Releases {
         self.pending.iter().copied().fold(self.waiting_from, Ord::min)
     }
 
-    /// Applies a round at the commit time `commit_ms`, in milliseconds since the Unix epoch. `next_id` is the delay
-    /// log's next ID.
+    /// Applies a round. `now_ms` is a time that has certainly been reached, in milliseconds since the Unix epoch.
+    /// `next_id` is the delay log's next ID.
     ///
     /// Returns `false`, and changes nothing, if the round is not the next one, would release a message early, exceeds
     /// a limit or is inconsistent.
-    pub fn apply(&mut self, round: &Round, next_id: MessageId, commit_ms: u64) -> bool {
+    pub fn apply(&mut self, round: &Round, next_id: MessageId, now_ms: u64) -> bool {
         let is_valid = |cutoff: Cutoff| {
-            cutoff.last.due_ms <= commit_ms
+            cutoff.last.due_ms <= now_ms
                 && (self.end()..=next_id).contains(&cutoff.end)
                 && round.ids.iter().all(|id| (MessageId::FIRST..cutoff.end).contains(id))
         };

@@ -10,6 +10,7 @@ mod envelope;
 mod log_id;
 mod malformed;
 mod producer_seq;
+mod relative_times;
 mod releases;
 
 pub use access::permission;

@@ -1,18 +1,20 @@
-//! The wall clock on which the voters agree.
+//! The time on which the voters agree. This is the only module of the service that derives it from wall clocks.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-use trunkline_ordering::group::{VoterClocks, agreed_clock, majority_clock};
+use trunkline_ordering::group::VoterClocks;
 use trunkline_placement::voters;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::process::next_multiple;
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::PEER_NUMBER_MAX;
+use trunkline_types::clock::{TimeRange, TimeTracker};
 use trunkline_types::{GroupId, Node, NodeId, Role};
+use trunkline_wire::internal::ClockReading;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -25,9 +27,16 @@ pub(crate) struct Clocks {
     /// The origin of [`Self::elapsed`].
     started_at: Instant,
     /// The lock is held only briefly, and no other lock is taken under it.
-    readings: Mutex<VoterClocks>,
+    state: Mutex<State>,
     /// Changes whenever an operator confirms the clocks.
     confirmations: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct State {
+    readings: VoterClocks,
+    /// Keeps each group's time while too few voters are reachable to outvote a wrong clock.
+    groups: BTreeMap<GroupId, TimeTracker>,
 }
 
 impl Clocks {
@@ -35,7 +44,7 @@ impl Clocks {
         Self {
             ctx,
             started_at: Instant::now(),
-            readings: Mutex::default(),
+            state: Mutex::default(),
             confirmations: watch::Sender::default(),
         }
     }
@@ -45,37 +54,29 @@ impl Clocks {
         self.started_at.elapsed()
     }
 
-    /// Records a voter's wall clock, in milliseconds since the Unix epoch. Ignores 0 (no reading) and
-    /// implausibly large values.
-    pub(crate) fn record(&self, voter: NodeId, clock_ms: u64) {
-        if (1..=PEER_NUMBER_MAX).contains(&clock_ms) {
-            self.readings().record(voter, clock_ms, self.elapsed());
-        }
+    /// Returns this node's wall clock, in milliseconds since the Unix epoch.
+    pub(crate) fn own_ms(&self) -> u64 {
+        self.ctx.process.wall_clock_ms()
     }
 
-    /// Returns the wall clock on which the voters of `group` agree, in milliseconds since the Unix epoch.
-    pub(crate) fn agreed_ms(&self, group: GroupId) -> u64 {
-        self.agreed_among(voters(&self.ctx.map(), group))
-    }
-
-    /// Like [`Self::agreed_ms`], but returns `None` unless a majority of the voters agree.
-    pub(crate) fn majority_ms(&self, group: GroupId) -> Option<u64> {
+    /// Returns the bounds of the time according to the voters of `group`, or `None` if this node has not known the
+    /// clocks of a majority of them since its start.
+    pub(crate) fn range(&self, group: GroupId) -> Option<TimeRange> {
         let map = self.ctx.map();
         let voters = voters(&map, group);
-        majority_clock(&self.known(voters.iter().copied()), voters.len())
+        let (at, clocks) = self.known(voters.iter().copied());
+        let agreed = TimeRange::agreed(&clocks, voters.len());
+        let mut state = self.state();
+        let tracker = state.groups.entry(group).or_default();
+        tracker.update(agreed, at);
+        tracker.range(at)
     }
 
-    /// Returns whether this node knows the clocks of a majority of the voters of `group`. Otherwise, as after a restart,
-    /// [`Self::agreed_ms`] may be one wrong clock.
-    pub(crate) fn knows_majority(&self, group: GroupId) -> bool {
-        let map = self.ctx.map();
-        let voters = voters(&map, group);
-        self.known(voters.iter().copied()).len() > voters.len() / 2
-    }
-
-    /// Like [`Self::agreed_ms`], for all message-id nodes.
+    /// Estimates the time from the message-id nodes whose clocks are known. It is only for metrics.
     pub(crate) fn cluster_ms(&self) -> u64 {
-        self.agreed_among(self.ctx.map().nodes_of(Role::MessageId))
+        let (_, clocks) = self.known(self.ctx.map().nodes_of(Role::MessageId));
+        let own_ms = self.own_ms();
+        TimeRange::agreed(&clocks, clocks.len()).map_or(own_ms, |range| range.estimate_ms(own_ms))
     }
 
     /// Announces that an operator has confirmed the clocks, so that the groups led here accept a jump.
@@ -91,27 +92,58 @@ impl Clocks {
     /// Keeps `offset_seconds` at this node's wall clock minus the agreed one, until the node stops.
     pub(crate) async fn report_offset(self: Arc<Self>, offset_seconds: Gauge, shutdown: Shutdown) {
         while timeout_at(next_multiple(REPORT_INTERVAL), shutdown.stopped()).await.is_err() {
-            let offset_ms = self.ctx.process.wall_clock_ms().wrapping_sub(self.cluster_ms());
+            let offset_ms = self.own_ms().wrapping_sub(self.cluster_ms());
             offset_seconds.set(offset_ms.cast_signed() / 1_000);
         }
     }
 
-    /// Falls back to this node's clock if no clock of `nodes` is known.
-    fn agreed_among<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> u64 {
-        let known = self.known(nodes);
-        if known.is_empty() { self.ctx.process.wall_clock_ms() } else { agreed_clock(known) }
-    }
-
-    /// Returns the current wall clocks of those `nodes` whose clock is known.
-    fn known<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> Vec<u64> {
-        let (own_ms, at, readings) = (self.ctx.process.wall_clock_ms(), self.elapsed(), self.readings());
+    /// Returns the monotonic time, and the wall clocks at that time of those `nodes` whose clock is known.
+    fn known<'a>(&self, nodes: impl IntoIterator<Item = &'a Node>) -> (Duration, Vec<TimeRange>) {
+        let (at, own, state) = (self.elapsed(), TimeRange::exactly(self.own_ms()), self.state());
         let clock = |node: &Node| {
-            if node.id == self.ctx.identity.node { Some(own_ms) } else { readings.get(node.id, at) }
+            if node.id == self.ctx.identity.node { Some(own) } else { state.readings.get(node.id, at) }
         };
-        nodes.into_iter().filter_map(clock).collect()
+        let clocks = nodes.into_iter().filter_map(clock).collect();
+        (at, clocks)
     }
 
-    fn readings(&self) -> MutexGuard<'_, VoterClocks> {
-        self.readings.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One end of a stream on which two voters exchange their wall clocks.
+///
+/// Each reading states a time on the receiver's monotonic clock after which it was taken. The receiver thus knows the
+/// greatest possible age of the reading, however long it has waited in a queue.
+pub(crate) struct ClockExchange<'a> {
+    clocks: &'a Clocks,
+    /// The peer's monotonic clock in its last reading, in milliseconds, and this node's when that reading arrived.
+    peer_uptime: Option<(u64, Duration)>,
+}
+
+impl<'a> ClockExchange<'a> {
+    pub(crate) fn new(clocks: &'a Clocks) -> Self {
+        Self { clocks, peer_uptime: None }
+    }
+
+    /// Returns the reading for the next message to the peer.
+    pub(crate) fn reading(&self) -> ClockReading {
+        let at = self.clocks.elapsed();
+        let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+        let receiver_uptime_ms =
+            self.peer_uptime.map(|(peer_ms, received_at)| peer_ms.saturating_add(ms(at - received_at)));
+        ClockReading { wall_ms: self.clocks.own_ms(), uptime_ms: ms(at), receiver_uptime_ms }
+    }
+
+    /// Records the reading in a message from `peer`. The first one of a stream has no known age, and is not used.
+    pub(crate) fn record(&mut self, peer: NodeId, reading: Option<ClockReading>) {
+        let (Some(reading), at) = (reading, self.clocks.elapsed()) else { return };
+        self.peer_uptime = Some((reading.uptime_ms, at));
+        if let Some(taken_after_ms) = reading.receiver_uptime_ms {
+            let age_max = at.saturating_sub(Duration::from_millis(taken_after_ms));
+            let clock = TimeRange::exactly(reading.wall_ms).delayed_by(age_max);
+            self.clocks.state().readings.record(peer, clock, at);
+        }
     }
 }

@@ -13,11 +13,11 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::{GroupId, Incarnation, NodeId, Role};
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
+    ClockReading, Envelope, ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart,
     forwarded_report::Kind,
 };
 
-use crate::clocks::Clocks;
+use crate::clocks::{ClockExchange, Clocks};
 use crate::error::PeerError;
 use crate::member::Members;
 use crate::routing::{
@@ -55,21 +55,32 @@ impl ForwardServer {
         self.ctx.check_sender(first.hello.as_ref()).map_err(PeerError::Envelope)?;
         let peer = NodeId(first.hello.unwrap_or_default().node);
         check_role(&self.ctx.map(), peer, Role::MessageId)?;
-        self.clocks.record(peer, first.clock_ms);
+        let mut exchange = ClockExchange::new(&self.clocks);
+        exchange.record(peer, first.clock);
         // Subscribe before the hello is built, so that the peer learns of every later change.
         let route_changes = self.router.routes();
         let routes = route_changes.borrow().clone();
-        outbound.send(&self.response(Some(self.ctx.envelope()), Vec::new())).await?;
+        outbound.send(&self.response(Some(self.ctx.envelope()), Vec::new(), exchange.reading())).await?;
         let (path, restarts) = self.router.new_path();
         let upstream = UpstreamStores { server: self, path, stores: BTreeMap::new() };
-        InboundStream { server: self, peer, upstream, restarts, outbound, routes }
+        InboundStream { server: self, peer, exchange, upstream, restarts, outbound, routes }
             .run(inbound, route_changes)
             .await
     }
 
     /// Builds a response. Every response lists the groups whose reports this voter can deliver.
-    fn response(&self, hello: Option<Envelope>, restarts: Vec<ForwardedRestart>) -> ForwardReportsResponse {
-        ForwardReportsResponse { hello, restarts, reachable_groups: self.router.reachable_groups() }
+    fn response(
+        &self,
+        hello: Option<Envelope>,
+        restarts: Vec<ForwardedRestart>,
+        clock: ClockReading,
+    ) -> ForwardReportsResponse {
+        ForwardReportsResponse {
+            hello,
+            restarts,
+            reachable_groups: self.router.reachable_groups(),
+            clock: Some(clock),
+        }
     }
 }
 
@@ -77,6 +88,7 @@ impl ForwardServer {
 struct InboundStream<'a> {
     server: &'a ForwardServer,
     peer: NodeId,
+    exchange: ClockExchange<'a>,
     upstream: UpstreamStores<'a>,
     restarts: mpsc::Receiver<RestartRequest>,
     outbound: Outbound<ForwardReportsResponse>,
@@ -105,7 +117,7 @@ impl InboundStream<'_> {
                 // This branch comes last, because it may always be ready.
                 request = inbound.next_until(move |since| since + silence_max) => {
                     let request = request?;
-                    self.server.clocks.record(self.peer, request.clock_ms);
+                    self.exchange.record(self.peer, request.clock);
                     for mut frame in request.reports {
                         aliases.decode_frame(&mut frame)?;
                         self.upstream.forward(frame);
@@ -117,7 +129,7 @@ impl InboundStream<'_> {
                     }
                 }
             }
-            self.outbound.send(&self.server.response(None, restarts)).await?;
+            self.outbound.send(&self.server.response(None, restarts, self.exchange.reading())).await?;
         }
     }
 

@@ -11,10 +11,10 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::group::{
-    EntryTime, GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
+    GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
@@ -40,21 +40,6 @@ const POSITION_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of reports that are processed before checking for something to propose.
 const REPORT_BATCH_MAX: usize = 256;
 
-/// Maximum number of queued requests for the leader's time. Further callers wait.
-const TIME_REQUESTS_MAX: usize = 64;
-
-/// Supplies the leader's timestamps for an entry that another task proposes.
-pub(crate) struct LeaderTime(mpsc::Sender<oneshot::Sender<EntryTime>>);
-
-impl LeaderTime {
-    /// Returns the current timestamps, or `None` if this node is not the leader.
-    pub(crate) async fn now(&self) -> Option<EntryTime> {
-        let (reply, time) = oneshot::channel();
-        self.0.send(reply).await.ok()?;
-        time.await.ok()
-    }
-}
-
 /// The result of a proposal, with the term in which it was made and its ID.
 type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
 
@@ -69,7 +54,6 @@ enum Event {
     ClocksConfirmed,
     MapChanged,
     Applied,
-    TimeRequested(oneshot::Sender<EntryTime>),
     Report(RoutedReport),
     ProposalDue,
 }
@@ -104,8 +88,6 @@ pub(crate) struct LeaderDriver {
     /// The query of subscription positions that is in flight, if any.
     position_query: Option<BoxFuture<'static, BTreeMap<TopicId, MessageId>>>,
     position_query_at: Instant,
-    time_requests: mpsc::Receiver<oneshot::Sender<EntryTime>>,
-    time_requester: mpsc::Sender<oneshot::Sender<EntryTime>>,
 }
 
 impl LeaderDriver {
@@ -117,10 +99,7 @@ impl LeaderDriver {
         metrics: Metrics,
         shutdown: Shutdown,
     ) -> Self {
-        let (time_requester, time_requests) = mpsc::channel(TIME_REQUESTS_MAX);
         Self {
-            time_requests,
-            time_requester,
             layout: member.read(GroupState::layout),
             leadership: member.raft().leadership(),
             applied: member.view().applied(),
@@ -144,11 +123,6 @@ impl LeaderDriver {
         }
     }
 
-    /// Returns a handle through which other tasks get the timestamps of this driver's clock.
-    pub(crate) fn time(&self) -> LeaderTime {
-        LeaderTime(self.time_requester.clone())
-    }
-
     /// Runs until shutdown. The driver runs on every voter, but proposes only on the leader.
     pub(crate) async fn run(mut self, mut reports: mpsc::Receiver<RoutedReport>) {
         self.on_applied();
@@ -167,12 +141,6 @@ impl LeaderDriver {
                 Event::ClocksConfirmed => self.clock.confirm(),
                 Event::MapChanged => self.map_changed(),
                 Event::Applied => self.on_applied(),
-                Event::TimeRequested(reply) => {
-                    if self.leading.is_some() {
-                        // The caller may be gone.
-                        let _ = reply.send(self.clock.now());
-                    }
-                }
                 Event::Report(first) => {
                     self.on_report(first);
                     for _ in 1..REPORT_BATCH_MAX {
@@ -201,7 +169,6 @@ impl LeaderDriver {
             Ok(()) = self.confirmations.changed() => Some(Event::ClocksConfirmed),
             Ok(()) = self.map.changed() => Some(Event::MapChanged),
             changed = self.applied.changed() => changed.is_ok().then_some(Event::Applied),
-            Some(reply) = self.time_requests.recv() => Some(Event::TimeRequested(reply)),
             report = reports.recv() => report.map(Event::Report),
             Some(()) = OptionFuture::from(self.propose_at.map(sleep_until)) => Some(Event::ProposalDue),
         }
@@ -243,7 +210,6 @@ impl LeaderDriver {
         self.map_version = map.version;
         if let Some((_, leader)) = &mut self.leading {
             leader.set_replicas(replicas(&map, self.layout));
-            self.clock.forget(); // A fence may reject the assignment that carried the time.
         }
         self.last_map = map;
         self.propose_fence();
@@ -290,7 +256,6 @@ impl LeaderDriver {
     fn on_proposal_completed(&mut self, (term, id, outcome): ProposalResult) {
         if let Err(error) = &outcome {
             self.metrics.proposals_failed.inc();
-            self.clock.forget();
             tracing::debug!(group = %self.member.id(), %error, "a proposal failed or its outcome is unknown");
         }
         if let Some((leader_term, leader)) = &mut self.leading
@@ -316,8 +281,8 @@ impl LeaderDriver {
             }
             self.propose_at = None;
             let version = self.map_version;
-            let Some((_, leader)) = &mut self.leading else { return };
-            let proposal = self.member.read(|state| leader.assign(state, version, || self.clock.propose()));
+            let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { return };
+            let proposal = self.member.read(|state| leader.assign(state, version, || Some(time)));
             let Some(proposal) = proposal else { return };
             self.metrics.assignments.inc();
             self.submit(proposal);
@@ -334,11 +299,8 @@ impl LeaderDriver {
         let version = self.map_version;
         let Some((_, leader)) = &mut self.leading else { return };
         self.incomplete_logs.set(i64::try_from(leader.incomplete_logs()).unwrap_or(i64::MAX));
-        if !may_propose {
-            return;
-        }
-        let proposals =
-            self.member.read(|state| leader.periodic_tasks(state, version, || self.clock.propose()));
+        let Some(now) = now.filter(|_| may_propose) else { return };
+        let proposals = self.member.read(|state| leader.periodic_tasks(state, version, || Some(now)));
         let trim = self.member.read(|state| {
             leader.propose_trim(state, version, now).or_else(|| leader.checkpoint_time(state, version, now))
         });

@@ -26,6 +26,7 @@ use trunkline_wire::internal::{
     ForwardReportsRequest, ForwardReportsResponse, ForwardedReport, ForwardedRestart, forwarded_report::Kind,
 };
 
+use crate::clocks::{ClockExchange, Clocks};
 use crate::routing::{OutgoingReport, ReportRouter, RestartRequest, ReturnPath};
 
 /// A stream on standby sends this node's wall clock early if it has jumped by more than this many milliseconds.
@@ -36,6 +37,7 @@ const CLOCK_JUMP_MS: u128 = 100;
 pub(crate) async fn maintain_all(
     ctx: NodeContext,
     router: Arc<ReportRouter>,
+    clocks: Arc<Clocks>,
     groups: Vec<GroupId>,
     shutdown: Shutdown,
 ) {
@@ -45,7 +47,7 @@ pub(crate) async fn maintain_all(
         let voters = groups.iter().flat_map(|&group| all_voters(&current, group)).map(|node| node.id);
         let peers = voters.filter(|node| *node != ctx.identity.node).collect();
         router.set_peers(&peers, |peer, queue| {
-            let link = Link { ctx: ctx.clone(), router: router.clone(), peer };
+            let link = Link { ctx: ctx.clone(), router: router.clone(), clocks: clocks.clone(), peer };
             ctx.process.spawn("link", link.maintain(queue, shutdown.clone()));
         });
         tokio::select! {
@@ -60,6 +62,7 @@ pub(crate) async fn maintain_all(
 struct Link {
     ctx: NodeContext,
     router: Arc<ReportRouter>,
+    clocks: Arc<Clocks>,
     peer: NodeId,
 }
 
@@ -95,13 +98,17 @@ impl Link {
             return Ok(());
         };
         let to = Peer::new(address, TrafficClass::Consensus);
-        let (now, clock_ms) = (Instant::now(), self.ctx.process.wall_clock_ms());
+        let mut exchange = ClockExchange::new(&self.clocks);
+        let (now, clock) = (Instant::now(), exchange.reading());
         let hello = ForwardReportsRequest {
             hello: Some(self.ctx.envelope()),
-            clock_ms,
+            clock: Some(clock),
             ..ForwardReportsRequest::default()
         };
         let (outbound, inbound, welcome) = dialer.connect(&to, FORWARD_REPORTS, &hello).await?;
+        // While a node is being replaced, its successor responds at the same address.
+        let responder = NodeId(welcome.hello.unwrap_or_default().node);
+        exchange.record(responder, welcome.clock);
         self.router.link_connected(self.peer, welcome.reachable_groups.into_iter().collect());
         let stream = ForwardingStream {
             link: self,
@@ -109,7 +116,9 @@ impl Link {
             aliases: AliasEncoder::default(),
             return_paths: BTreeMap::new(),
             active_since: Some(now),
-            sent_clock: (now, clock_ms),
+            responder,
+            exchange,
+            sent_clock: (now, clock.wall_ms),
         };
         stream.run(inbound, outgoing).await
     }
@@ -124,6 +133,9 @@ struct ForwardingStream<'a> {
     return_paths: BTreeMap<(u16, NodeId), ReturnPath>,
     /// When the stream was opened or its last standby ended. `None` on standby.
     active_since: Option<Instant>,
+    /// The node whose clock the responses carry.
+    responder: NodeId,
+    exchange: ClockExchange<'a>,
     /// When the last request was sent, and the wall clock that it carried.
     sent_clock: (Instant, u64),
 }
@@ -160,10 +172,10 @@ impl ForwardingStream<'_> {
                     self.fill_batch(first, outgoing, &mut frames);
                 }
             }
-            let (clock_ms, standby) = (self.link.ctx.process.wall_clock_ms(), self.active_since.is_none());
-            self.sent_clock = (Instant::now(), clock_ms);
+            let (clock, standby) = (self.exchange.reading(), self.active_since.is_none());
+            self.sent_clock = (Instant::now(), clock.wall_ms);
             self.outbound
-                .send(&ForwardReportsRequest { hello: None, reports: frames, clock_ms, standby })
+                .send(&ForwardReportsRequest { hello: None, reports: frames, clock: Some(clock), standby })
                 .await?;
         }
     }
@@ -219,6 +231,7 @@ impl ForwardingStream<'_> {
     }
 
     fn on_response(&mut self, response: ForwardReportsResponse) {
+        self.exchange.record(self.responder, response.clock);
         if self.active_since.is_some() {
             self.link
                 .router

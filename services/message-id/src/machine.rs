@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
@@ -12,6 +13,7 @@ use trunkline_ordering::group::{ApplyResult, Entry, EntryTime, GroupLayout, Grou
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{NodeContext, StateMachine};
 use trunkline_types::GroupId;
+use trunkline_types::clock::certainly_elapsed;
 use trunkline_wire::internal::MetadataChange;
 
 use crate::metrics::Metrics;
@@ -59,19 +61,20 @@ impl MachineView {
 
     /// Estimates the leader's retention time in milliseconds. It must not be used to decide a deletion.
     pub(crate) fn retention_ms(&self) -> u64 {
-        self.extrapolate(|time| time.retention_ms)
+        let (time, at) = *self.time.borrow();
+        advanced(time.retention_ms, at.elapsed())
     }
 
     /// Returns a lower bound of the group's current commit time, in milliseconds since the Unix epoch. Omits a
     /// forward jump of the clocks that the leader has not accepted, because it can still be undone.
     pub(crate) fn commit_ms_min(&self) -> u64 {
-        self.extrapolate(|time| time.commit_ms.saturating_sub(time.ahead_ms))
-    }
-
-    fn extrapolate(&self, committed_ms: impl FnOnce(EntryTime) -> u64) -> u64 {
         let (time, at) = *self.time.borrow();
-        committed_ms(time).saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+        advanced(time.commit_ms.saturating_sub(time.ahead_ms), certainly_elapsed(at.elapsed()))
     }
+}
+
+fn advanced(ms: u64, by: Duration) -> u64 {
+    ms.saturating_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// The Raft state machine of one ordering group.

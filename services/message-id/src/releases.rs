@@ -1,9 +1,9 @@
 //! Serves the state of delay logs, and commits the rounds that release their messages.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_ports::NodeContext;
 use trunkline_types::TopicId;
@@ -12,26 +12,22 @@ use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseR
 
 use crate::clocks::Clocks;
 use crate::error::{GroupError, InvalidField};
-use crate::leader::LeaderTime;
 use crate::member::{Member, Members};
+
+/// The longest wait for the leader's time to reach that of a round. A store takes its time from the nearest voter,
+/// which can be slightly ahead.
+const ROUND_WAIT_MS_MAX: u64 = 100;
 
 /// Serves the requests about the delay logs of this node's ordering groups.
 pub(crate) struct ReleaseServer {
     ctx: NodeContext,
     members: Arc<Members>,
     clocks: Arc<Clocks>,
-    /// Has an entry for each member, by group number.
-    leader_times: BTreeMap<u16, LeaderTime>,
 }
 
 impl ReleaseServer {
-    pub(crate) fn new(
-        ctx: NodeContext,
-        members: Arc<Members>,
-        clocks: Arc<Clocks>,
-        leader_times: BTreeMap<u16, LeaderTime>,
-    ) -> Self {
-        Self { ctx, members, clocks, leader_times }
+    pub(crate) fn new(ctx: NodeContext, members: Arc<Members>, clocks: Arc<Clocks>) -> Self {
+        Self { ctx, members, clocks }
     }
 
     /// Returns the state of a delay log. The read is linearizable if `request.confirmed` is set.
@@ -49,7 +45,6 @@ impl ReleaseServer {
     }
 
     /// Commits a round with the leader's time. Any other voter only returns its state, which names the leader.
-    /// So does a leader that does not yet know the other voters' clocks, because a release cannot be undone.
     pub(crate) async fn release(
         &self,
         deadline: Instant,
@@ -62,11 +57,15 @@ impl ReleaseServer {
         let (log, mut accepted) = (TopicId(request.topic_id), false);
         let member = self.member(log)?;
         let next_round = member.read(|state| Some(state.topics().get(log)?.releases.as_ref()?.round + 1));
-        if next_round == Some(request.number)
-            && self.clocks.knows_majority(member.id())
-            && let Some(time) = self.leader_times[&member.number()].now().await
-        {
-            let entry = Entry::Release { log, time, round: request.round() };
+        if next_round == Some(request.number) && member.leadership().is_leader {
+            let round = request.round();
+            let due_ms = round.cutoff.map_or(0, |cutoff| cutoff.last.due_ms);
+            let early_ms = due_ms.saturating_sub(self.reached_ms(member));
+            if early_ms > 0 {
+                // The extra milliseconds make up for rounding.
+                sleep(Duration::from_millis(early_ms.min(ROUND_WAIT_MS_MAX) + 2)).await;
+            }
+            let entry = Entry::Release { log, now_ms: self.reached_ms(member), round };
             let (index, result) = member.commit(&entry, deadline).await?;
             member.wait_applied(index, deadline).await?;
             accepted = result == ApplyResult::Changed(1);
@@ -82,9 +81,15 @@ impl ReleaseServer {
         GetReleasesResponse {
             releases,
             next_id,
-            commit_time_ms: self.clocks.agreed_ms(member.id()).max(member.view().commit_ms_min()),
+            commit_time_ms: self.reached_ms(member),
             leader: member.leadership().leader.map_or(0, |leader| leader.0),
         }
+    }
+
+    /// Returns a commit time that has certainly been reached, in milliseconds since the Unix epoch.
+    fn reached_ms(&self, member: &Member) -> u64 {
+        let by_clocks_ms = self.clocks.range(member.id()).map_or(0, |range| range.earliest_ms);
+        by_clocks_ms.max(member.view().commit_ms_min())
     }
 
     fn member(&self, log: TopicId) -> Result<&Arc<Member>, GroupError> {

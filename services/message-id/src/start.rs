@@ -1,6 +1,5 @@
 //! Starts the groups and the background tasks of a message-id node.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -17,7 +16,7 @@ use crate::clocks::Clocks;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
 use crate::grpc::Server;
-use crate::leader::{LeaderDriver, LeaderTime};
+use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
 use crate::map::{MapGroup, MapMachine, Poller};
@@ -70,7 +69,7 @@ pub async fn start(
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
     ctx.process.spawn("clock-offset", offset);
-    let (router, leader_times) = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+    let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
     let poller = Poller::new(ctx.clone(), members.clone());
     let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
@@ -90,7 +89,7 @@ pub async fn start(
             shutdown.clone(),
         ),
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
-        releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone(), leader_times),
+        releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone()),
         members: members.clone(),
         map_group: map_group.clone(),
         poller,
@@ -143,15 +142,15 @@ async fn start_members(
     Ok(Members::new(ctx.identity.name.clone(), members))
 }
 
-/// Makes `feed` report the commit time of `member`'s group. As on the leader, that is the voters' agreed clock, unless
-/// the clocks have jumped backward.
+/// Makes `feed` report the commit time of `member`'s group. As on the leader, it follows the voters' clocks, unless
+/// they have jumped backward.
 fn publish_commit_time(feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
     let (group, view, clocks) = (member.id(), member.view().clone(), clocks.clone());
-    feed.attach_commit_time(group, move || Some(clocks.majority_ms(group)?.max(view.commit_ms_min())));
+    feed.attach_commit_time(group, move || Some(clocks.range(group)?.at_least(view.commit_ms_min())));
 }
 
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
-/// through which reports enter, and the source of each group's time.
+/// through which reports enter.
 fn spawn_ordering_tasks(
     ctx: &NodeContext,
     members: &Members,
@@ -159,13 +158,13 @@ fn spawn_ordering_tasks(
     options: &Options,
     metrics: &Metrics,
     shutdown: &Shutdown,
-) -> (Arc<ReportRouter>, BTreeMap<u16, LeaderTime>) {
+) -> Arc<ReportRouter> {
     let mut router = ReportRouter::new(metrics.reports_dropped.clone());
     let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
-    ctx.process.spawn("links", link::maintain_all(ctx.clone(), router.clone(), groups, shutdown.clone()));
-    let mut leader_times = BTreeMap::new();
+    let links = link::maintain_all(ctx.clone(), router.clone(), clocks.clone(), groups, shutdown.clone());
+    ctx.process.spawn("links", links);
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -180,8 +179,7 @@ fn spawn_ordering_tasks(
             metrics.clone(),
             shutdown.clone(),
         );
-        leader_times.insert(member.number(), driver.time());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    (router, leader_times)
+    router
 }

@@ -219,9 +219,10 @@ impl Topics {
             earliest_id: existing.map_or(0, |existing| existing.earliest_id.0),
             ..OrderFindTopicResponse::default()
         };
-        let agreed_ms = self.clocks.agreed_ms(member.id());
+        let commit_time_ms = self.clocks.range(member.id()).map_or(0, |range| {
+            range.at_least(member.view().commit_ms_min()).estimate_ms(self.clocks.own_ms())
+        });
         Ok(member.read(|state| {
-            let commit_time_ms = state.time().commit_ms.max(agreed_ms);
             let response = match request.name.as_str() {
                 "" => {
                     let deleted = state.topics().was_deleted(id);

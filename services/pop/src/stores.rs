@@ -76,6 +76,8 @@ pub(crate) struct ReadBatch {
     pub(crate) response: Option<Arc<ReadResponse>>,
     /// The further ranges of [`StoreClient::read_ranges`], in order.
     pub(crate) further: Vec<Self>,
+    /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
+    pub(crate) has_relative_times: bool,
 }
 
 impl ReadBatch {
@@ -391,9 +393,27 @@ impl StoreClient {
                     }
                     may_wait = true;
                 }
+                ReadOutcome::Batch(batch) if batch.has_relative_times => {
+                    let resolved = Box::pin(self.resolve_times(topic, &response)).await?;
+                    return Ok(self.decode(range, &resolved, candidate));
+                }
                 outcome => return Ok(outcome),
             }
         }
+    }
+
+    /// Returns a copy of `response` in which the relative times of the records are replaced with absolute ones.
+    async fn resolve_times(
+        &self,
+        topic: TopicId,
+        response: &ReadResponse,
+    ) -> Result<Arc<ReadResponse>, Status> {
+        let (first, last) = (MessageId(response.first_id), MessageId(response.last_id()));
+        let rows = self.commit_times(topic, first, last, self.failure_deadline()).await;
+        let mut resolved = response.clone();
+        // A record that stays unchanged is corrupt, which `decode` detects, or has just expired.
+        resolved.resolve_times(&rows.map_err(|error| error.to_status())?);
+        Ok(Arc::new(resolved))
     }
 
     /// Sends a read that waits up to `wait` for a first message. Also returns whether the store itself ended
@@ -467,7 +487,7 @@ impl StoreClient {
         let messages_max = usize::try_from(range.messages_max).unwrap_or(usize::MAX);
         let capacity = if range.filter.is_some() { 0 } else { response.records.len().min(messages_max) };
         let (mut messages, mut bytes) = (Vec::with_capacity(capacity), 0);
-        let (mut lost, mut filtered) = (response.lost, 0);
+        let (mut lost, mut filtered, mut has_relative_times) = (response.lost, 0, false);
         for (id, record) in first_id.up_to(MessageId::MAX).zip(&response.records).take(messages_max) {
             bytes += record.body.len() as u64;
             if bytes > range.bytes_max && id > first_id {
@@ -492,6 +512,7 @@ impl StoreClient {
                 lost = id == range.from;
                 break;
             }
+            has_relative_times |= body.relative_times.is_some();
             messages.push(to_received(id, body));
         }
         let batch = ReadBatch {
@@ -503,6 +524,7 @@ impl StoreClient {
             lost,
             response: Some(response.clone()),
             further: Vec::new(),
+            has_relative_times,
         };
         if batch.is_empty(range.from) { ReadOutcome::Empty(batch) } else { ReadOutcome::Batch(batch) }
     }

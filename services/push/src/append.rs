@@ -10,7 +10,7 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_ports::Span;
 use trunkline_types::{Incarnation, NodeId, ProducerSeq, TopicId};
 use trunkline_wire::convert::producer_seq;
-use trunkline_wire::internal::{Barrier, ChunkedPayload, Record, RecordBody};
+use trunkline_wire::internal::{Barrier, ChunkedPayload, Record, RecordBody, RelativeTimes};
 
 use crate::admission::Permit;
 use crate::error::PushError;
@@ -24,9 +24,10 @@ pub(crate) const OUTCOMES_MAX: usize = 4;
 pub(crate) struct PushTime {
     /// This server's wall clock.
     pub(crate) wall_ms: u64,
-    /// The estimated commit time of the topic, from which TTLs and delays count. It equals `wall_ms` until a voter has
-    /// reported a time.
+    /// The estimated commit time of the topic, or `wall_ms` if this server has no estimate.
     pub(crate) commit_ms: u64,
+    /// Whether delays and TTLs count from the commit time that the record will get, and not from `commit_ms`.
+    pub(crate) is_relative: bool,
 }
 
 /// A message in the form in which stores keep it. It is encoded only once, and its checksum is verified along the path to
@@ -47,8 +48,14 @@ impl EncodedRecord {
         now: PushTime,
         producers: &mut ProducerScope<'_>,
     ) -> Self {
-        let due_ms = message.due_ms(now.commit_ms);
+        // A due time of 0 means that the message is not delayed.
+        let due_ms = message.due_ms(if now.is_relative { 1 } else { now.commit_ms });
         let ttl_ms = topic.ttl_of(&message).map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        let relative_times =
+            (now.is_relative && (due_ms.is_some() || ttl_ms.is_some())).then(|| RelativeTimes {
+                delay_ms: message.due_ms(0).filter(|_| message.delay.is_some()).unwrap_or(0),
+                ttl_ms: ttl_ms.unwrap_or(0),
+            });
         let Message { payload, key, attributes, producer_id, producer_sequence, .. } = message;
         let producer_seq =
             producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
@@ -62,8 +69,11 @@ impl EncodedRecord {
             large,
             provenance: None,
             restored: None,
-            expire_time_ms: ttl_ms.map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
+            expire_time_ms: ttl_ms
+                .filter(|_| !now.is_relative)
+                .map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
             due_ms: due_ms.unwrap_or(0),
+            relative_times,
         };
         Self {
             record: encode_record(topic.id, &body, producer_seq),

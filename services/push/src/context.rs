@@ -1,9 +1,12 @@
 //! The components that the handlers share.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use tokio::time::{Instant, sleep};
+use trunkline_api::v1::Message;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
-use trunkline_cluster::topics::TopicResolver;
+use trunkline_cluster::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_types::{NodeId, TopicId, TopicName};
 
@@ -15,6 +18,10 @@ use crate::lanes::LaneBarriers;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replicas::Replicas;
+
+/// The time after its start in which a server normally learns the commit time.
+const FIRST_TIME_REPORT: Duration = Duration::from_secs(2);
+const TIME_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The components of a push server. Each owns its state.
 #[derive(Debug)]
@@ -29,6 +36,7 @@ pub(crate) struct PushContext {
     pub(crate) lanes: LaneBarriers,
     pub(crate) replicas: Replicas,
     pub(crate) metrics: Metrics,
+    pub(crate) started_at: Instant,
 }
 
 /// The way to retry after a failed append or upload.
@@ -81,11 +89,24 @@ impl PushContext {
         }
     }
 
+    /// On a server that has just started, waits for the commit time if one of `messages` has a delay or a TTL. Without
+    /// it, such a message could be due later than its successors. Uses at most half of the time until `deadline`.
+    pub(crate) async fn await_commit_time(&self, topic: &TopicInfo, messages: &[Message], deadline: Instant) {
+        let (now, reported_by) = (Instant::now(), self.started_at + FIRST_TIME_REPORT);
+        let needs_time = |message: &Message| message.is_delayed() || topic.ttl_of(message).is_some();
+        if now < reported_by && messages.iter().any(needs_time) {
+            let until = reported_by.min(now + deadline.saturating_duration_since(now) / 2);
+            while self.push_time(topic.id).is_relative && Instant::now() < until {
+                sleep(TIME_CHECK_INTERVAL).await;
+            }
+        }
+    }
+
     /// Returns the time of a push to `topic` that arrives now.
     pub(crate) fn push_time(&self, topic: TopicId) -> PushTime {
         let wall_ms = self.node.process.wall_clock_ms();
-        // A push must not depend on the voters (I7).
-        let commit_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(wall_ms);
-        PushTime { wall_ms, commit_ms }
+        // A push must depend neither on the voters (I7) nor on this server's clock alone.
+        let commit_ms = self.topics.client().estimated_commit_time(topic);
+        PushTime { wall_ms, commit_ms: commit_ms.unwrap_or(wall_ms), is_relative: commit_ms.is_none() }
     }
 }

@@ -41,6 +41,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use thiserror::Error;
+use tokio::time::Instant;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::datacenter::is_in_service;
 use trunkline_cluster::guard::ClientGuard;
@@ -96,6 +97,7 @@ pub async fn start(
         metrics: Metrics::new(metrics),
         authorizer: Authorizer::new(ctx.map.clone()),
         quotas: QuotaTracker::new(ctx.map.clone()),
+        started_at: Instant::now(),
         node: ctx,
         options,
         admission,

@@ -76,6 +76,7 @@ async fn push_messages(
     let creator = (!require_topic).then_some(caller);
     let mut topic = ctx.topics.for_push(name, creator, deadline).await?;
     let level = topic.effective_level(level);
+    ctx.await_commit_time(&topic, &messages, deadline).await;
     let now = ctx.push_time(topic.id);
     for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
         validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)

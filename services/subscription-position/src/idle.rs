@@ -13,6 +13,7 @@ use trunkline_delivery::position::idle::IdleTimers;
 use trunkline_delivery::position::{ApplyResult, DeleteIdle, Entry};
 use trunkline_ports::NodeContext;
 use trunkline_types::GroupId;
+use trunkline_types::limits::CLOCK_JUMP_MAX;
 
 use crate::groups::{GroupMember, PositionGroups};
 use crate::sweep::find_topic;
@@ -28,8 +29,13 @@ pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
     let origin = Instant::now();
     // By group and term.
     let mut timers: BTreeMap<(GroupId, u64), IdleTimers> = BTreeMap::new();
+    let mut checked_at = origin;
     loop {
         sleep(INTERVAL).await;
+        if std::mem::replace(&mut checked_at, Instant::now()).elapsed() > CLOCK_JUMP_MAX {
+            // The monotonic clock may have jumped.
+            timers.clear();
+        }
         let mut before = std::mem::take(&mut timers);
         for member in groups.iter() {
             let leadership = *member.group.leadership().borrow();

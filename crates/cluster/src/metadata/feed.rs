@@ -12,6 +12,7 @@ use trunkline_ports::services::MetadataService;
 use trunkline_ports::{Group, NodeContext};
 use trunkline_rpc::process::next_multiple;
 use trunkline_rpc::{CallContext, Router};
+use trunkline_types::clock::TimeRange;
 use trunkline_types::{GroupId, NodeId};
 use trunkline_wire::internal::{
     AwaitVisibleRequest, AwaitVisibleResponse, GroupChanges, MetadataChange, WatchChangesRequest,
@@ -44,7 +45,7 @@ struct GroupFeed {
     commit_time: Option<CommitTimeSource>,
 }
 
-struct CommitTimeSource(Box<dyn Fn() -> Option<u64> + Send + Sync>);
+struct CommitTimeSource(Box<dyn Fn() -> Option<TimeRange> + Send + Sync>);
 
 impl fmt::Debug for CommitTimeSource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -91,14 +92,14 @@ impl Feed {
         self.update(group, |feed| feed.applied = Some(applied));
     }
 
-    /// Adds the commit time of the ordering group `group` to every response. `now_ms` returns it in Unix
-    /// milliseconds, or `None` if this voter cannot vouch for it. It must not lock the group's state or call the feed.
+    /// Adds the commit time of the ordering group `group` to every response. `range` returns its bounds,
+    /// or `None` if this voter does not know them. It must not lock the group's state or call the feed.
     pub fn attach_commit_time(
         &self,
         group: GroupId,
-        now_ms: impl Fn() -> Option<u64> + Send + Sync + 'static,
+        range: impl Fn() -> Option<TimeRange> + Send + Sync + 'static,
     ) {
-        self.update(group, |feed| feed.commit_time = Some(CommitTimeSource(Box::new(now_ms))));
+        self.update(group, |feed| feed.commit_time = Some(CommitTimeSource(Box::new(range))));
     }
 
     /// Returns the handlers of `MetadataService`, through which push and pop servers poll this feed.
@@ -132,6 +133,7 @@ impl Feed {
             // A timeout is a response without changes. All idle polls end together, to share a wake-up on both sides.
             let _ = timeout_at(next_multiple(POLL_WAIT), self.groups.subscribe().wait_for(has_changes)).await;
         }
+        let waited_ms = u64::try_from(now.elapsed().as_millis()).unwrap_or(0);
         // A state machine may hold its group's locks while it calls `record`, so the groups are queried first.
         let members: Vec<_> =
             self.groups.borrow().values().filter_map(|feed| feed.member.as_ref()?.upgrade()).collect();
@@ -142,16 +144,18 @@ impl Feed {
             let feed = groups.get(&cursor.group)?;
             // The borrow blocks `record`, so the log contains every change up to `applied`.
             let applied = *feed.applied.as_ref()?.borrow();
+            let time = feed.commit_time.as_ref().and_then(|source| (source.0)());
             Some(GroupChanges {
                 group: cursor.group,
                 changes: feed.log.after(cursor.seen).cloned().collect(),
                 floor: feed.log.floor(),
                 index: applied.max(feed.log.last_until(u64::MAX)),
                 current: !stale.contains(&cursor.group),
-                commit_time_ms: feed.commit_time.as_ref().and_then(|source| (source.0)()).unwrap_or(0),
+                earliest_time_ms: time.map_or(0, |time| time.earliest_ms),
+                latest_time_ms: time.map_or(0, |time| time.latest_ms),
             })
         });
-        WatchChangesResponse { groups: changes.collect() }
+        WatchChangesResponse { groups: changes.collect(), waited_ms }
     }
 
     /// Returns `None` if the group does not run on this node.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,6 +13,8 @@ use trunkline_api::status::{self, reason};
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
+use trunkline_types::clock::{TimeRange, TimeTracker};
+use trunkline_types::limits::CLOCK_JUMP_MAX;
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId};
 use trunkline_wire::internal::metadata_service::{AWAIT_VISIBLE, WATCH_CHANGES};
 use trunkline_wire::internal::{
@@ -41,6 +44,8 @@ pub enum Invalidated<'a> {
 pub struct Watcher {
     ctx: NodeContext,
     groups: watch::Sender<BTreeMap<GroupId, GroupView>>,
+    /// The origin of the monotonic times of [`GroupView::commit_time`].
+    started: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -53,8 +58,9 @@ struct GroupView {
     renewal_deadline: Option<Instant>,
     /// The voters that reported being current, and when each report expires.
     current_until: BTreeMap<NodeId, Instant>,
-    /// The last reported commit time in Unix milliseconds, and when it arrived.
-    commit_time: Option<(u64, Instant)>,
+    commit_time: TimeTracker,
+    /// The last result of [`Watcher::estimated_commit_time`].
+    estimated_ms: AtomicU64,
 }
 
 impl GroupView {
@@ -69,9 +75,6 @@ impl GroupView {
     }
 
     fn merge(&mut self, group: GroupId, changes: GroupChanges, invalidate: &impl Fn(Invalidated<'_>)) {
-        if changes.commit_time_ms > 0 {
-            self.commit_time = Some((changes.commit_time_ms, Instant::now()));
-        }
         if changes.floor > self.seen {
             self.log.discard_until(changes.floor);
             invalidate(Invalidated::Group(group));
@@ -100,7 +103,7 @@ impl Watcher {
         invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
     ) -> Self {
         let groups = watch::Sender::new(groups.map(|group| (group, GroupView::default())).collect());
-        let watcher = Self { ctx: ctx.clone(), groups };
+        let watcher = Self { ctx: ctx.clone(), groups, started: Instant::now() };
         let (running, mut maps) = (watcher.clone(), ctx.map.clone());
         ctx.process.spawn("metadata-watcher", async move {
             loop {
@@ -146,11 +149,24 @@ impl Watcher {
         self.view(group, |view| read(&view.log))
     }
 
-    /// Returns the last commit time that a voter of `group` has reported, plus the monotonic time since then, in Unix
-    /// milliseconds. Returns `None` before the first report.
+    /// Returns the bounds of the commit time of `group`, or `None` before the first report.
+    pub(crate) fn commit_time_range(&self, group: GroupId) -> Option<TimeRange> {
+        self.view(group, |view| view.commit_time.range(self.started.elapsed()))
+    }
+
+    /// Estimates the commit time of `group` in Unix milliseconds, or returns `None` if its range is not precise. The
+    /// result goes back only if the voters' clocks have jumped back by more than [`CLOCK_JUMP_MAX`].
     pub(crate) fn estimated_commit_time(&self, group: GroupId) -> Option<u64> {
-        let (reported_ms, at) = self.view(group, |view| view.commit_time)?;
-        Some(reported_ms.saturating_add(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX)))
+        self.view(group, |view| {
+            let range = view.commit_time.range(self.started.elapsed()).filter(|range| range.is_precise())?;
+            let estimate_ms = range.estimate_ms(self.ctx.process.wall_clock_ms());
+            let last_ms = view.estimated_ms.fetch_max(estimate_ms, Ordering::Relaxed);
+            if Duration::from_millis(last_ms.saturating_sub(estimate_ms)) <= CLOCK_JUMP_MAX {
+                return Some(estimate_ms.max(last_ms));
+            }
+            view.estimated_ms.store(estimate_ms, Ordering::Relaxed);
+            Some(estimate_ms)
+        })
     }
 
     /// Returns the Raft index that a voter of `group` must have applied before it lists topics or subscriptions
@@ -241,17 +257,27 @@ impl Watcher {
             let until = sent + LEASE + 2 * round_trip;
             let response =
                 self.ctx.network.call(&peer, WATCH_CHANGES, &request, CallOptions::until(until)).await;
-            let succeeded = response.is_ok();
+            let (succeeded, response) = (response.is_ok(), response.unwrap_or_default());
             self.groups.send_modify(|groups| {
+                let now = Instant::now();
+                // The response may have waited at either end, for example while this process was suspended.
+                let age_max = (now - sent).saturating_sub(Duration::from_millis(response.waited_ms));
                 for view in groups.values_mut() {
                     view.current_until.remove(&voter.id);
+                    view.commit_time.update(None, now - self.started);
                 }
-                for changes in response.unwrap_or_default().groups {
+                for changes in response.groups {
                     let Some(group) = GroupId::from_u32(changes.group) else { continue };
                     let Some(view) = groups.get_mut(&group) else { continue };
                     if changes.current {
                         view.current_until.insert(voter.id, until);
                     }
+                    let time = TimeRange {
+                        earliest_ms: changes.earliest_time_ms,
+                        latest_ms: changes.latest_time_ms,
+                    };
+                    let report = (time.latest_ms > 0).then(|| time.delayed_by(age_max));
+                    view.commit_time.update(report, now - self.started);
                     view.merge(group, changes, invalidate);
                     (view.lease_until, view.renewal_deadline) = (view.lease_until.max(Some(until)), None);
                 }

@@ -149,14 +149,19 @@ impl TopicClient {
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
     }
 
-    /// Estimates the current commit time of the topic's ordering group, in Unix milliseconds. Makes no call, and does
-    /// not use this server's wall clock.
+    /// Returns a commit time that the topic's ordering group has certainly reached, in Unix milliseconds. Use it to
+    /// decide whether a time has passed. Makes no call, and does not use this server's wall clock.
     ///
-    /// Voters report the time with every response of the change feed, but only while the clocks of a majority of them
-    /// agree. Between reports, and while no voter reports a time, the estimate advances with the monotonic clock. It
-    /// is behind by the network delay of the last report, so a new report can move it back slightly.
-    ///
-    /// Returns `None` until the first report, which normally arrives right after the server has started.
+    /// Voters report the time with every response of the change feed. Between reports, and while there are none, it
+    /// advances with the monotonic clock. Returns `None` until the first report, which normally arrives right after the
+    /// server has started.
+    pub fn earliest_commit_time(&self, topic: TopicId) -> Option<u64> {
+        Some(self.changes.commit_time_range(self.group_of_id(topic))?.earliest_ms)
+    }
+
+    /// Like [`Self::earliest_commit_time`], for computing a time in the future. The result is this server's wall clock
+    /// if the voters' reports confirm it, and otherwise slightly late. It does not go back, unless most voters' clocks
+    /// do. Also returns `None` while the known clocks disagree.
     pub fn estimated_commit_time(&self, topic: TopicId) -> Option<u64> {
         self.changes.estimated_commit_time(self.group_of_id(topic))
     }

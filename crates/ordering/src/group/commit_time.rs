@@ -4,8 +4,8 @@
 //!   leaders' monotonic clocks, so no wall clock affects it. It does not advance while all voters are down,
 //!   and it advances by at most [`CLOCK_JUMP_MAX`] in one step, in case a monotonic clock jumps too.
 //! - **Commit time** is the wall-clock time at which messages got their IDs. It is used to seek and to report
-//!   lag. It follows the voters' clocks, except that it does not follow a backward jump at once, because a
-//!   seek would skip messages that are dated too early.
+//!   lag. A seek would skip messages that are dated too early, so commit time takes the later value if the
+//!   voters' clocks leave a doubt, and does not follow a backward jump at once.
 //!
 //! Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 
@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::NodeId;
+use trunkline_types::clock::{TimeRange, TimeTracker};
 use trunkline_types::limits::{
-    CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, COMMIT_TIME_STEP, DEFAULT_FAILURE_TIMEOUT,
-    STANDBY_INTERVAL, TIME_CHECKPOINT_INTERVAL,
+    CLOCK_JUMP_ACCEPTED_AFTER, CLOCK_JUMP_MAX, CLOCK_SKEW_MAX, DEFAULT_FAILURE_TIMEOUT, STANDBY_INTERVAL,
+    TIME_CHECKPOINT_INTERVAL,
 };
 
 /// How long a voter's clock reading is used. A voter sends one at least once per [`STANDBY_INTERVAL`].
@@ -34,8 +35,8 @@ pub struct EntryTime {
     pub commit_ms: u64,
     /// Retention time, in milliseconds since an arbitrary start. It never goes back.
     pub retention_ms: u64,
-    /// The milliseconds by which `commit_ms` is ahead because the voters' wall clocks have jumped forward. It returns
-    /// to 0 when the leader accepts the jump as correct, or when the clocks are corrected.
+    /// The milliseconds by which `commit_ms` may be ahead of the true time. This is normally a network delay. It is
+    /// more while the known clocks disagree, and after a forward jump that the leader has not accepted yet.
     pub ahead_ms: u64,
 }
 
@@ -67,10 +68,6 @@ struct Reading {
 }
 
 impl Reading {
-    fn is_recent(self, at: Duration) -> bool {
-        at.saturating_sub(self.at) <= READING_AGE_MAX
-    }
-
     /// Returns the clock's expected value at a later time, assuming that it does not jump.
     fn extrapolate(self, at: Duration) -> u64 {
         self.ms.saturating_add(ms(at.saturating_sub(self.at)))
@@ -83,24 +80,24 @@ impl Reading {
 /// Every `at` parameter is the caller's monotonic time, measured from any fixed instant.
 #[derive(Clone, Debug, Default)]
 pub struct VoterClocks {
-    readings: BTreeMap<NodeId, Reading>,
+    /// Each voter's clock, and when its reading arrived.
+    readings: BTreeMap<NodeId, (TimeRange, Duration)>,
 }
 
 impl VoterClocks {
-    /// Records a voter's wall clock, in milliseconds since the Unix epoch. `at` is the caller's monotonic time when
-    /// it received the reading.
-    pub fn record(&mut self, voter: NodeId, clock_ms: u64, at: Duration) {
-        self.readings.retain(|_, reading| reading.is_recent(at));
-        self.readings.insert(voter, Reading { ms: clock_ms, at });
+    /// Records the bounds of a voter's wall clock at the monotonic time `at`.
+    pub fn record(&mut self, voter: NodeId, clock: TimeRange, at: Duration) {
+        self.readings.retain(|_, (_, received_at)| at.saturating_sub(*received_at) <= READING_AGE_MAX);
+        self.readings.insert(voter, (clock, at));
     }
 
-    /// Estimates a voter's wall clock at the monotonic time `at`, in milliseconds since the Unix epoch. Returns `None`
-    /// unless it has a reading from the last 10 s.
-    pub fn get(&self, voter: NodeId, at: Duration) -> Option<u64> {
-        self.readings
-            .get(&voter)
-            .filter(|reading| reading.is_recent(at))
-            .map(|reading| reading.extrapolate(at))
+    /// Returns the bounds of a voter's wall clock at the monotonic time `at`, or `None` unless there is a reading from
+    /// the last 10 s.
+    pub fn get(&self, voter: NodeId, at: Duration) -> Option<TimeRange> {
+        let &(clock, received_at) = self.readings.get(&voter)?;
+        let mut tracker = TimeTracker::default();
+        tracker.update(Some(clock), received_at);
+        tracker.range(at).filter(|_| at.saturating_sub(received_at) <= READING_AGE_MAX)
     }
 }
 
@@ -113,9 +110,10 @@ impl VoterClocks {
 pub struct CommitClock {
     applied: EntryTime,
     retention: Reading,
-    /// When `retention` was last set or read.
-    retention_used_at: Duration,
-    /// The last accepted wall-clock time. Jumps are measured against it. `None` until the group has a time.
+    /// When `retention` and `reference` were last set or read.
+    used_at: Duration,
+    /// The last accepted lower bound of the wall-clock time. Jumps are measured against it. `None` until the voters'
+    /// clocks have agreed.
     reference: Option<Reading>,
     leading: LeaderClock,
 }
@@ -125,8 +123,6 @@ pub struct CommitClock {
 struct LeaderClock {
     /// The highest retention time that this leader has computed.
     issued_ms: Option<u64>,
-    /// The time in the last assignment that carried one.
-    proposed: Option<EntryTime>,
     /// Since when the clocks have differed from the reference, and by how many milliseconds they differ now.
     jump: Option<(Duration, u64)>,
     is_confirmed: bool,
@@ -139,15 +135,10 @@ impl CommitClock {
         let is_new = std::mem::replace(&mut self.applied, time) != time;
         // A leader does not restart from its own entries, because it would lose the commit latency each time.
         if is_new && self.leading.issued_ms.is_none_or(|issued_ms| time.retention_ms > issued_ms) {
-            (self.retention, self.retention_used_at) = (Reading { ms: time.retention_ms, at }, at);
-            self.reference = Some(Reading { ms: time.commit_ms.saturating_sub(time.ahead_ms), at });
+            (self.retention, self.used_at) = (Reading { ms: time.retention_ms, at }, at);
+            let reference_ms = time.commit_ms.saturating_sub(time.ahead_ms);
+            self.reference = (reference_ms > 0).then_some(Reading { ms: reference_ms, at });
         }
-    }
-
-    /// Makes the next call of [`Self::propose`] return timestamps, instead of omitting them because they have barely
-    /// changed. Call it when a proposal may have been lost, because that proposal may have carried the last timestamps.
-    pub fn forget_proposed(&mut self) {
-        self.leading.proposed = None;
     }
 
     /// Resets the part of this clock that only a leader uses. Call it when this voter is no longer the Raft leader.
@@ -158,43 +149,36 @@ impl CommitClock {
     /// Returns the timestamps for a Raft entry that is proposed now, and checks whether the wall clocks have jumped.
     /// Only the leader calls it.
     ///
-    /// `clock_ms` is the wall-clock time on which the voters agree (see [`agreed_clock`]), in milliseconds since the
-    /// Unix epoch. `at` is the caller's monotonic time.
-    pub fn now(&mut self, clock_ms: u64, at: Duration) -> EntryTime {
-        let mut reference_ms = self.reference.map_or(clock_ms, |reference| reference.extrapolate(at));
-        let jump_ms = clock_ms.abs_diff(reference_ms);
+    /// `voters` is the time according to the voters' clocks, and `own_ms` is this node's wall clock in milliseconds
+    /// since the Unix epoch. `at` is the caller's monotonic time.
+    pub fn now(&mut self, voters: TimeRange, own_ms: u64, at: Duration) -> EntryTime {
+        let unused = at.saturating_sub(std::mem::replace(&mut self.used_at, at));
+        if unused > CLOCK_JUMP_MAX {
+            // The monotonic clock may have jumped.
+            self.retention.at += unused - CLOCK_JUMP_MAX;
+            self.reference = None;
+        }
+        if voters.is_precise() {
+            self.follow(voters.earliest_ms, at);
+        }
+        let reference_ms = self.reference.map_or(0, |reference| reference.extrapolate(at));
+        let commit_ms = voters.estimate_ms(own_ms).max(reference_ms);
+        let retention_ms = self.retention.extrapolate(at);
+        self.leading.issued_ms = Some(retention_ms);
+        EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
+    }
+
+    /// Moves the reference to `clock_ms`, unless that is a jump that must not be accepted yet.
+    fn follow(&mut self, clock_ms: u64, at: Duration) {
+        let jump_ms = self.reference.map_or(0, |reference| clock_ms.abs_diff(reference.extrapolate(at)));
         let since = self.leading.jump.map_or(at, |(since, _)| since);
         let is_accepted = std::mem::take(&mut self.leading.is_confirmed)
             || jump_ms <= ms(CLOCK_SKEW_MAX)
             || at.saturating_sub(since) >= CLOCK_JUMP_ACCEPTED_AFTER;
         if is_accepted {
             self.reference = Some(Reading { ms: clock_ms, at });
-            reference_ms = clock_ms;
         }
         self.leading.jump = (!is_accepted).then_some((since, jump_ms));
-        let unused = at.saturating_sub(std::mem::replace(&mut self.retention_used_at, at));
-        self.retention.at += unused.saturating_sub(CLOCK_JUMP_MAX);
-        let (commit_ms, retention_ms) = (clock_ms.max(reference_ms), self.retention.extrapolate(at));
-        self.leading.issued_ms = Some(retention_ms);
-        EntryTime { commit_ms, retention_ms, ahead_ms: commit_ms - reference_ms }
-    }
-
-    /// Like [`Self::now`], but returns `None` if the timestamps differ by less than [`COMMIT_TIME_STEP`] from the last
-    /// ones that this method returned.
-    ///
-    /// The leader uses it for the frequent entries that assign message IDs. These omit unchanged timestamps, which
-    /// saves space in the Raft log.
-    pub fn propose(&mut self, clock_ms: u64, at: Duration) -> Option<EntryTime> {
-        let (now, step_ms) = (self.now(clock_ms, at), ms(COMMIT_TIME_STEP));
-        let is_same_step = |last: EntryTime| {
-            now.commit_ms.abs_diff(last.commit_ms) < step_ms
-                && now.retention_ms.abs_diff(last.retention_ms) < step_ms
-        };
-        if self.leading.proposed.is_some_and(is_same_step) {
-            return None;
-        }
-        self.leading.proposed = Some(now);
-        Some(now)
     }
 
     /// Accepts a detected jump of the voters' wall clocks as correct, without the usual waiting period. Call it
@@ -211,29 +195,6 @@ impl CommitClock {
     pub fn has_unaccepted_jump(&self) -> bool {
         self.leading.jump.is_some_and(|(_, jump_ms)| jump_ms > ms(CLOCK_JUMP_MAX))
     }
-}
-
-/// Combines the voters' wall clocks, in milliseconds since the Unix epoch, into one time. Returns 0 if `clocks` is
-/// empty.
-///
-/// First takes the median, which for an even number of clocks is the lower of the two middle values. Clocks that differ
-/// from the median by more than [`CLOCK_SKEW_MAX`] are ignored as wrong. The result is the highest remaining clock,
-/// because network delay makes the readings of remote clocks too low.
-pub fn agreed_clock(mut clocks: Vec<u64>) -> u64 {
-    clocks.sort_unstable();
-    let Some(&median) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return 0 };
-    clocks.into_iter().rfind(|clock| clock.abs_diff(median) <= ms(CLOCK_SKEW_MAX)).unwrap_or(median)
-}
-
-/// Returns the wall-clock time on which a majority of a Raft group agrees, in milliseconds since the Unix epoch.
-/// `clocks` has the known clocks of its members, and `voters` is the number of members.
-///
-/// The time is that of [`agreed_clock`]. The result is `None` unless more than half of the members have a clock within
-/// [`CLOCK_SKEW_MAX`] of it, so a member that is cut off does not trust its own clock.
-pub fn majority_clock(clocks: &[u64], voters: usize) -> Option<u64> {
-    let agreed = agreed_clock(clocks.to_vec());
-    let agreeing = clocks.iter().filter(|clock| clock.abs_diff(agreed) <= ms(CLOCK_SKEW_MAX)).count();
-    (agreeing > voters / 2).then_some(agreed)
 }
 
 fn ms(duration: Duration) -> u64 {
@@ -271,44 +232,55 @@ mod tests {
         EntryTime { commit_ms, retention_ms, ahead_ms }
     }
 
-    #[test]
-    fn one_wrong_clock_is_outvoted() {
-        assert_eq!(agreed_clock(vec![NOW + DAY, NOW, NOW + 5]), NOW + 5);
-        assert_eq!(agreed_clock(vec![NOW - DAY, NOW, NOW + 5]), NOW + 5);
-        assert_eq!(agreed_clock(vec![NOW + DAY, NOW]), NOW);
-        assert_eq!(agreed_clock(vec![NOW - 70, NOW - 35, NOW]), NOW, "remote clocks arrive late");
+    /// Returns the leader's times if all clocks read `clock_ms`.
+    fn tick(time: &mut CommitClock, clock_ms: u64, at: Duration) -> EntryTime {
+        time.now(TimeRange::exactly(clock_ms), clock_ms, at)
     }
 
     #[test]
-    fn majority_clock_needs_agreeing_majority() {
-        assert_eq!(majority_clock(&[NOW + DAY, NOW, NOW + 5], 3), Some(NOW + 5));
-        assert_eq!(majority_clock(&[NOW, NOW + 5], 3), Some(NOW + 5));
-        assert_eq!(majority_clock(&[NOW - DAY, NOW], 3), None);
-        assert_eq!(majority_clock(&[NOW + DAY], 3), None);
-        assert_eq!(majority_clock(&[NOW], 1), Some(NOW));
+    fn disagreeing_clocks_date_late_and_leave_the_lower_bound_alone() {
+        for (earliest_ms, latest_ms) in [(NOW + 10, NOW + DAY), (NOW - DAY, NOW + 10)] {
+            for own_ms in [earliest_ms, latest_ms] {
+                let mut time = voter();
+                let now = time.now(TimeRange { earliest_ms, latest_ms }, own_ms, after(10));
+                assert_eq!((now.commit_ms, now.commit_ms - now.ahead_ms), (latest_ms, NOW + 10));
+                assert!(!time.has_unaccepted_jump());
+            }
+        }
+    }
+
+    #[test]
+    fn first_agreement_is_no_jump() {
+        let mut time = CommitClock::default();
+        let first = time.now(TimeRange { earliest_ms: NOW, latest_ms: NOW + DAY }, NOW, START);
+        let mut follower = CommitClock::default();
+        follower.applied(first, START);
+        assert_eq!(tick(&mut follower, NOW + 10, after(10)).ahead_ms, 0);
     }
 
     #[test]
     fn forward_jump_leaves_retention_time_alone() {
         let mut time = voter();
-        assert_eq!(time.now(NOW + DAY + 10, after(10)), times(NOW + DAY + 10, 10, DAY));
+        assert_eq!(tick(&mut time, NOW + DAY + 10, after(10)), times(NOW + DAY + 10, 10, DAY));
         assert!(time.has_unaccepted_jump());
-        assert_eq!(time.now(NOW + 20, after(20)), times(NOW + 20, 20, 0));
+        assert_eq!(tick(&mut time, NOW + 20, after(20)), times(NOW + 20, 20, 0));
         assert!(!time.has_unaccepted_jump());
     }
 
     #[test]
     fn monotonic_jump_advances_retention_time_by_one_step() {
         let mut time = voter();
-        let retention_ms = [1_000, DAY, DAY + 1_000].map(|ms| time.now(NOW + ms, after(ms)).retention_ms);
+        let retention_ms =
+            [1_000, DAY, DAY + 1_000].map(|ms| tick(&mut time, NOW + ms, after(ms)).retention_ms);
         assert_eq!(retention_ms, [1_000, 61_000, 62_000]);
+        assert_eq!(tick(&mut time, NOW + DAY + 2_000, after(2 * DAY)).commit_ms, NOW + DAY + 2_000);
     }
 
     #[test]
     fn backward_jump_moves_neither_time() {
         for jump_ms in [30_000, DAY] {
             let mut time = voter();
-            assert_eq!(time.now(NOW - jump_ms, after(10)), times(NOW + 10, 10, 0));
+            assert_eq!(tick(&mut time, NOW - jump_ms, after(10)), times(NOW + 10, 10, 0));
             assert_eq!(time.has_unaccepted_jump(), jump_ms == DAY);
         }
     }
@@ -317,7 +289,7 @@ mod tests {
     fn restarted_leader_recovers_from_a_jump() {
         let mut time = CommitClock::default();
         time.applied(times(NOW + DAY, 500, DAY), START);
-        assert_eq!(time.now(NOW + 10, after(10)), times(NOW + 10, 510, 0));
+        assert_eq!(tick(&mut time, NOW + 10, after(10)), times(NOW + 10, 510, 0));
         assert!(!time.has_unaccepted_jump());
     }
 
@@ -327,16 +299,18 @@ mod tests {
         for clock_ms in [NOW + DAY, NOW - DAY] {
             let mut time = voter();
             assert!(!time.confirm());
-            time.now(clock_ms, START);
+            tick(&mut time, clock_ms, START);
             let mut confirmed = time.clone();
             assert!(confirmed.confirm());
-            assert_eq!(confirmed.now(clock_ms + 1, after(1)), times(clock_ms + 1, 1, 0));
-            confirmed.now(clock_ms + DAY, after(2));
+            assert_eq!(tick(&mut confirmed, clock_ms + 1, after(1)), times(clock_ms + 1, 1, 0));
+            tick(&mut confirmed, clock_ms + DAY, after(2));
             assert!(confirmed.has_unaccepted_jump(), "a confirmation covers one jump");
 
-            time.now(clock_ms + hour - 1, after(hour - 1));
+            for elapsed_ms in (59_999..hour).step_by(60_000) {
+                tick(&mut time, clock_ms + elapsed_ms, after(elapsed_ms));
+            }
             assert!(time.has_unaccepted_jump());
-            let accepted = time.now(clock_ms + hour, after(hour));
+            let accepted = tick(&mut time, clock_ms + hour, after(hour));
             assert_eq!((accepted.commit_ms, accepted.ahead_ms), (clock_ms + hour, 0));
             assert!(!time.has_unaccepted_jump());
         }
@@ -345,21 +319,16 @@ mod tests {
     #[test]
     fn commit_latency_does_not_slow_retention_time() {
         let mut time = voter();
-        let own = time.now(NOW + 100, after(100));
+        let own = tick(&mut time, NOW + 100, after(100));
         time.applied(own, after(170));
-        assert_eq!(time.now(NOW + 200, after(200)).retention_ms, 200);
+        assert_eq!(tick(&mut time, NOW + 200, after(200)).retention_ms, 200);
         time.resign();
         time.applied(times(NOW + 900, 150, 0), after(900));
-        assert_eq!(time.now(NOW + 910, after(910)).retention_ms, 160, "it continues from the other leader");
-    }
-
-    #[test]
-    fn entries_of_one_step_share_a_time() {
-        let mut time = voter();
-        let mut propose = |at| time.propose(NOW + at, after(at)).map(|time| time.retention_ms);
-        assert_eq!([0, 99, 100, 199, 500].map(&mut propose), [Some(0), None, Some(100), None, Some(500)]);
-        time.forget_proposed();
-        assert_eq!(time.propose(NOW + 501, after(501)), Some(times(NOW + 501, 501, 0)));
+        assert_eq!(
+            tick(&mut time, NOW + 910, after(910)).retention_ms,
+            160,
+            "it continues from the other leader"
+        );
     }
 
     #[test]
@@ -382,13 +351,15 @@ mod tests {
     #[test]
     fn stale_clocks_are_dropped() {
         let mut clocks = VoterClocks::default();
-        clocks.record(NodeId(1), NOW, START);
-        clocks.record(NodeId(2), NOW + 7, START);
-        clocks.record(NodeId(1), NOW + 500, after(500));
-        let both = |at| [1, 2].map(|voter| clocks.get(NodeId(voter), at));
+        clocks.record(NodeId(1), TimeRange::exactly(NOW), START);
+        clocks.record(NodeId(2), TimeRange::exactly(NOW + 7), START);
+        clocks.record(NodeId(1), TimeRange::exactly(NOW + 500), after(500));
+        let are_known = |at| [1, 2].map(|voter| clocks.get(NodeId(voter), at).is_some());
         let age_ms = ms(READING_AGE_MAX);
-        assert_eq!(both(after(age_ms)), [Some(NOW + age_ms), Some(NOW + 7 + age_ms)]);
-        assert_eq!(both(after(age_ms + 1)), [Some(NOW + age_ms + 1), None]);
-        assert_eq!(both(after(2 * age_ms)), [None, None]);
+        assert_eq!(are_known(after(age_ms)), [true, true]);
+        assert_eq!(are_known(after(age_ms + 1)), [true, false]);
+        assert_eq!(are_known(after(2 * age_ms)), [false, false]);
+        let clock = clocks.get(NodeId(2), after(1_000));
+        assert_eq!(clock, Some(TimeRange { earliest_ms: NOW + 1_006, latest_ms: NOW + 1_008 }));
     }
 }

@@ -101,12 +101,13 @@ pub enum Entry {
         producers: Vec<(ProducerId, Vec<(u64, u64)>)>,
     },
     /// Releases delayed messages that are due, so that a store may copy them from their [delay log](crate#delays) to
-    /// their topic. Also advances the group's time.
+    /// their topic.
     Release {
         /// The ID of the hidden topic in which the messages wait.
         log: TopicId,
-        /// The leader's time when it proposed the round.
-        time: EntryTime,
+        /// A time that had certainly been reached when the leader proposed the round, in milliseconds since the Unix
+        /// epoch.
+        now_ms: u64,
         /// The messages to release. See [`Releases::apply`](trunkline_types::releases::Releases::apply).
         round: Round,
     },

@@ -257,7 +257,7 @@ impl GroupState {
                 self.create_topic(index, name, options, Retention::default(), start, &mut events)
             }
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
-            Entry::Release { log, time, round } => self.release(*log, *time, round),
+            Entry::Release { log, now_ms, round } => self.release(*log, *now_ms, round),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -531,11 +531,10 @@ impl GroupState {
         (discarded + sequenced.push(run.topic, first_id, count, None), Some(first_id))
     }
 
-    fn release(&mut self, log: TopicId, time: EntryTime, round: &Round) -> ApplyResult {
-        self.time = self.time.advanced_to(time);
+    fn release(&mut self, log: TopicId, now_ms: u64, round: &Round) -> ApplyResult {
         let next_id = self.topics.get(log).map_or(MessageId::FIRST, |log| log.next_id);
         let releases = self.topics.releases_mut(log);
-        let is_applied = releases.is_some_and(|releases| releases.apply(round, next_id, self.time.commit_ms));
+        let is_applied = releases.is_some_and(|releases| releases.apply(round, next_id, now_ms));
         ApplyResult::Changed(is_applied.into())
     }
 

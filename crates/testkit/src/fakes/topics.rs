@@ -13,6 +13,7 @@ use trunkline_api::{Message as _, Status};
 use trunkline_cluster::metadata::Feed;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
+use trunkline_types::clock::TimeRange;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
@@ -217,7 +218,9 @@ impl FakeTopics {
         self.groups().for_each(|group| self.feed.attach_fake(group, self.index.subscribe()));
         for group in self.groups() {
             let state = self.state.clone();
-            self.feed.attach_commit_time(group, move || Some(state.lock().ok()?.commit_time_ms));
+            self.feed.attach_commit_time(group, move || {
+                Some(TimeRange::exactly(state.lock().ok()?.commit_time_ms))
+            });
         }
         let [find, create, update, delete, list] = std::array::from_fn(|_| self.clone());
         self.feed

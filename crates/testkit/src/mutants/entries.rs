@@ -259,9 +259,8 @@ impl Group for BrokenGroup {
                 self.break_time(&mut trim.time);
                 Entry::Trim(trim).encode().into()
             }
-            (OrderingBug::TrustsDueTimes, Ok(Entry::Release { log, mut time, round })) => {
-                time.commit_ms = time.commit_ms.max(round.cutoff.map_or(0, |cutoff| cutoff.last.due_ms));
-                Entry::Release { log, time, round }.encode().into()
+            (OrderingBug::TrustsDueTimes, Ok(Entry::Release { log, round, .. })) => {
+                Entry::Release { log, now_ms: u64::MAX, round }.encode().into()
             }
             (OrderingBug::FenceClosesNoLogs, Ok(Entry::Fence(mut fence))) => {
                 fence.drained.clear();

@@ -28,8 +28,9 @@ impl Tamper for ReportsOwnClock {
             return body;
         }
         Ok(edit(body?, |response: &mut WatchChangesResponse| {
-            for changes in response.groups.iter_mut().filter(|changes| changes.commit_time_ms > 0) {
-                changes.commit_time_ms = self.0.wall_clock_ms();
+            for changes in response.groups.iter_mut().filter(|changes| changes.latest_time_ms > 0) {
+                changes.earliest_time_ms = self.0.wall_clock_ms();
+                changes.latest_time_ms = changes.earliest_time_ms;
             }
         }))
     }

@@ -29,21 +29,14 @@ impl GroupClock {
         self.clock.applied(time, self.clocks.elapsed());
     }
 
-    /// Makes the next assignment carry a time, because an earlier one may not take effect.
-    pub(super) fn forget(&mut self) {
-        self.clock.forget_proposed();
-    }
-
-    /// Returns the times for an assignment, or `None` if it shares those of the previous one.
-    pub(super) fn propose(&mut self) -> Option<EntryTime> {
-        self.clock.propose(self.clocks.agreed_ms(self.group), self.clocks.elapsed())
-    }
-
     /// Returns the current times and updates the gauge. The leader calls it at least once a second.
-    pub(super) fn now(&mut self) -> EntryTime {
-        let now = self.clock.now(self.clocks.agreed_ms(self.group), self.clocks.elapsed());
+    ///
+    /// Returns `None` until this node has known the clocks of a majority, because its own clock may be wrong.
+    pub(super) fn now(&mut self) -> Option<EntryTime> {
+        let voters = self.clocks.range(self.group)?;
+        let now = self.clock.now(voters, self.clocks.own_ms(), self.clocks.elapsed());
         self.report();
-        now
+        Some(now)
     }
 
     /// Accepts a jump of the clocks, because an operator has confirmed them.

@@ -53,22 +53,29 @@ impl Fixture {
 
     /// Returns how far the commit time is ahead of the true time, in milliseconds.
     fn ahead_ms(&self) -> f64 {
-        let true_ms = EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap();
         (self.cluster.metric(&self.leader, "message_id_commit_timestamp_seconds") * 1_000.0).round()
-            - true_ms as f64
+            - self.true_ms() as f64
     }
 
-    /// Returns how far the time in a voter's change feed is ahead of the true time, in milliseconds.
-    async fn feed_ahead_ms(&self, datacenter: &str) -> Option<i64> {
+    /// Asserts that the range in a voter's change feed contains the true time, and is narrow.
+    async fn assert_feed_has_true_time(&self, datacenter: &str) {
         let request = WatchChangesRequest {
             envelope: Some(self.cluster.caller.ctx.envelope()),
             cursors: vec![WatchCursor { group: self.cluster.group().to_u32(), seen: 0, lease: false }],
             wait: false,
         };
+        let sent_ms = self.true_ms();
         let response = self.cluster.call(datacenter, metadata_service::WATCH_CHANGES, request).await.unwrap();
-        let true_ms = EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap();
-        let reported_ms = response.groups[0].commit_time_ms;
-        (reported_ms > 0).then(|| reported_ms.cast_signed() - true_ms.cast_signed())
+        let (earliest_ms, latest_ms) =
+            (response.groups[0].earliest_time_ms, response.groups[0].latest_time_ms);
+        assert!(
+            earliest_ms <= self.true_ms() && sent_ms <= latest_ms && latest_ms - earliest_ms < 300,
+            "{datacenter} reports {earliest_ms} to {latest_ms} at {sent_ms}"
+        );
+    }
+
+    fn true_ms(&self) -> u64 {
+        EPOCH_MS + u64::try_from(self.started_at.elapsed().as_millis()).unwrap()
     }
 
     fn is_stalled(&self) -> bool {
@@ -80,11 +87,13 @@ impl Fixture {
 async fn commit_time_ignores_wrong_leader_clock() {
     let mut fixture = Fixture::new().await;
     fixture.order().await;
-    fixture.set_clock(&fixture.leader, 100 * DAY_MS);
-    for _ in 0..20 {
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        fixture.order().await;
-        assert!((-300.0..=0.0).contains(&fixture.ahead_ms()), "{}", fixture.ahead_ms());
+    for offset_ms in [100 * DAY_MS, 1_500, -1_500, -100 * DAY_MS] {
+        fixture.set_clock(&fixture.leader, offset_ms);
+        for _ in 0..10 {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            fixture.order().await;
+            assert!((-300.0..=100.0).contains(&fixture.ahead_ms()), "{offset_ms}: {}", fixture.ahead_ms());
+        }
     }
     assert!(!fixture.is_stalled());
 }
@@ -120,15 +129,18 @@ async fn outvoted_clock_reports_its_offset() {
 
 #[tokio::test(start_paused = true)]
 async fn change_feed_ignores_wrong_clock_of_isolated_voter() {
-    let fixture = Fixture::new().await;
-    let (wrong, other) = fixture.cluster.followers();
-    fixture.set_clock(&wrong, DAY_MS);
-    let ahead_ms = fixture.feed_ahead_ms(&wrong).await.unwrap();
-    assert!((-300..=0).contains(&ahead_ms), "{ahead_ms}");
-    fixture.cluster.cut(&wrong, &other);
-    fixture.cluster.cut(&wrong, &fixture.leader);
-    tokio::time::sleep(Duration::from_secs(15)).await;
-    assert_eq!(fixture.feed_ahead_ms(&wrong).await, None);
-    let ahead_ms = fixture.feed_ahead_ms(&other).await.unwrap();
-    assert!((-300..=0).contains(&ahead_ms), "{ahead_ms}");
+    for offset_ms in [DAY_MS, 1_500, -1_500] {
+        let fixture = Fixture::new().await;
+        let (wrong, other) = fixture.cluster.followers();
+        fixture.set_clock(&wrong, offset_ms);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        for datacenter in DATACENTERS {
+            fixture.assert_feed_has_true_time(datacenter).await;
+        }
+        fixture.cluster.cut(&wrong, &other);
+        fixture.cluster.cut(&wrong, &fixture.leader);
+        tokio::time::sleep(Duration::from_secs(15)).await;
+        fixture.assert_feed_has_true_time(&wrong).await;
+        fixture.assert_feed_has_true_time(&other).await;
+    }
 }

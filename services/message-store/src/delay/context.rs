@@ -9,7 +9,7 @@ use trunkline_api::Message as _;
 use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody};
+use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest};
 
 use crate::delay::error::DelayError;
 use crate::delay::metrics::DelayMetrics;
@@ -17,6 +17,7 @@ use crate::delay::pacer::Pacer;
 use crate::delay::voters::Voters;
 use crate::error::StoreError;
 use crate::read::input::ReadInput;
+use crate::read::times;
 use crate::rpc_context::RpcContext;
 
 /// The number of schedulers that may read a delay log at a time, for each purpose. It bounds their memory.
@@ -128,6 +129,7 @@ impl DelayLog {
 
     /// Reads up to `count` messages and about `max_bytes` from this store, starting at `from` or at the first message
     /// that is not trimmed. Returns at least one message, unless the response is `lost` or no message is readable.
+    /// No returned record has `relative_times`.
     pub(super) async fn read(
         &self,
         from: MessageId,
@@ -143,7 +145,16 @@ impl DelayLog {
         };
         let rpc = &self.context.rpc;
         let lookup = rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
-        rpc.complete_read(&request, lookup).await
+        let mut response = rpc.complete_read(&request, lookup).await?;
+        if response.records.iter().any(|record| body_of(record).relative_times.is_some()) {
+            let (topic_id, id, rows_until) = (self.id.0, response.first_id, response.last_id());
+            let query = StoreFindTimeRequest { topic_id, id, rows_until, ..StoreFindTimeRequest::default() };
+            let found = times::find(&*rpc.storage, &rpc.handle, &query).await?;
+            if !response.resolve_times(&found.rows) {
+                return Err(StoreError::MessageNotFound(from));
+            }
+        }
+        Ok(response)
     }
 }
 

@@ -97,6 +97,7 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
         restored: Some(restored),
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
         due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,
+        relative_times: None,
     };
     let metadata_bytes = body.encoded_len() - body.payload.len();
     validate::at_most(&part(".attributes"), metadata_bytes, METADATA_BYTES_MAX, "bytes")?;

@@ -41,7 +41,8 @@ impl Commits {
     /// Starts commit `number`. The delays in `progress` are on the state machine's clock.
     pub(super) fn start(&mut self, of: &Dispatched, number: u64, mut progress: CommitData) {
         if progress.counts.values().any(|counts| counts.delay.is_some()) {
-            let (now_ms, commit_time_ms) = (of.now_ms(), of.commit_time_ms());
+            let now_ms = of.now_ms();
+            let commit_time_ms = of.context.topics.client().estimated_commit_time(of.key.topic);
             for delay in progress.counts.values_mut().filter_map(|counts| counts.delay.as_mut()) {
                 *delay = delay.to_commit_time(now_ms, commit_time_ms);
             }

@@ -55,8 +55,8 @@ impl Dispatched {
         self.at_ms(Instant::now())
     }
 
-    /// Returns the estimated commit time of the topic, in Unix milliseconds.
+    /// Returns a commit time that the topic has certainly reached, in Unix milliseconds.
     pub(super) fn commit_time_ms(&self) -> Option<u64> {
-        self.context.topics.client().estimated_commit_time(self.key.topic)
+        self.context.topics.client().earliest_commit_time(self.key.topic)
     }
 }

@@ -21,7 +21,7 @@ use trunkline_types::limits::{DEADLINE_MAX, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEA
 use super::access::StreamAccess;
 use super::submitter::{StreamBatch, Submitter};
 use super::window::StreamWindow;
-use crate::append::EncodedRecord;
+use crate::append::{EncodedRecord, PushTime};
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
@@ -52,6 +52,8 @@ pub(super) struct Reader<'a> {
     topic: Option<TopicName>,
     level: AckLevel,
     chunks: Chunks<'a>,
+    /// Whether the stream has sent a message with a relative due time.
+    has_relative_delays: bool,
 }
 
 /// The destination of arriving chunks.
@@ -97,6 +99,7 @@ impl<'a> Reader<'a> {
             topic: None,
             level,
             chunks,
+            has_relative_delays: false,
         }
     }
 
@@ -226,7 +229,8 @@ impl<'a> Reader<'a> {
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
     ) -> Result<Option<QuotaExceeded>, PushError> {
         let (mut batch, mut exceeded) = (new_batch(self.next), None);
-        let now = self.ctx.push_time(batch.topic.id);
+        self.ctx.await_commit_time(&batch.topic, &messages, batch.deadline).await;
+        let now = self.push_time(&batch.topic, &messages);
         for (index, message) in messages.into_iter().enumerate() {
             if let Err(status) = check(index, &message, &batch.topic, now.commit_ms) {
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
@@ -319,7 +323,7 @@ impl<'a> Reader<'a> {
         };
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
-        let now = self.ctx.push_time(batch.topic.id);
+        let now = self.push_time(&batch.topic, std::slice::from_ref(&message));
         batch.records.push(EncodedRecord::new(
             message,
             Some(payload),
@@ -328,6 +332,14 @@ impl<'a> Reader<'a> {
             &mut self.producers,
         ));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
+    }
+
+    /// Returns the time at which `messages` are pushed. After one relative due time, all later ones of the stream are
+    /// relative too. They could otherwise be earlier than that one.
+    fn push_time(&mut self, topic: &TopicInfo, messages: &[Message]) -> PushTime {
+        let now = self.ctx.push_time(topic.id);
+        self.has_relative_delays |= now.is_relative && messages.iter().any(Message::is_delayed);
+        PushTime { is_relative: now.is_relative || self.has_relative_delays, ..now }
     }
 
     /// Rejects the open large message, if any, because its remaining chunks will not arrive.

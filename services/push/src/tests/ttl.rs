@@ -1,7 +1,7 @@
 //! The end of a message's TTL, as the push server stores it.
 
 use trunkline_api::Message as _;
-use trunkline_wire::internal::{MetadataChange, RecordBody};
+use trunkline_wire::internal::{MetadataChange, RecordBody, RelativeTimes};
 
 use super::*;
 
@@ -35,8 +35,23 @@ async fn ttl_counts_from_commit_time_and_defaults_to_that_of_topic() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ttl_counts_from_wall_clock_without_a_commit_time() {
+async fn ttl_is_relative_without_a_commit_time() {
     let cluster = Cluster::start().await;
     let body = push(&cluster, seconds(5)).await;
-    assert_eq!(body.expire_time_ms, body.push_time_ms + 5_000);
+    let relative = RelativeTimes { delay_ms: 0, ttl_ms: 5_000 };
+    assert_eq!((body.expire_time_ms, body.relative_times), (0, Some(relative)));
+    assert_eq!(push(&cluster, None).await.relative_times, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_time_estimate_never_goes_back() {
+    let cluster = Cluster::start().await;
+    // The fake voters keep reporting this time, so each report is behind the previous estimate.
+    cluster.topics.advance_commit_time(COMMIT_TIME_MS);
+    let mut ends_ms = Vec::new();
+    for _ in 0..20 {
+        ends_ms.push(push(&cluster, seconds(5)).await.expire_time_ms);
+        tokio::time::sleep(Duration::from_millis(70)).await;
+    }
+    assert!(ends_ms.is_sorted() && ends_ms[0] >= COMMIT_TIME_MS + 5_000, "{ends_ms:?}");
 }

@@ -41,8 +41,7 @@ fn release(group: &mut Group, number: u64, now_ms: u64) -> bool {
     let cutoff = Cutoff { end: MessageId(5), last: DueKey { due_ms: DUE_MS, id: MessageId(5) } };
     let ids = [4, 1, 2].map(MessageId).to_vec();
     let round = Round { number, proposer: NodeId(1), cutoff: Some(cutoff), ids, waiting_from: MessageId(3) };
-    group.apply(&Entry::Release { log: delay_log(), time: EntryTime::at(now_ms), round })
-        == ApplyResult::Changed(1)
+    group.apply(&Entry::Release { log: delay_log(), now_ms, round }) == ApplyResult::Changed(1)
 }
 
 fn copy(group: &mut Group, node: u64, number: u64, count: u64) -> Vec<(u64, u64)> {
