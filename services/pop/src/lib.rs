@@ -106,7 +106,7 @@ pub async fn start(
     let WorkerContext { topics, positions, stores, .. } = context.clone();
     let backup = BackupServer::new(&peers, &topics, &positions, &stores);
     let dispatch = DispatchRouter::new(context);
-    let starts = StartResolver::new(stores.clone());
+    let starts = StartResolver::new(stores.clone(), topics.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),
         topics: topics.clone(),

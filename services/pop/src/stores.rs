@@ -12,6 +12,7 @@ pub(crate) mod payloads;
 mod ranges;
 mod read_link;
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -271,29 +272,27 @@ impl StoreClient {
             .unwrap_or_default()
     }
 
-    /// Returns the first ID whose commit time is `at_ms` or later, or the next ID if there is none. `at_ms` must
-    /// not be 0.
-    pub(crate) async fn first_committed_at(
+    /// Returns the IDs from the first one whose commit time is `at_ms` or later, up to the end of a store's index.
+    /// `at_ms` must not be 0. If there are none, looks for a store whose index has all IDs below `end_min`.
+    pub(crate) async fn committed_since(
         &self,
         topic: TopicId,
         at_ms: u64,
+        end_min: MessageId,
         deadline: Instant,
-    ) -> Result<MessageId, PopError> {
-        Ok(MessageId(
-            self.find_time(topic, StoreFindTimeRequest { at_ms, ..Default::default() }, deadline)
-                .await?
-                .first_id
-                .max(1),
-        ))
+    ) -> Result<Range<MessageId>, PopError> {
+        let is_complete =
+            |found: &StoreFindTimeResponse| found.first_id < found.next_id || found.next_id >= end_min.0;
+        let query = StoreFindTimeRequest { at_ms, ..Default::default() };
+        let found = self.find_time(topic, query, is_complete, deadline).await?;
+        Ok(MessageId(found.first_id.max(1))..MessageId(found.next_id.max(1)))
     }
 
     /// Returns the commit time of message `id` in Unix milliseconds, or `None` if no reachable store knows
     /// it.
     pub(crate) async fn commit_time(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<u64> {
-        let found = self
-            .find_time(topic, StoreFindTimeRequest { id: id.0, ..Default::default() }, deadline)
-            .await
-            .ok()?;
+        let query = StoreFindTimeRequest { id: id.0, ..Default::default() };
+        let found = self.find_time(topic, query, has_time, deadline).await.ok()?;
         (found.commit_time_ms > 0).then_some(found.commit_time_ms)
     }
 
@@ -307,32 +306,30 @@ impl StoreClient {
         deadline: Instant,
     ) -> Result<Vec<CommitTimeRow>, PopError> {
         let query = StoreFindTimeRequest { id: first.0, rows_until: last.0, ..Default::default() };
-        Ok(self.find_time(topic, query, deadline).await?.rows)
+        Ok(self.find_time(topic, query, has_time, deadline).await?.rows)
     }
 
-    /// Sends `query`, which needs no envelope and no topic ID. Tries the next store if one does not know the topic or
-    /// the ID yet.
+    /// Sends `query`, which needs no envelope and no topic ID. Tries the next store if one does not know the topic, or
+    /// its response is not complete. If none is complete, returns the one that got furthest.
     async fn find_time(
         &self,
         topic: TopicId,
         query: StoreFindTimeRequest,
+        is_complete: impl Fn(&StoreFindTimeResponse) -> bool,
         deadline: Instant,
     ) -> Result<StoreFindTimeResponse, PopError> {
         let candidates = self.peers.stores(topic.bucket());
         let envelope = Some(self.peers.ctx().envelope());
         let request = StoreFindTimeRequest { envelope, topic_id: topic.0, ..query };
-        let mut fallback = None;
+        let mut fallback: Option<StoreFindTimeResponse> = None;
         for (index, candidate) in candidates.iter().enumerate() {
             let only_candidate = std::slice::from_ref(candidate);
             let is_last = index + 1 == candidates.len();
             let until = if is_last { deadline } else { deadline.min(self.failure_deadline()) };
             match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
                 Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
-                Ok(found) if found.unknown_topic => fallback = Some(found),
-                Ok(found) if request.id > 0 && found.commit_time_ms == 0 && found.rows.is_empty() => {
-                    fallback = Some(found)
-                }
-                Ok(found) => return Ok(found),
+                Ok(found) if !found.unknown_topic && is_complete(&found) => return Ok(found),
+                Ok(found) => fallback = fallback.into_iter().chain([found]).max_by_key(|found| found.next_id),
                 Err(error) if retry::is_retryable_elsewhere(&error) && !is_last => {}
                 Err(error) => return fallback.ok_or(error.into()),
             }
@@ -539,6 +536,11 @@ impl StoreClient {
     async fn pause_after_empty(&self, until: Instant) {
         tokio::time::sleep_until(until.min(Instant::now() + PAUSE)).await;
     }
+}
+
+/// Returns whether the store knows the commit time of the requested ID.
+fn has_time(found: &StoreFindTimeResponse) -> bool {
+    found.commit_time_ms > 0 || !found.rows.is_empty()
 }
 
 fn is_intact(record: &Record) -> bool {

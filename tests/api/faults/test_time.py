@@ -4,9 +4,10 @@ import re
 import time
 import urllib.request
 
-from client import TIMEOUT, ids, seconds, stays, tokens, wait_until
+import pytest
+from client import TIMEOUT, ids, payloads, seconds, stays, tokens, wait_until
 from cluster import faketime_env
-from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
 
 
 def clock_offset(processes, name):
@@ -49,6 +50,24 @@ def test_clock_jump_expires_nothing(processes):
     (last,) = brief.push(b"x", level=ACK_LEVEL_EVERYWHERE)
     wait_until(lambda: brief.GetTopic().earliest > last)
     assert ids(kept.read(1)) == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offset", ["+1h", "-1h"])
+def test_datacenter_that_restarts_with_wrong_clocks_makes_nothing_early(processes, offset):
+    processes.launch()
+    nyc, mci = processes.client("nyc"), processes.client("mci")
+    waiting = {"payload": b"waiting", "delay": seconds(1800)}
+    mci.subscribe()
+    mci.push(waiting, level=ACK_LEVEL_EVERYWHERE)
+    processes.kill("sea-id")
+    for _ in range(3):
+        processes.restart("nyc-id", "nyc-front", env=faketime_env(FAKETIME=offset))
+        nyc.push(waiting, {"payload": b"fresh", "ttl": seconds(600)}, level=ACK_LEVEL_LOCAL)
+    processes.start("sea-id")
+    mci.push({"payload": b"due", "delay": seconds(2)})
+    assert sorted(payloads(nyc.pop(4))) == [b"due", b"fresh", b"fresh", b"fresh"]
+    stays(lambda: mci.GetTopic().watermark <= 4, 2)
 
 
 def test_failing_message_expires(nyc):
@@ -115,3 +134,18 @@ def test_seek_by_time_skips_no_later_push(nyc):
     for message_id, before_push in enumerate(times, 1):
         assert nyc.Read(from_time=seconds(before_push), max_messages=1).next <= message_id + 1
         assert nyc.Seek(to={"time": seconds(before_push)}).subscription.position < message_id
+
+
+def test_purge_right_after_a_push_leaves_nothing(wan, topic):
+    nyc, _, sea = wan.clients(topic)
+    nyc.subscribe()
+    for pusher, purger in [(nyc, nyc), (nyc, sea), (sea, nyc)]:
+        [last] = pusher.push(b"x")
+        now = seconds(time.time())
+        assert purger.Seek(to={"time": now}).subscription.position == last
+        assert not purger.Read(from_time=now).messages
+        assert purger.using(consumer=f"from-{last}").subscribe(start={"time": now}).position == last
+        [last] = pusher.push(b"x")
+        assert purger.Seek(to={"latest": {}}).subscription.position == last
+    [last] = sea.push(b"x")
+    assert f"from message {last + 1}" in wan.cli("seek", topic, "c", "--to", "0s", "--yes").stdout

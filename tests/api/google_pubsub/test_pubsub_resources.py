@@ -251,6 +251,16 @@ def test_seek_replays_and_purges(pubsub):
     assert data(pubsub.pull(subscription)) == [b"c"]
 
 
+def test_seek_to_now_purges_the_last_publish(wan):
+    pubsub = PubSub(wan.endpoints["nyc"], unique("p"))
+    topic, subscription = pubsub.pair()
+    for _ in range(3):
+        pubsub.publish(topic, b"old")
+        pubsub.subscriber.seek({"subscription": subscription, "time": datetime.datetime.now(datetime.timezone.utc)})
+        pubsub.publish(topic, b"new")
+        assert data(pubsub.pull(subscription)) == [b"new"]
+
+
 def test_expiration_policy_is_the_native_idle_limit(pubsub, nyc):
     _, subscription = pubsub.pair(expiration_policy={"ttl": DAY})
     found = nyc.GetSubscription(topic="", consumer="@" + subscription.rsplit("/", 1)[1], without_status=True)

@@ -125,8 +125,8 @@ def test_seek_by_time_uses_the_original_times(dev, tmp_path):
     client, location, times = dev.client(), tmp_path / "backups", []
 
     def push_later(client):
-        # A seek may start 100 ms early, so the messages must be further apart.
-        time.sleep(0.3)
+        # Commit times are whole milliseconds.
+        time.sleep(0.002)
         times.append(time.time())
         client.push(b"message")
 

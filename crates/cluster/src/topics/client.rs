@@ -202,6 +202,14 @@ impl TopicClient {
         describe::describe(&self.peers, queries, deadline).await
     }
 
+    /// Returns an ID above those of all messages that got their ID before this call. The read is linearizable.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn next_id(&self, topic: TopicId, deadline: Instant) -> Result<MessageId, Status> {
+        Ok(MessageId(self.confirm_id(topic, deadline).await?.next_id).max(MessageId::FIRST))
+    }
+
     /// Looks up a topic by ID with a linearizable read.
     pub(super) async fn confirm_id(
         &self,

@@ -399,6 +399,7 @@ impl FakeTopics {
             unknown_topic: messages.is_none(),
             topic_deleted: messages.is_some_and(|messages| messages.is_deleted),
             first_id: 1 + times.partition_point(|&at_ms| at_ms < request.at_ms) as u64,
+            next_id: 1 + times.len() as u64,
             commit_time_ms: commit_time_ms.copied().unwrap_or(0),
             rows: rows
                 .map(|(first_id, &commit_time_ms)| CommitTimeRow { first_id, commit_time_ms })

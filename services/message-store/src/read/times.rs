@@ -44,6 +44,7 @@ pub(crate) async fn find(
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
     let times = CommitTimes::new(storage, topic, state.last_restored);
+    response.next_id = state.next.0;
     response.first_id = match at_ms {
         0 => state.next.0,
         _ => times.first_at(at_ms, state.earliest..state.next).await?.0,

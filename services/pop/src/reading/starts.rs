@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::start_position::At;
-use trunkline_types::limits::COMMIT_TIME_STEP;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
 
@@ -19,15 +19,44 @@ use crate::stores::{ReadError, ReadRange, StoreClient};
 const PUSH_TIME_SKEW_MS: u64 = 1_000;
 /// Maximum wait for a message that is ordered but not readable yet.
 const PROBE_WAIT: Duration = Duration::from_millis(500);
+/// Maximum wait for the end of a topic in a call that must also work without a quorum.
+const END_WAIT: Duration = Duration::from_secs(1);
+
+/// The result of a search by time if the ordering group cannot confirm the end of the topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WithoutQuorum {
+    /// The search covers the messages that the nearest store has, so it may start too early.
+    UseStore,
+    Fail,
+}
 
 /// Resolves start positions by querying the stores.
 pub(crate) struct StartResolver {
     stores: Arc<StoreClient>,
+    topics: Arc<TopicResolver>,
 }
 
 impl StartResolver {
-    pub(crate) fn new(stores: Arc<StoreClient>) -> Arc<Self> {
-        Arc::new(Self { stores })
+    pub(crate) fn new(stores: Arc<StoreClient>, topics: Arc<TopicResolver>) -> Arc<Self> {
+        Arc::new(Self { stores, topics })
+    }
+
+    /// Like [`Self::resolve`], for the field `to` of a seek. A seek to the end or to the present must leave no earlier
+    /// message, so it asks the ordering group, and fails if that has no quorum.
+    pub(crate) async fn resolve_seek(
+        &self,
+        topic: TopicId,
+        to: &At,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        match to {
+            At::Latest(_) => Ok(self.topics.client().next_id(topic, deadline).await?),
+            At::Time(time) => {
+                let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time("to.time"))?;
+                self.search(topic, at_ms, WithoutQuorum::Fail, deadline).await
+            }
+            At::Earliest(_) | At::MessageId(_) => self.resolve(topic, to, "to", deadline).await,
+        }
     }
 
     /// Returns the first ID to deliver. `field` is the request field to name in errors.
@@ -62,8 +91,7 @@ impl StartResolver {
         }
     }
 
-    /// Returns an ID from which a reader gets every message that was ordered at `at_ms` or later. The reader
-    /// may also get messages that were ordered up to one step of the commit clock (100 ms) earlier.
+    /// Returns the first ID that was assigned at `at_ms` or later, or the next ID if there is none.
     ///
     /// If the push time of the preceding message shows that the commit clock was behind, push times are
     /// searched instead.
@@ -73,11 +101,18 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
-        // All messages of one step have the commit time of its start.
-        let step_ms = u64::try_from(COMMIT_TIME_STEP.as_millis()).unwrap_or(u64::MAX);
+        self.search(topic, at_ms, WithoutQuorum::UseStore, deadline).await
+    }
+
+    async fn search(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        without_quorum: WithoutQuorum,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
         // `at_ms` = 0 means "not set" in the request, and no message has that commit time.
-        let step_at_ms = at_ms.saturating_sub(step_ms - 1).max(1);
-        let first = self.stores.first_committed_at(topic, step_at_ms, deadline).await?;
+        let first = self.first_committed_at(topic, at_ms.max(1), without_quorum, deadline).await?;
         if first == MessageId::FIRST || !self.is_pushed_since(topic, first - 1, at_ms, deadline).await? {
             return Ok(first);
         }
@@ -93,6 +128,32 @@ impl StartResolver {
             }
         }
         Ok(newer)
+    }
+
+    /// Searches by commit time. A store that has no message from `at_ms` on may be behind, and lack earlier ones too.
+    async fn first_committed_at(
+        &self,
+        topic: TopicId,
+        at_ms: u64,
+        without_quorum: WithoutQuorum,
+        deadline: Instant,
+    ) -> Result<MessageId, PopError> {
+        let found = self.stores.committed_since(topic, at_ms, MessageId::FIRST, deadline).await?;
+        if !found.is_empty() {
+            return Ok(found.start);
+        }
+        let now = Instant::now();
+        let until = match without_quorum {
+            WithoutQuorum::UseStore => now + END_WAIT.min(deadline.saturating_duration_since(now) / 2),
+            WithoutQuorum::Fail => deadline,
+        };
+        match self.topics.client().next_id(topic, until).await {
+            Ok(end) if end > found.end => {
+                Ok(self.stores.committed_since(topic, at_ms, end, deadline).await?.start.max(found.start))
+            }
+            Err(error) if without_quorum == WithoutQuorum::Fail => Err(error.into()),
+            Ok(_) | Err(_) => Ok(found.start),
+        }
     }
 
     /// Whether the push time of message `id` is `at_ms` or later. `false` if the message is expired or unreadable.

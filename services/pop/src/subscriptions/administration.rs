@@ -52,7 +52,7 @@ impl SubscriptionAdmin {
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
-        let start_id = self.starts.resolve(key.topic, to, "to", deadline).await?;
+        let start_id = self.starts.resolve_seek(key.topic, to, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
             match self.positions.seek(&key, &seen, seek_id, start_id, deadline).await? {

@@ -1,5 +1,6 @@
 //! Seek, UpdateSubscription, DeleteSubscription, time-based positions and lag.
 
+use trunkline_wire::internal::RecordBody;
 use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
 use super::modes::ack;
@@ -151,9 +152,8 @@ async fn start_times_use_commit_time() {
     cluster.topics.advance_commit_time(1_000);
     cluster.topics.push("t", 5);
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
-    // Every message has a push time of 1,000 ms. A message with commit time 1,000 may have been ordered as
-    // late as 1,099.
-    for (ms, first) in [(0, 1), (1_000, 1), (1_099, 1), (1_100, 6), (2_099, 6), (2_100, 11), (99_000, 11)] {
+    // Every message has a push time of 1,000 ms.
+    for (ms, first) in [(0, 1), (1_000, 1), (1_001, 6), (2_000, 6), (2_001, 11), (99_000, 11)] {
         assert_eq!(cluster.seek("sea", at_ms(ms), "").await.unwrap().position + 1, first, "{ms}");
         let request = v1::ReadRequest {
             topic: "t".to_owned(),
@@ -194,6 +194,26 @@ async fn seek_falls_back_to_push_times() {
     }
     cluster.topics.trim("t", 4);
     assert_eq!(first(5_000).await, 4, "the search stops at expired messages");
+}
+
+#[tokio::test(start_paused = true)]
+async fn seek_by_push_time_passes_no_message_before_a_delayed_one() {
+    let cluster = TestCluster::new().await;
+    // All commit times are too early. Message 3 was pushed first, and got its ID when it was due.
+    for (push_time_ms, due_ms) in [(10_000, 0), (50_000, 0), (5_000, 60_000)] {
+        cluster.topics.push_bodies("t", &RecordBody { push_time_ms, due_ms, ..RecordBody::default() }, 1);
+    }
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    assert_eq!(cluster.seek("nyc", at_ms(40_000), "").await.unwrap().position, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn seek_to_the_end_passes_messages_that_the_local_stores_lack() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.push("t", 5);
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    cluster.stores("nyc", "t").iter().for_each(|name| cluster.store(name).limit_watermark(2));
+    assert_eq!(cluster.seek("nyc", LATEST, "").await.unwrap().position, 5);
 }
 
 #[tokio::test(start_paused = true)]
