@@ -15,6 +15,7 @@
 //! - `resize`: bugs in changing the placement.
 //! - `restore`: bugs in restoring a topic.
 //! - `delay`: bugs in releasing delayed messages.
+//! - `time`: bugs in keeping the time and in seeking to a time.
 
 mod access;
 mod delay;
@@ -32,6 +33,7 @@ mod short_scrub;
 mod skips;
 mod streams;
 mod tamper;
+mod time;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -165,6 +167,14 @@ crate::named_enum! {
         StaleRoundAccepted = "release delayed messages in an outdated round",
         /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
         WaitingMessagesTrimmed = "trim delayed messages that are still waiting",
+        /// A voter takes the time from its own wall clock.
+        VoterTrustsOwnClock = "time: trust a voter's own clock",
+        /// A server takes a report of the commit time as current, however long it was on its way.
+        TimeReportHasNoAge = "time: date a report when it is read",
+        /// A search by time starts 100 ms early.
+        SeekStartsEarly = "time: start a seek 100 ms early",
+        /// A search by time ends at the last message of a store that is behind.
+        SeekTrustsLaggingStore = "time: seek in a store that is behind",
         /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
         NewVotersGetSomeGroups = "spread the groups over added voter nodes",
         /// A store that gains a bucket of a group that it already follows receives no index for it.
@@ -283,6 +293,9 @@ impl MutantHooks {
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
+            Mutant::TimeReportHasNoAge => Some(Arc::new(time::ReportsHaveNoAge)),
+            Mutant::SeekStartsEarly => Some(Arc::new(time::SearchesEarly)),
+            Mutant::SeekTrustsLaggingStore => Some(Arc::new(time::HidesIndexEnd)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
             Mutant::LeasesEndWithStream => Some(Arc::new(leases::EditsConsumeRequests(|request| {
@@ -388,6 +401,11 @@ impl PortHooks for MutantHooks {
             (Mutant::TtlByOneVotersClock, _) => {
                 per_node =
                     Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
+                &per_node
+            }
+            (Mutant::VoterTrustsOwnClock, _) => {
+                per_node =
+                    Arc::new(time::SeesOnlyOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
                 &per_node
             }
             (Mutant::LeaverIsNoSource, _) => {

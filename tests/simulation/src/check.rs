@@ -80,6 +80,12 @@ pub(crate) const LEASES_HOLD: Invariant = Invariant {
     name: "leases hold",
     description: "On request, a key has one delivery at a time. Between takeovers, a delivery outlives its stream, and a stream holds a limited number of messages.",
 };
+/// Checked by [`crate::wrong_clocks`].
+pub(crate) const NOTHING_IS_EARLY: Invariant = Invariant {
+    id: "G15",
+    name: "nothing is early",
+    description: "Wrong clocks in one datacenter make no message due or expire early, and no seek skip it. With correct clocks, a seek is exact.",
+};
 /// Checked by [`crate::bit_rot`], because a read would repair the data too.
 pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     id: "G8",
@@ -139,6 +145,7 @@ pub fn is_violation(finding: &str) -> bool {
         &SUBSCRIPTION_TIMERS_HOLD,
         &GLOBAL_NAMES_ARE_UNIQUE,
         &LEASES_HOLD,
+        &NOTHING_IS_EARLY,
         &CORRUPTION_IS_REPAIRED,
         &RESTORE_MATCHES_BACKUP,
     ]);

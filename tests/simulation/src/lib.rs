@@ -22,8 +22,8 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! Three scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! and the messages of [`bit_rot`] must not be read.
+//! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! the messages of [`bit_rot`] must not be read, and [`wrong_clocks`] checks times to the millisecond.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -52,6 +52,7 @@ pub mod run;
 pub mod services;
 pub mod simulation;
 pub mod slow_clients;
+pub mod wrong_clocks;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.
 #[global_allocator]

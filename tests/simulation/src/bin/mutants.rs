@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
-use trunkline_simulation::{Simulation, World, bit_rot, check, replaced_dispatcher, run, slow_clients};
+use trunkline_simulation::{
+    Simulation, World, bit_rot, check, replaced_dispatcher, run, slow_clients, wrong_clocks,
+};
 use trunkline_testkit::{Mutant, MutantHooks};
 
 /// Each mutant must be caught by one of the seeds from 1 to this.
@@ -51,6 +53,7 @@ enum Scenario {
     SlowClients,
     ReplacedDispatcher,
     BitRot,
+    WrongClocks,
 }
 
 impl Scenario {
@@ -78,6 +81,10 @@ impl Scenario {
             | Mutant::ReleaseTimeUnchecked
             | Mutant::StaleRoundAccepted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
+            Mutant::VoterTrustsOwnClock
+            | Mutant::TimeReportHasNoAge
+            | Mutant::SeekStartsEarly
+            | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
@@ -104,6 +111,7 @@ impl Scenario {
             Self::Faults(profile) => Box::pin(run::explore_with(world, profile, hooks)).await.failures,
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
+            Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

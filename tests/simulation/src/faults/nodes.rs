@@ -156,10 +156,9 @@ impl Injector {
         for name in names {
             let offset_ms = if self.random.one_in(2) { SKEW_MS } else { -SKEW_MS };
             self.world.log(format_args!("the clock of {name} is off by {offset_ms} ms"));
-            // A push server that restarts uses its own clock until it knows the commit time.
-            match cluster.process(&name).filter(|_| cluster.node(&name).role == Role::Push) {
-                Some(process) => process.set_clock_offset_ms(offset_ms),
-                None => cluster.set_clock_offset_ms(&name, offset_ms),
+            cluster.set_clock_offset_ms(&name, offset_ms);
+            if offset_ms > 0 && voters.contains(&name) {
+                self.oracle.with(|record| record.is_voter_ahead = true);
             }
         }
     }

@@ -251,23 +251,29 @@ impl Clients {
         })
     }
 
-    /// Returns whether every pop server so far has had an estimate of the commit time. A server has none if it could
-    /// not reach a majority of the voters since its start.
-    pub(super) fn pop_servers_know_time(&self) -> bool {
+    /// Returns whether a delay that is pushed now may end much too late. A push server without a time lets it count from
+    /// the commit time, and a leader that knows only two clocks takes the later one.
+    pub(super) fn may_date_late(&self) -> bool {
+        self.oracle.with(|record| record.is_voter_ahead) && !self.servers_know_time(Role::Push)
+    }
+
+    /// Returns whether every server of `role` so far has had an estimate of the commit time. A server has none if it
+    /// could not reach a majority of the voters since its start.
+    pub(super) fn servers_know_time(&self, role: Role) -> bool {
         self.oracle.with(|record| {
             let keeps_from_voters = |restart: &Fault, other: &Fault| {
                 let Some(at) = restart.until else { return false };
-                let is_other_pop_fault = !std::ptr::eq(restart, other) && other.involves(Role::Pop);
+                let is_other_server_fault = !std::ptr::eq(restart, other) && other.involves(role);
                 other.overlaps(at.saturating_sub(FIRST_ESTIMATE), at + FIRST_ESTIMATE)
                     && (!other.datacenters.is_empty()
                         || other.involves(Role::MessageId)
-                        || is_other_pop_fault)
+                        || is_other_server_fault)
             };
             let mut restarts = record
                 .faults
                 .iter()
-                .filter(|fault| fault.involves(Role::Pop) && fault.kind.message_delay_max().is_none());
-            // The pop server of an added datacenter starts before any voter knows it.
+                .filter(|fault| fault.involves(role) && fault.kind.message_delay_max().is_none());
+            // The server of an added datacenter starts before any voter knows it.
             let datacenters = record.deployment.redundancy(Duration::ZERO, Duration::MAX).datacenters;
             datacenters == self.all.len()
                 && !restarts

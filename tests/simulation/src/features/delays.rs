@@ -35,6 +35,8 @@ struct Sent {
     due_ms: Option<u64>,
     /// How much earlier the push servers may have set its due time. `None` if they may have set any time.
     error_ms: Option<u64>,
+    /// See [`Clients::may_date_late`].
+    may_be_late: bool,
     is_acknowledged: bool,
 }
 
@@ -142,6 +144,7 @@ impl Delays {
             due_ms: message.due_ms(now_ms),
             error_ms: self.error_ms(&message),
             message,
+            may_be_late: false,
             is_acknowledged: false,
         }
     }
@@ -165,6 +168,7 @@ impl Delays {
         for (index, sent) in self.sent.borrow_mut()[batch].iter_mut().enumerate() {
             sent.is_acknowledged |= results.get(index).is_some_and(|result| result.error.is_none());
             sent.error_ms = self.error_ms(&sent.message);
+            sent.may_be_late |= sent.message.is_delayed() && self.clients.may_date_late();
         }
         !results.is_empty() && results.iter().all(|result| result.error.is_none())
     }
@@ -229,7 +233,8 @@ impl Delays {
         for (index, sent) in
             sent.iter().enumerate().filter(|(index, _)| is_current && !by_index.contains_key(index))
         {
-            if sent.is_acknowledged && sent.error_ms.is_some() && !lost.contains(&number_of(index)) {
+            let is_due = sent.error_ms.is_some() && !sent.may_be_late;
+            if sent.is_acknowledged && is_due && !lost.contains(&number_of(index)) {
                 findings.push(format!("message {index} was acknowledged, but has no ID"));
             }
         }

@@ -20,6 +20,7 @@ use trunkline_api::v1::{
 };
 use trunkline_api::{Code, Status};
 use trunkline_testkit::Client;
+use trunkline_types::Role;
 
 use super::clients::{CALL_TIMEOUT, Clients, push};
 use super::subscription::{Subscription, id_of, tokens};
@@ -144,7 +145,7 @@ impl JobQueue {
             while let Some((due, id)) = next() {
                 // Without an exact commit time, a new dispatcher may wait for the whole delay again.
                 let is_exact =
-                    self.clients.commit_time_lag().is_some() && self.clients.pop_servers_know_time();
+                    self.clients.commit_time_lag().is_some() && self.clients.servers_know_time(Role::Pop);
                 let limit = if is_exact { due.max(quiet_from) } else { quiet_from + DELAYS[0] };
                 if Instant::now() > limit + LATE_MAX {
                     return self.report(format!("job {id} did not return after its delay"));

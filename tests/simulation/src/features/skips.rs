@@ -18,6 +18,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use trunkline_api::Status;
 use trunkline_api::v1::{AckLevel, DeadLetterPolicy, Message, ReceivedMessage};
+use trunkline_types::Role;
 use trunkline_types::invariants::NO_SKIPPED_MESSAGES;
 use trunkline_wire::convert::timestamp;
 
@@ -48,6 +49,7 @@ struct Accuracy {
     /// See [`Clients::commit_time_lag`].
     lag_ms: Option<u64>,
     pop_servers_know_time: bool,
+    push_servers_know_time: bool,
 }
 
 pub(super) struct Skips {
@@ -127,7 +129,8 @@ impl Skips {
         Accuracy {
             at_ms: self.clients.now_ms(),
             lag_ms: self.clients.commit_time_lag().map(ms),
-            pop_servers_know_time: self.clients.pop_servers_know_time(),
+            pop_servers_know_time: self.clients.servers_know_time(Role::Pop),
+            push_servers_know_time: self.clients.servers_know_time(Role::Push),
         }
     }
 
@@ -151,7 +154,10 @@ impl Skips {
         let end_ms = received.expire_time.as_ref().and_then(timestamp::to_ms);
         let mut findings = Vec::new();
         let accepted_ms = pushed.at_ms + ms(CALL_TIMEOUT);
-        let expected = pushed.ttl_ms.map(|ttl_ms| match self.accuracy_until(accepted_ms).lag_ms {
+        let at_push = self.accuracy_until(accepted_ms);
+        let expected = pushed.ttl_ms.map(|ttl_ms| match at_push.lag_ms {
+            // The TTL counts from the time at which the message gets its ID.
+            Some(lag_ms) if !at_push.push_servers_know_time => pushed.at_ms + ttl_ms - lag_ms..=u64::MAX,
             Some(lag_ms) => pushed.at_ms + ttl_ms - lag_ms..=accepted_ms + ttl_ms + lag_ms,
             None => 0..=u64::MAX,
         });

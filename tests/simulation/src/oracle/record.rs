@@ -396,6 +396,8 @@ pub struct RunRecord {
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.
     pub time_read: Option<Result<TimeRead, String>>,
+    /// Whether one voter's clock is ahead throughout the fault phase.
+    pub is_voter_ahead: bool,
     /// The changes of the placement.
     pub changes: Changes,
     /// The messages that only a lost datacenter had when it was destroyed.

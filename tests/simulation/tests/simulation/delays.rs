@@ -109,6 +109,36 @@ fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
     });
 }
 
+/// The push server then takes the time from another datacenter. Its own clock cannot make up for that.
+#[test]
+fn stream_keeps_its_order_when_the_nearest_voter_stops() {
+    const COUNT: u64 = 600;
+    Simulation::check(1, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        cluster.set_clock_offset_ms(&format!("{}-push-1", clients[0].name()), -3_600_000);
+        let voter = format!("{}-message-id-1", clients[0].name());
+        let (requests, mut responses) = clients[0].push_stream().await.expect("the stream opens");
+        let publish = async {
+            for number in 1..=COUNT {
+                match number {
+                    100 => cluster.crash(&voter),
+                    300 => cluster.start_node(&voter),
+                    _ => {}
+                }
+                let messages = vec![message(number).delayed_by(2 * SECOND)];
+                let request =
+                    v1::PushStreamRequest { topic: TOPIC.to_owned(), messages, ..Default::default() };
+                requests.send(&request).await.expect("the stream is open");
+                sleep(Duration::from_millis(15)).await;
+            }
+            drop(requests);
+        };
+        let receive = async { while responses.next().await.expect("the pushes succeed").is_some() {} };
+        tokio::join!(biased; publish, receive);
+        assert!(read(&clients[1], TOPIC, 600).await.into_iter().eq(1..=COUNT));
+    });
+}
+
 /// The new voter has the old one's address, so it receives the clock readings that it sends to the old one.
 #[test]
 fn replacement_of_a_voter_with_a_wrong_clock_delays_nothing() {

@@ -21,3 +21,4 @@ mod seeds;
 mod stale_map;
 mod three_raft_nodes;
 mod whole_cluster;
+mod wrong_clocks;

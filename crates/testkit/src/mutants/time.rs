@@ -1,0 +1,89 @@
+//! Bugs in keeping the time and in seeking to a time.
+
+use bytes::Bytes;
+use trunkline_api::Status;
+use trunkline_rpc::Process;
+use trunkline_wire::internal::{
+    ForwardReportsRequest, ForwardReportsResponse, StoreFindTimeRequest, StoreFindTimeResponse,
+    WatchChangesResponse, metadata_service, order_service, store_service,
+};
+
+use super::tamper::{Tamper, TamperStream, edit};
+
+const SEEK_MARGIN_MS: u64 = 100;
+
+/// Replaces the clock readings that a voter receives with the wall clock of its own process.
+#[derive(Clone)]
+pub(super) struct SeesOnlyOwnClock(pub(super) Process);
+
+impl Tamper for SeesOnlyOwnClock {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        if path == order_service::FORWARD_REPORTS.path() { Some(Box::new(self.clone())) } else { None }
+    }
+}
+
+impl TamperStream for SeesOnlyOwnClock {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut ForwardReportsRequest| {
+            request.clock.iter_mut().for_each(|clock| clock.wall_ms = self.0.wall_clock_ms());
+        })
+    }
+
+    /// Makes the other voter ignore the reading, because its receiving side cannot be intercepted.
+    fn response(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |response: &mut ForwardReportsResponse| {
+            response.clock.iter_mut().for_each(|clock| clock.receiver_uptime_ms = None);
+        })
+    }
+}
+
+/// Makes a report of the commit time count as exact at the moment when it is read.
+pub(super) struct ReportsHaveNoAge;
+
+impl Tamper for ReportsHaveNoAge {
+    fn response(
+        &self,
+        path: &'static str,
+        _: &Bytes,
+        result: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != metadata_service::WATCH_CHANGES.path() {
+            return result;
+        }
+        Ok(edit(result?, |response: &mut WatchChangesResponse| {
+            response.waited_ms = u64::MAX;
+            response.groups.iter_mut().for_each(|changes| changes.latest_time_ms = changes.earliest_time_ms);
+        }))
+    }
+}
+
+/// Starts each search by time [`SEEK_MARGIN_MS`] early.
+pub(super) struct SearchesEarly;
+
+impl Tamper for SearchesEarly {
+    fn request(&self, path: &'static str, request: Bytes) -> Bytes {
+        if path != store_service::FIND_TIME.path() {
+            return request;
+        }
+        edit(request, |request: &mut StoreFindTimeRequest| {
+            request.at_ms = request.at_ms.saturating_sub(SEEK_MARGIN_MS);
+        })
+    }
+}
+
+/// Hides that a search by time has reached the end of the store's index.
+pub(super) struct HidesIndexEnd;
+
+impl Tamper for HidesIndexEnd {
+    fn response(
+        &self,
+        path: &'static str,
+        _: &Bytes,
+        result: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path != store_service::FIND_TIME.path() {
+            return result;
+        }
+        Ok(edit(result?, |response: &mut StoreFindTimeResponse| response.next_id = u64::MAX))
+    }
+}
