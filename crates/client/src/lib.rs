@@ -50,6 +50,7 @@ mod builder;
 mod client;
 mod consumer;
 mod dead_letters;
+mod delayed;
 mod endpoints;
 mod fetch;
 mod inner;

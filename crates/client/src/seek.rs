@@ -95,6 +95,8 @@ pub struct SeekPreview {
     pub to: u64,
     /// The number of messages from `from` on that are already acknowledged.
     pub acknowledged: u64,
+    /// The number of the topic's delayed messages that are still scheduled. No seek skips them.
+    pub delayed: u64,
 }
 
 impl fmt::Display for SeekPreview {
@@ -111,9 +113,13 @@ impl fmt::Display for SeekPreview {
             Ordering::Less => write!(f, "The subscription will receive {messages} again.")?,
         }
         if self.acknowledged > 0 {
-            let Self { from, to, acknowledged } = self;
+            let Self { from, to, acknowledged, .. } = self;
             write!(f, " It has acknowledged {acknowledged} of the messages after ID {from}.")?;
             write!(f, " Those from ID {to} on will be delivered again.")?;
+        }
+        if self.delayed > 0 {
+            write!(f, " Delayed messages that stay scheduled: {}.", self.delayed)?;
+            write!(f, " The command trunkline delayed cancel removes them.")?;
         }
         Ok(())
     }
@@ -146,7 +152,8 @@ impl Client {
             )));
         }
         let acknowledged = found.status.map_or(0, |status| (end - from).saturating_sub(status.lag_messages));
-        Ok(SeekPreview { from, to: to.clamp(retained.earliest, end), acknowledged })
+        let delayed = retained.stats.map_or(0, |stats| stats.delayed_messages);
+        Ok(SeekPreview { from, to: to.clamp(retained.earliest, end), acknowledged, delayed })
     }
 
     /// Returns the ID of the message at `position`. For the end of the topic, this is the next message's ID.
@@ -191,9 +198,10 @@ mod tests {
             (7, "The subscription will receive 1 message (ID 7) again."),
             (8, "The subscription is already at message 8."),
         ] {
-            assert_eq!(SeekPreview { from: 8, to, acknowledged: 0 }.to_string(), expected);
+            assert_eq!(SeekPreview { from: 8, to, acknowledged: 0, delayed: 0 }.to_string(), expected);
         }
-        let behind_stuck_message = SeekPreview { from: 8, to: 8, acknowledged: 90 }.to_string();
+        let behind_stuck_message = SeekPreview { from: 8, to: 8, acknowledged: 90, delayed: 2 }.to_string();
+        assert!(behind_stuck_message.contains("stay scheduled: 2."));
         assert!(behind_stuck_message.contains("has acknowledged 90 of the messages after ID 8"));
     }
 }

@@ -40,6 +40,20 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn seek(&self, topic: &str, consumer: &str, to: StartPosition) -> Result<Subscription, Status> {
+        Ok(self.seek_and_count_delayed(topic, consumer, to).await?.0)
+    }
+
+    /// Like [`Client::seek`], and also returns the number of the topic's delayed messages that are still scheduled. No
+    /// seek skips those; see [`Client::cancel_all_delayed_messages`].
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn seek_and_count_delayed(
+        &self,
+        topic: &str,
+        consumer: &str,
+        to: StartPosition,
+    ) -> Result<(Subscription, u64), Status> {
         let random = || self.inner.process.random();
         let request = SeekRequest {
             topic: topic.to_owned(),
@@ -47,7 +61,8 @@ impl Client {
             to: Some(to),
             seek_id: format!("{:016x}{:016x}", random(), random()),
         };
-        self.call_idempotent(pop_service::SEEK, &request).await?.subscription.ok_or_else(missing_subscription)
+        let response = self.call_idempotent(pop_service::SEEK, &request).await?;
+        Ok((response.subscription.ok_or_else(missing_subscription)?, response.delayed_messages))
     }
 
     /// Changes a subscription's options, and returns the updated subscription.

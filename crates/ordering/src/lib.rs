@@ -57,7 +57,7 @@
 //!
 //! A delayed message waits in its topic's *delay log*, a hidden topic. When messages are due, one replica commits a
 //! *round*, a Raft entry that *releases* them, and then appends copies of them to the topic. A released message is
-//! *pending* until its copy has an ID.
+//! *pending* until its copy has an ID. A *cancelled* message is released without becoming pending.
 //!
 //! # Resizing
 //!

@@ -73,6 +73,7 @@ const RULES: &[Rule] = &[
     (order::LIST_PRODUCERS.path(), &[POP], &[ID]),
     (order::GET_RELEASES.path(), &[POP, STORE], &[ID]),
     (order::RELEASE.path(), &[STORE], &[ID]),
+    (order::CANCEL_DELAYED.path(), &[POP], &[ID]),
     (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
     (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),
     (metadata::WATCH_CHANGES.path(), &[PUSH, POP], VOTERS),

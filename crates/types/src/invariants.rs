@@ -37,7 +37,7 @@ invariants! {
         "A (topic, ID) pair always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
     EVENTUAL_ORDERING = "I4", "eventual ordering",
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable. \
-         A delayed message gets it once it is due, and never earlier.";
+         A delayed message gets it once it is due, and never earlier, unless a committed cancellation comes first.";
     NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
         "A position advances only past IDs that were delivered, explicitly skipped, or reported as expired.";
     DEDUPLICATION = "I6", "deduplication",

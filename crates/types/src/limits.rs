@@ -311,6 +311,10 @@ pub const RELEASE_ROUND_MESSAGES_MAX: usize = 1_000;
 pub const RELEASES_PENDING_MAX: usize = 4_096;
 /// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
 pub const RELEASE_CUTOFFS_MAX: usize = 16;
+/// Maximum number of delayed messages that one call cancels by their IDs.
+pub const CANCEL_IDS_MAX: usize = 100;
+/// Maximum number of a topic's delayed messages that were cancelled by their IDs, and are not due yet.
+pub const CANCELLED_MESSAGES_MAX: usize = 10_000;
 /// Maximum number of delayed messages that one store copies to their topics per second.
 pub const RELEASE_MESSAGES_PER_SECOND_MAX: u64 = 20_000;
 /// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.

@@ -2,14 +2,14 @@
 //! released, and which of those have been copied to the topic. All message IDs here are those of the delay log.
 //!
 //! **Invariant** (I4): a message is released by one round, which gives it one release number. The group gives an ID
-//! to one copy per number.
+//! to one copy per number. A cancelled message is released without a number, so it is never copied.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{MessageId, NodeId};
-use crate::limits::{RELEASE_CUTOFFS_MAX, RELEASES_PENDING_MAX};
+use crate::limits::{CANCELLED_MESSAGES_MAX, RELEASE_CUTOFFS_MAX, RELEASES_PENDING_MAX};
 
 /// A delayed message's place in the order of release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,6 +52,15 @@ pub struct Round {
     pub waiting_from: MessageId,
 }
 
+/// The result of cancelling delayed messages.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cancellation {
+    /// The number of messages that were waiting and are now cancelled.
+    pub count: u64,
+    /// The requested messages that were already released, or do not exist.
+    pub released: Vec<MessageId>,
+}
+
 /// Which messages of a delay log have been released and copied. Its size does not depend on the number of waiting
 /// messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,7 +69,7 @@ pub struct Releases {
     pub round: u64,
     /// The proposer of the last round, or 0. It is only a hint for the other stores.
     pub owner: NodeId,
-    /// Together they cover the released messages. `end` ascends, and `last` descends.
+    /// Together they cover the released messages from `waiting_from` on. `end` ascends, and `last` descends.
     pub cutoffs: Vec<Cutoff>,
     /// The released messages whose copies have no ID yet. The first has the release number `copied + 1`.
     pub pending: VecDeque<MessageId>,
@@ -68,15 +77,30 @@ pub struct Releases {
     pub copied: u64,
     /// All messages below this ID are released.
     pub waiting_from: MessageId,
+    /// The cancelled messages that no round has released yet. That round leaves them out of `pending`.
+    pub cancelled: BTreeSet<MessageId>,
+    /// The number of messages that were ever cancelled.
+    pub cancelled_count: u64,
 }
 
 impl Releases {
-    /// Returns `true` if a round has released the message with this key. It may still be pending.
+    /// Returns `true` if the message with this key is released, so that no later round may list it. It may be pending,
+    /// copied or cancelled.
     pub fn is_released(&self, key: DueKey) -> bool {
-        self.cutoffs.iter().any(|cutoff| cutoff.covers(key))
+        key.id < self.waiting_from || self.cutoffs.iter().any(|cutoff| cutoff.covers(key))
     }
 
-    /// Returns the number of released messages, which is also the last release number.
+    /// Returns `true` if the message with this key has no ID in its topic yet, and is not cancelled.
+    pub fn is_waiting(&self, key: DueKey) -> bool {
+        if self.is_released(key) { self.pending.contains(&key.id) } else { !self.cancelled.contains(&key.id) }
+    }
+
+    /// Returns the number of [waiting](Self::is_waiting) messages. `next_id` is the delay log's next ID.
+    pub fn waiting(&self, next_id: MessageId) -> u64 {
+        next_id.0.saturating_sub(1).saturating_sub(self.copied).saturating_sub(self.cancelled_count)
+    }
+
+    /// Returns the last release number.
     pub fn released(&self) -> u64 {
         self.copied + self.pending.len() as u64
     }
@@ -120,9 +144,44 @@ impl Releases {
             self.cutoffs.push(new);
         }
         (self.round, self.owner) = (round.number, round.proposer);
-        self.pending.extend(&round.ids);
+        self.pending.extend(round.ids.iter().copied().filter(|id| !self.cancelled.remove(id)));
         self.waiting_from = self.waiting_from.max(round.waiting_from);
         true
+    }
+
+    /// Cancels those messages of `keys` that are not released. `next_id` is the delay log's next ID.
+    ///
+    /// Returns `None`, and changes nothing, if that would exceed [`CANCELLED_MESSAGES_MAX`].
+    pub fn cancel(&mut self, keys: &[DueKey], next_id: MessageId) -> Option<Cancellation> {
+        let (mut new, mut released) = (BTreeSet::new(), Vec::new());
+        for &key in keys {
+            if self.is_released(key) || !(MessageId::FIRST..next_id).contains(&key.id) {
+                released.push(key.id);
+            } else if !self.cancelled.contains(&key.id) {
+                new.insert(key.id);
+            }
+        }
+        if self.cancelled.len() + new.len() > CANCELLED_MESSAGES_MAX {
+            return None;
+        }
+        let count = new.len() as u64;
+        self.cancelled.append(&mut new);
+        self.cancelled_count += count;
+        Some(Cancellation { count, released })
+    }
+
+    /// Cancels all messages below `next_id` that are not released. They count as released from now on, so that the delay
+    /// log can be trimmed.
+    pub fn cancel_all(&mut self, next_id: MessageId) -> Cancellation {
+        let count = self.waiting(next_id).saturating_sub(self.pending.len() as u64);
+        if self.waiting_from < next_id {
+            // A round that was computed earlier lists cancelled messages, so it must not take effect.
+            self.round += 1;
+            self.waiting_from = next_id;
+            self.cancelled.clear();
+            self.cancelled_count += count;
+        }
+        Cancellation { count, released: Vec::new() }
     }
 
     /// Records that the copies with release numbers up to `number` have IDs. Ignores numbers that are not pending.

@@ -7,7 +7,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
-use trunkline_types::limits::OVERLOAD_RETRY;
+use trunkline_types::limits::{CANCELLED_MESSAGES_MAX, OVERLOAD_RETRY};
 use trunkline_types::{ChangeError, ClusterId, GroupId, MessageId, NodeId, Role};
 use trunkline_wire::convert::Malformed;
 
@@ -95,6 +95,11 @@ pub(crate) enum TopicError {
     ExistsWithOtherOptions(String),
     #[error("the maximum number of topics is reached")]
     TooManyTopics,
+    #[error(
+        "a topic can have at most {CANCELLED_MESSAGES_MAX} cancelled messages that are not due yet; retry when some \
+         are due, or cancel all delayed messages of the topic"
+    )]
+    TooManyCancelled,
     #[error("topic {0:?} is being changed concurrently; try again")]
     Conflict(String),
     #[error("topic {0} is being restored")]
@@ -122,9 +127,9 @@ impl From<TopicError> for Status {
             }
             TopicError::TooManyTopics => status::overloaded(message, TOO_MANY_TOPICS_RETRY),
             TopicError::Restoring(name) => status::topic_restoring(&name),
-            TopicError::NotRestoring(_) | TopicError::MessagesMissing { .. } => {
-                status::failed_precondition(reason::REFUSED, message)
-            }
+            TopicError::NotRestoring(_)
+            | TopicError::MessagesMissing { .. }
+            | TopicError::TooManyCancelled => status::failed_precondition(reason::REFUSED, message),
             TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
         }
     }

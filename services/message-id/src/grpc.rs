@@ -13,17 +13,18 @@ use trunkline_rpc::{CallContext, Receiver, Responder};
 use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
-    CancelChangeResponse, ChangeClusterResponse, ChangePolicyRequest, ChangePolicyResponse,
-    ConfirmCommitTimeRequest, ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse,
-    ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse,
-    GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
-    MapChangeClusterRequest, MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest,
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
-    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
-    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
-    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest,
-    OrderRestoreProducersResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
-    ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
+    CancelChangeResponse, CancelDelayedRequest, CancelDelayedResponse, ChangeClusterResponse,
+    ChangePolicyRequest, ChangePolicyResponse, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse,
+    ConfirmMapRequest, ConfirmMapResponse, ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse,
+    GetFenceRequest, GetFenceResponse, GetPolicyRequest, GetPolicyResponse, GetReleasesRequest,
+    GetReleasesResponse, MapCancelChangeRequest, MapChangeClusterRequest, MapGetChangeRequest,
+    MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, ReleaseRequest, ReleaseResponse, SessionRequests, SessionResponses,
+    SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
@@ -176,6 +177,15 @@ impl OrderService for Server {
     ) -> Result<ReleaseResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.releases.release(response_deadline(&context), request).await?)
+    }
+
+    async fn cancel_delayed(
+        &self,
+        context: CallContext,
+        request: CancelDelayedRequest,
+    ) -> Result<CancelDelayedResponse, Status> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.releases.cancel(response_deadline(&context), request).await?)
     }
 
     async fn confirm_commit_time(

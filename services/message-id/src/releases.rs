@@ -1,4 +1,4 @@
-//! Serves the state of delay logs, and commits the rounds that release their messages.
+//! Serves the state of delay logs, and commits the entries that release or cancel their messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,12 +6,16 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_ports::NodeContext;
-use trunkline_types::TopicId;
-use trunkline_types::limits::RELEASE_ROUND_MESSAGES_MAX;
-use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest, ReleaseResponse};
+use trunkline_types::limits::{CANCEL_IDS_MAX, RELEASE_ROUND_MESSAGES_MAX};
+use trunkline_types::releases::DueKey;
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{
+    CancelDelayedRequest, CancelDelayedResponse, GetReleasesRequest, GetReleasesResponse, ReleaseRequest,
+    ReleaseResponse,
+};
 
 use crate::clocks::Clocks;
-use crate::error::{GroupError, InvalidField};
+use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::{Member, Members};
 
 /// The longest wait for the leader's time to reach that of a round. A store takes its time from the nearest voter,
@@ -71,6 +75,33 @@ impl ReleaseServer {
             accepted = result == ApplyResult::Changed(1);
         }
         Ok(ReleaseResponse { accepted, state: Some(self.state(member, log)) })
+    }
+
+    /// Commits a cancellation, and waits until this voter has applied it.
+    pub(crate) async fn cancel(
+        &self,
+        deadline: Instant,
+        request: CancelDelayedRequest,
+    ) -> Result<CancelDelayedResponse, TopicError> {
+        if request.keys.len() > CANCEL_IDS_MAX {
+            return Err(
+                InvalidField::new("keys", format!("must have at most {CANCEL_IDS_MAX} entries")).into()
+            );
+        }
+        let log = TopicId(request.topic_id);
+        let member = self.member(log)?;
+        let keys = request.keys.iter().map(|key| DueKey { due_ms: key.due_ms, id: MessageId(key.id) });
+        let entry = Entry::CancelDelayed { log, keys: (!request.all).then(|| keys.collect()) };
+        let (index, result) = member.commit(&entry, deadline).await?;
+        member.wait_applied(index, deadline).await?;
+        match result {
+            ApplyResult::Cancelled(Some(done)) => Ok(CancelDelayedResponse {
+                cancelled: done.count,
+                released: done.released.iter().map(|id| id.0).collect(),
+            }),
+            ApplyResult::Cancelled(None) => Err(TopicError::TooManyCancelled),
+            other => Err(GroupError::UnexpectedResult(format!("{other:?}")).into()),
+        }
     }
 
     fn state(&self, member: &Member, log: TopicId) -> GetReleasesResponse {

@@ -231,7 +231,9 @@ impl Topics {
                 }
                 name => found(state.topics().find(name)),
             };
-            OrderFindTopicResponse { commit_time_ms, index: state.applied(), ..response }
+            let found_id = response.topic.as_ref().map(|topic| TopicId(topic.topic_id));
+            let delayed_messages = found_id.map_or(0, |id| state.topics().delayed_messages(id));
+            OrderFindTopicResponse { commit_time_ms, delayed_messages, index: state.applied(), ..response }
         }))
     }
 

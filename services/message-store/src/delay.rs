@@ -99,12 +99,12 @@ impl Schedulers {
         }
     }
 
-    /// Returns the number of messages in the delay log `log` that are not known to have an ID in their topic. Returns 0
+    /// Returns the number of messages in the delay log `log` that are not known to be copied or cancelled. Returns 0
     /// until the log's scheduler has reached its ordering group.
     pub(crate) fn waiting(&self, store: &StoreState, log: TopicId) -> u64 {
         let Some((scheduler, index)) = self.running.get(&log).zip(store.catalog.topic(log)) else { return 0 };
         let progress = scheduler.progress.borrow();
-        if progress.is_loaded { (index.next_id().0 - 1).saturating_sub(progress.releases.copied) } else { 0 }
+        if progress.is_loaded { progress.releases.waiting(index.next_id()) } else { 0 }
     }
 
     /// Adds a scheduler's rows to the next write, unless the scheduler has been stopped or its topic deleted.

@@ -25,6 +25,7 @@
 //! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
 //! | `worker` | Runs one task per dispatched subscription. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
+//! | `delayed` | Lists and cancels delayed messages. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
 //! | `calls` | Validates requests, checks permissions and quotas, and queues responses. |
 //! | `stores` | The client of the message stores. |
@@ -34,6 +35,7 @@ mod backup;
 mod calls;
 mod consuming;
 mod dead_letters;
+mod delayed;
 mod error;
 mod metrics;
 mod options;
@@ -68,6 +70,7 @@ use calls::access::AccessControl;
 use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
+use delayed::DelayedHandler;
 use metrics::Metrics;
 use positions::PositionClient;
 use reading::ReadHandler;
@@ -105,6 +108,7 @@ pub async fn start(
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
     let backup = BackupServer::new(&peers, &topics, &positions, &stores);
+    let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
     let starts = StartResolver::new(stores.clone(), topics.clone());
     let administration = SubscriptionAdmin {
@@ -156,6 +160,7 @@ pub async fn start(
         reader,
         fetcher,
         redrives,
+        delayed,
         metrics,
     };
     Ok(into_service(public, backup, internal, shutdown))

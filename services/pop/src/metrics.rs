@@ -37,6 +37,7 @@ pub(crate) struct Metrics {
     filtered: Counter,
     ttl_expired: Counter,
     pub(crate) redriven: Counter,
+    pub(crate) delayed_cancelled: Counter,
     pub(crate) quota_rejections: Counter,
     pub(crate) streams: Gauge,
     pub(crate) dispatched: Gauge,
@@ -62,6 +63,7 @@ impl Metrics {
             filtered: Counter::default(),
             ttl_expired: Counter::default(),
             redriven: Counter::default(),
+            delayed_cancelled: Counter::default(),
             quota_rejections: Counter::default(),
             streams: Gauge::default(),
             dispatched: Gauge::default(),
@@ -110,6 +112,7 @@ impl Metrics {
             self.ttl_expired.clone(),
         );
         to.register("redriven", "Dead letters returned to their subscription", self.redriven.clone());
+        to.register("delayed_cancelled", "Delayed messages cancelled", self.delayed_cancelled.clone());
         to.register("streams", "Open Consume streams", self.streams.clone());
         to.register(
             "dead_letters",

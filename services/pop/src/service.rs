@@ -33,6 +33,7 @@ use crate::calls::validate;
 use crate::consuming::stream::ConsumeHandler;
 use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::dead_letters::RedriveHandler;
+use crate::delayed::{DelayedHandler, audit_target};
 use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
 use crate::positions::SubscriptionKey;
@@ -57,6 +58,7 @@ pub(crate) struct PopServer {
     pub(crate) reader: Arc<ReadHandler>,
     pub(crate) fetcher: FetchHandler,
     pub(crate) redrives: RedriveHandler,
+    pub(crate) delayed: DelayedHandler,
     pub(crate) metrics: Metrics,
 }
 
@@ -117,6 +119,16 @@ impl PopService for PopServer {
         Limits::SHORT,
         Needs::Handler,
         Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+    );
+    const LIST_DELAYED_MESSAGES: Declaration<v1::ListDelayedMessagesRequest> = Declaration::new(
+        Limits::BULK_READ,
+        Needs::Topic(Permission::Manage, |r| Ok(validate::topic(&r.topic)?)),
+        Audit::Denials,
+    );
+    const CANCEL_DELAYED_MESSAGES: Declaration<v1::CancelDelayedMessagesRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| Ok(validate::topic(&r.topic)?)),
+        Audit::Target(audit_target),
     );
     const SEEK: Declaration<v1::SeekRequest> = Declaration::new(
         Limits::SHORT,
@@ -290,7 +302,8 @@ impl PopService for PopServer {
         let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
         let deadline = validate::deadline(&context);
         let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
-        Ok(v1::SeekResponse { subscription: Some(subscription) })
+        let delayed_messages = self.delayed.count(&topic, deadline).await;
+        Ok(v1::SeekResponse { subscription: Some(subscription), delayed_messages })
     }
 
     async fn update_subscription(
@@ -351,6 +364,22 @@ impl PopService for PopServer {
         request: v1::RedriveDeadLettersRequest,
     ) -> Result<v1::RedriveDeadLettersResponse, PopError> {
         self.redrives.redrive(&context.caller, &request, validate::deadline(&context)).await
+    }
+
+    async fn list_delayed_messages(
+        &self,
+        context: CallContext,
+        request: v1::ListDelayedMessagesRequest,
+    ) -> Result<v1::ListDelayedMessagesResponse, PopError> {
+        self.delayed.list(&context.caller, &request, validate::deadline(&context)).await
+    }
+
+    async fn cancel_delayed_messages(
+        &self,
+        context: CallContext,
+        request: v1::CancelDelayedMessagesRequest,
+    ) -> Result<v1::CancelDelayedMessagesResponse, PopError> {
+        self.delayed.cancel(&request, validate::deadline(&context)).await
     }
 }
 

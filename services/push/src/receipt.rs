@@ -96,7 +96,7 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
     let is_delayed = receipt.topic.is_delay_log();
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
-        // A delay log is trimmed only after its messages have got their IDs in the topic.
+        // A delay log is trimmed only after its messages have got their IDs in the topic, or were cancelled.
         _ if status.expired && is_delayed => ReceiptState::Released,
         _ if status.expired => ReceiptState::Expired,
         Some(id) if id.0 == 0 => ReceiptState::TopicDeleted,

@@ -165,7 +165,11 @@ impl TopicService for TopicHandlers {
             stores::readable_ids(&self.0.node, TopicId(topic.topic_id), MessageId(found.next_id), until),
             stores::stats(client, std::slice::from_ref(&topic), until)
         );
-        let (ids, stats) = (ids?, stats.remove(&topic.name));
+        let (ids, mut stats) = (ids?, stats.remove(&topic.name));
+        if let Some(stats) = &mut stats {
+            // The stores learn of a cancellation only after a few seconds.
+            stats.delayed_messages = found.delayed_messages;
+        }
         Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0, stats })
     }
 

@@ -87,16 +87,21 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
     far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)
 }
 
-/// Leaves a topic with one released message and one that is waiting.
+/// Leaves a topic with one released message, one that is waiting and one that is cancelled.
 async fn publish_delayed(near: &Client) -> Result<(), Status> {
     let topic = "delayed";
     near.create_topic(topic).await?;
     let messages = [
         message!(Message { payload: "later", delay: seconds(3_600) }),
         message!(Message { payload: "now", deliver_at: Timestamp { seconds: 1, nanos: 0 } }),
+        message!(Message { payload: "never", delay: seconds(3_600) }),
     ];
     near.call(push_service::PUSH, &message!(PushRequest { topic: topic, messages: messages })).await?;
-    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await.map(drop)
+    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await?;
+    near.call(pop_service::LIST_DELAYED_MESSAGES, &message!(ListDelayedMessagesRequest { topic: topic }))
+        .await?;
+    let cancel = message!(CancelDelayedMessagesRequest { topic: topic, delay_ids: [2_u64, 3] });
+    near.call(pop_service::CANCEL_DELAYED_MESSAGES, &cancel).await.map(drop)
 }
 
 async fn consume(near: &Client, far: &Client) -> Result<(), Status> {

@@ -13,18 +13,19 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
-use trunkline_types::releases::Releases;
+use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::{
-    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES, LIST_PRODUCERS,
-    LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
+    BEGIN_RESTORE, CANCEL_DELAYED, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES,
+    LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    GetReleasesRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    TopicDescription, TopicQuery,
+    CancelDelayedRequest, CancelDelayedResponse, DelayedKey, GetReleasesRequest, OrderBeginRestoreRequest,
+    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
+    OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest,
+    OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
+    TopicQuery,
 };
 
 use super::describe;
@@ -192,6 +193,29 @@ impl TopicClient {
         let request = GetReleasesRequest { envelope, topic_id, confirmed: true };
         let found = self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await?;
         Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
+    }
+
+    /// Cancels the messages of the topic's delay log that have these `keys`, or all if it is `None`.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the topic has too many cancelled messages. Also see [`TopicClient`].
+    pub async fn cancel_delayed(
+        &self,
+        topic: TopicId,
+        keys: Option<&[DueKey]>,
+        deadline: Instant,
+    ) -> Result<CancelDelayedResponse, Status> {
+        let request = CancelDelayedRequest {
+            envelope: Some(self.ctx().envelope()),
+            topic_id: topic.delay_log().0,
+            all: keys.is_none(),
+            keys: keys
+                .unwrap_or_default()
+                .iter()
+                .map(|key| DelayedKey { due_ms: key.due_ms, id: key.id.0 })
+                .collect(),
+        };
+        self.peers.call_voters(self.group_of_id(topic), CANCEL_DELAYED, &request, deadline).await
     }
 
     /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::releases::Round;
+use trunkline_types::releases::{Cancellation, DueKey, Round};
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
@@ -110,6 +110,13 @@ pub enum Entry {
         now_ms: u64,
         /// The messages to release. See [`Releases::apply`](trunkline_types::releases::Releases::apply).
         round: Round,
+    },
+    /// Cancels delayed messages that no round has released, so that they never get an ID in their topic.
+    CancelDelayed {
+        /// The ID of the hidden topic in which the messages wait.
+        log: TopicId,
+        /// The messages to cancel, or `None` for all.
+        keys: Option<Vec<DueKey>>,
     },
 }
 
@@ -242,6 +249,8 @@ pub enum ApplyResult {
     },
     /// `ConfigureTopic` or `RestoreProducers` failed because the topic does not exist.
     TopicNotFound,
+    /// The result of `CancelDelayed`. `None` if the topic has too many cancelled messages.
+    Cancelled(Option<Cancellation>),
 }
 
 /// The error for bytes that cannot be decoded as an [`ApplyResult`], the response to a Raft proposal.

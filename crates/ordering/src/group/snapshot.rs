@@ -82,8 +82,9 @@ impl Snapshot {
         let StoredLogs { last_number, open, .. } = &self.logs;
         let mut producer_seq = open.iter().filter_map(|log| log.last?.1);
         let mut releases = self.topics.topics.iter().filter_map(|topic| topic.releases.as_deref());
+        let highest_counter = |of: &Releases| of.round.max(of.copied).max(of.cancelled_count);
         let checks = [
-            ("releases", releases.all(|releases| releases.round.max(releases.copied) <= PEER_NUMBER_MAX)),
+            ("releases", releases.all(|releases| highest_counter(releases) <= PEER_NUMBER_MAX)),
             ("history.index", self.history.entries.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),
             ("logs.last", producer_seq.all(|last| last.sequence <= PRODUCER_SEQUENCE_MAX)),

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
-use trunkline_types::releases::Round;
+use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
@@ -258,6 +258,7 @@ impl GroupState {
             }
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
             Entry::Release { log, now_ms, round } => self.release(*log, *now_ms, round),
+            Entry::CancelDelayed { log, keys } => ApplyResult::Cancelled(self.cancel(*log, keys.as_deref())),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -536,6 +537,16 @@ impl GroupState {
         let releases = self.topics.releases_mut(log);
         let is_applied = releases.is_some_and(|releases| releases.apply(round, next_id, now_ms));
         ApplyResult::Changed(is_applied.into())
+    }
+
+    fn cancel(&mut self, log: TopicId, keys: Option<&[DueKey]>) -> Option<Cancellation> {
+        let next_id = self.topics.get(log).map_or(MessageId::FIRST, |log| log.next_id);
+        let mut empty = Releases::default();
+        let releases = self.topics.releases_mut(log).unwrap_or(&mut empty);
+        match keys {
+            Some(keys) => releases.cancel(keys, next_id),
+            None => Some(releases.cancel_all(next_id)),
+        }
     }
 
     /// Adds restored producer sequence numbers. Stores need no event, because only the group decides on duplicates.

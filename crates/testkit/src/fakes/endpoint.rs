@@ -262,7 +262,12 @@ impl FakeEndpoint {
                 let mut state = lock(&seek);
                 state.seeks.push(request.seek_id);
                 let response = state.next_failure();
-                async move { response.map(|()| SeekResponse { subscription: Some(Subscription::default()) }) }
+                async move {
+                    response.map(|()| SeekResponse {
+                        subscription: Some(Subscription::default()),
+                        delayed_messages: 0,
+                    })
+                }
             })
             .unary(topic_service::LIST_TOPICS, move |_, _| {
                 let response = lock(&list).next_failure();

@@ -267,6 +267,7 @@ impl FakeTopics {
             deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
             index: *self.index.borrow(),
             commit_time_ms: state.commit_time_ms,
+            delayed_messages: 0,
         }
     }
 

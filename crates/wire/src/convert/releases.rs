@@ -27,6 +27,8 @@ impl From<&Releases> for internal::Releases {
             pending: releases.pending.iter().map(|id| id.0).collect(),
             copied: releases.copied,
             waiting_from: releases.waiting_from.0,
+            cancelled: releases.cancelled.iter().map(|id| id.0).collect(),
+            cancelled_count: releases.cancelled_count,
         }
     }
 }
@@ -43,6 +45,8 @@ impl TryFrom<internal::Releases> for Releases {
             pending: pending.collect::<Result<_, _>>()?,
             copied: number(releases.copied, "releases.copied")?,
             waiting_from: MessageId(number(releases.waiting_from, "releases.waiting_from")?),
+            cancelled: releases.cancelled.into_iter().map(MessageId).collect(),
+            cancelled_count: releases.cancelled_count,
         })
     }
 }

@@ -111,7 +111,8 @@ impl DelayLog {
         });
     }
 
-    /// Combines the known state with that of a voter, which may be behind in either its rounds or its copies.
+    /// Combines the known state with that of a voter, which may be behind in its rounds, its copies or its
+    /// cancellations.
     fn merge(&self, mut other: Releases) {
         self.progress.send_modify(|progress| {
             let known = &mut progress.releases;
@@ -123,6 +124,7 @@ impl DelayLog {
                 std::mem::swap(known, &mut other);
             }
             known.mark_copied(other.copied);
+            known.cancelled_count = known.cancelled_count.max(other.cancelled_count);
             progress.is_loaded = true;
         });
     }

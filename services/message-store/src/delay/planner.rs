@@ -20,6 +20,8 @@ use crate::delay::voters::SYNC_INTERVAL;
 /// The minimum time between two steps. It limits the rounds and the index writes of one topic.
 const STEP_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How often a scheduler with waiting messages reads the group's state at least, to notice cancellations.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a store leaves a delay log to the other replicas after one of its copies has failed.
 const DEMOTED_FOR: Duration = Duration::from_secs(30);
 
@@ -32,7 +34,8 @@ pub(super) async fn run(log: &DelayLog, readable_end: watch::Receiver<MessageId>
         }
         sleep(SYNC_INTERVAL).await;
     };
-    let mut planner = Planner { log, index, readable_end, stall: None, takes_over: false };
+    let refresh_at = Instant::now() + REFRESH_INTERVAL;
+    let mut planner = Planner { log, index, readable_end, stall: None, takes_over: false, refresh_at };
     loop {
         let started = Instant::now();
         if let Err(error) = planner.step().await {
@@ -77,6 +80,8 @@ struct Planner<'a> {
     stall: Option<Stall>,
     /// The previous step has decided that this store takes over.
     takes_over: bool,
+    /// When the group's state must be read again.
+    refresh_at: Instant,
 }
 
 impl Planner<'_> {
@@ -177,21 +182,25 @@ impl Planner<'_> {
         tokio::select! {
             biased;
             Ok(()) = self.readable_end.changed() => {}
-            () = wait_until(log, due_ms) => {}
+            () = wait_until(log, due_ms, &mut self.refresh_at) => {}
             () = sleep(SYNC_INTERVAL), if is_behind => {}
         }
     }
 }
 
-/// Waits until the commit time `due_ms`, or forever without one. Follows jumps of that time.
-async fn wait_until(log: &DelayLog, due_ms: Option<u64>) {
+/// Waits until the commit time `due_ms`, or forever without one. Follows jumps of that time. Also returns after a new
+/// round or a cancellation of all messages.
+async fn wait_until(log: &DelayLog, due_ms: Option<u64>, refresh_at: &mut Instant) {
     let (Some(due_ms), voters) = (due_ms, &log.context.voters) else { return pending().await };
+    let round = || log.progress.borrow().releases.round;
+    let first_round = round();
     loop {
         let remaining = Duration::from_millis(due_ms.saturating_sub(voters.now_ms(log.id)));
-        if remaining.is_zero() {
+        if remaining.is_zero() || round() != first_round {
             return;
         }
-        if voters.claim_sync(log.id) {
+        if voters.claim_sync(log.id) || *refresh_at <= Instant::now() {
+            *refresh_at = Instant::now() + REFRESH_INTERVAL;
             // A voter that does not respond must not delay the message. The estimate then continues.
             let _ = tokio::time::timeout(remaining, log.refresh()).await;
         } else {

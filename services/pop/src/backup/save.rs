@@ -1,6 +1,5 @@
 //! The calls that read a topic for a backup.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -152,7 +151,7 @@ impl Saver {
     }
 
     /// Returns the first messages from `from` to `last` of the topic's delay log, without those that have an ID in the
-    /// topic.
+    /// topic or are cancelled.
     async fn waiting_messages(
         &self,
         topic: TopicId,
@@ -177,14 +176,13 @@ impl Saver {
         };
         let batch =
             timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
-        let pending: BTreeSet<MessageId> = releases.pending.iter().copied().collect();
         response.waiting_next = batch.first_retained(from).0;
         for saved in saved_messages(&batch, until - 1)? {
             let Some(received) = saved.received.as_ref().filter(|_| !saved.lost) else { continue };
             let (id, commit_time) = (MessageId(received.message_id), received.push_time);
             let due_ms = received.due_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
             response.waiting_next = id.0 + 1;
-            if pending.contains(&id) || !releases.is_released(DueKey { due_ms, id }) {
+            if releases.is_waiting(DueKey { due_ms, id }) {
                 response.messages.push(v1::SavedMessage { commit_time, waiting: true, ..saved });
             }
         }

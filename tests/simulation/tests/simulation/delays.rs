@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service};
+use trunkline_api::v1::{
+    self, AckLevel, Message, ReceiptState, backup_service, pop_service, push_service, topic_service,
+};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::features::{Clients, Delays};
@@ -257,6 +259,46 @@ fn backlog_keeps_its_order_and_lets_other_topics_pass() {
         assert!(due_at.elapsed() < 2 * SECOND, "{:?}", due_at.elapsed());
         assert!(read(&clients[1], TOPIC, 12_000).await.into_iter().eq(1..=BACKLOG));
         assert!(due_at.elapsed() < 5 * SECOND, "{:?}", due_at.elapsed());
+    });
+}
+
+/// The cancellations race with the rounds, so each message has either outcome, and the response must state which.
+#[test]
+fn message_gets_an_id_exactly_if_it_was_not_cancelled() {
+    const COUNT: u64 = 30;
+    Simulation::check(2, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        let cancel = async |delay_ids: Vec<u64>| {
+            let request = v1::CancelDelayedMessagesRequest {
+                topic: TOPIC.to_owned(),
+                all: delay_ids.is_empty(),
+                delay_ids,
+            };
+            clients[1]
+                .call(pop_service::CANCEL_DELAYED_MESSAGES, &request)
+                .await
+                .expect("there are no faults")
+        };
+        let delay = |number| Duration::from_millis(2_000 + number * 150);
+        let messages = (1..=COUNT).map(|number| message(number).delayed_by(delay(number))).collect();
+        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+        let mut expected = Vec::new();
+        for number in 1..=COUNT {
+            expected.extend(cancel(vec![number]).await.not_waiting);
+        }
+        assert!((1..30).contains(&expected.len()), "{expected:?}");
+
+        let messages = (31..=40).map(|number| message(number).delayed_by(20 * SECOND)).collect();
+        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+        assert_eq!(cancel(Vec::new()).await.cancelled, 10);
+        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+        names.iter().for_each(|name| cluster.crash(name));
+        cluster.start_all().await;
+        push(&clients[0], TOPIC, AckLevel::Local, vec![message(41).delayed_by(30 * SECOND)]).await;
+        expected.push(41);
+        assert_eq!(read(&clients[2], TOPIC, expected.len()).await, expected);
+        let is_empty = |stats: &v1::TopicStats| (stats.delayed_messages, stats.delayed_bytes) == (0, 0);
+        wait_for_stats(&clients[2], "an empty delay log", is_empty).await;
     });
 }
 

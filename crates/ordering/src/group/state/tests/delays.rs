@@ -1,6 +1,7 @@
 //! Tests of delay logs and of the release of their messages.
 
-use trunkline_types::releases::{Cutoff, DueKey};
+use trunkline_types::limits::CANCELLED_MESSAGES_MAX;
+use trunkline_types::releases::Cutoff;
 
 use super::*;
 use crate::group::{ProducerReference, TrimPart};
@@ -110,9 +111,67 @@ fn only_copied_messages_are_trimmed() {
     assert!(trim(&mut group, 3));
 }
 
+/// Cancels the messages with these IDs, or all. Returns their number, and the IDs that were already released.
+fn cancel(group: &mut Group, ids: Option<&[u64]>) -> Option<(u64, Vec<u64>)> {
+    let key = |id: &u64| DueKey { due_ms: DUE_MS + u64::from(*id == 3), id: MessageId(*id) };
+    let keys = ids.map(|ids| ids.iter().map(key).collect());
+    let ApplyResult::Cancelled(result) = group.apply(&Entry::CancelDelayed { log: delay_log(), keys }) else {
+        panic!("unexpected result");
+    };
+    result.map(|result| (result.count, result.released.iter().map(|id| id.0).collect()))
+}
+
+fn releases(group: &Group) -> &Releases {
+    group.state.topics().get(delay_log()).unwrap().releases.as_deref().unwrap()
+}
+
+#[test]
+fn round_leaves_out_cancelled_messages() {
+    let mut group = with_waiting();
+    assert_eq!(cancel(&mut group, Some(&[1, 9])), Some((1, vec![9])));
+    assert_eq!(cancel(&mut group, Some(&[1])), Some((0, vec![])), "a retry succeeds");
+    assert!(release(&mut group, 1, DUE_MS));
+    assert_eq!(releases(&group).pending, [MessageId(4), MessageId(2)]);
+    assert!(releases(&group).cancelled.is_empty());
+    assert_eq!(cancel(&mut group, Some(&[3, 4])), Some((1, vec![4])), "message 4 is pending");
+    assert_eq!(group.state.topics().delayed_messages(TOPIC), 2);
+}
+
+#[test]
+fn cancelling_all_rejects_the_round_in_flight_and_allows_a_trim() {
+    let mut group = with_waiting();
+    cancel(&mut group, Some(&[2]));
+    assert_eq!(cancel(&mut group, None), Some((3, vec![])));
+    assert!(!release(&mut group, 1, DUE_MS));
+    assert_eq!(
+        (releases(&group).copied_below(), group.state.topics().delayed_messages(TOPIC)),
+        (MessageId(5), 0)
+    );
+    append(&mut group, 1, delay_log(), (ProducerId([7; 16]), 5), 1);
+    assert!(releases(&group).is_waiting(DueKey { due_ms: DUE_MS, id: MessageId(5) }));
+}
+
+#[test]
+fn cancelling_all_keeps_pending_messages() {
+    let mut group = with_waiting();
+    assert!(release(&mut group, 1, DUE_MS));
+    assert_eq!(cancel(&mut group, None), Some((1, vec![])));
+    assert_eq!(copy(&mut group, 1, 1, 3), [(1, 3)]);
+}
+
+#[test]
+fn cancelled_messages_are_limited() {
+    let (mut group, max) = (Group::new(), CANCELLED_MESSAGES_MAX as u64);
+    append(&mut group, 1, delay_log(), (ProducerId([7; 16]), 1), max + 1);
+    assert_eq!(cancel(&mut group, Some(&Vec::from_iter(1..=max))), Some((max, vec![])));
+    assert_eq!(cancel(&mut group, Some(&[max + 1])), None);
+    assert_eq!(cancel(&mut group, None), Some((1, vec![])));
+}
+
 #[test]
 fn snapshot_keeps_the_releases() {
     let mut group = with_waiting();
+    cancel(&mut group, Some(&[3]));
     assert!(release(&mut group, 1, DUE_MS));
     copy(&mut group, 1, 1, 1);
     let snapshot = group.state.snapshot();
