@@ -69,7 +69,7 @@ pub enum PermissionArg {
     Push,
     /// Subscribe, receive and acknowledge messages, and read without a subscription
     Consume,
-    /// Create, update and delete topics; seek, update and delete subscriptions
+    /// Create, update and delete topics; seek, update and delete subscriptions; list and cancel delayed messages
     Manage,
     /// Make every call on every topic, and change grants, quotas and nodes
     Admin,
@@ -96,6 +96,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             print_change(context, &connection, &response, &text)
         }
         Command::Revoke { principal, permissions, topics, all, connection } => {
+            let ends_pushes = all
+                || permissions.iter().any(|one| matches!(one, PermissionArg::Push | PermissionArg::Admin));
             let GrantRequest { permissions, prefix, .. } =
                 if all { GrantRequest::default() } else { grant_request(&principal, &permissions, &topics)? };
             let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix) };
@@ -108,6 +110,12 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             print_change(context, &connection, &response, &text)?;
             for AccessGrant { permission, prefix, .. } in &response.overlapping {
                 context.note(&format!("warning: {principal} still has {}", describe(&[*permission], prefix)));
+            }
+            if response.changed && ends_pushes {
+                context.note(&format!(
+                    "delayed messages that {principal} has already pushed stay scheduled; see `trunkline delayed list` \
+                     and `trunkline delayed cancel`"
+                ));
             }
             if response.changed { Ok(()) } else { Err(Failure::AlreadyReported) }
         }

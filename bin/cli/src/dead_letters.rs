@@ -9,6 +9,7 @@ use trunkline_types::limits::PAGE_SIZE_MAX;
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::output::preview;
 use crate::{messages, output};
 
 const LIST_EXAMPLES: &str = "Examples:
@@ -24,8 +25,6 @@ const REDRIVE_EXAMPLES: &str = "Examples:
 
 Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.";
 
-/// The table shows this many characters of a key or payload.
-const PREVIEW_CHARACTERS: usize = 40;
 /// An error names at most this many IDs.
 const NAMED_IDS_MAX: usize = 10;
 
@@ -233,13 +232,6 @@ fn state(dead_letter: &DeadLetter) -> &'static str {
         "unverified"
     } else {
         "waiting"
-    }
-}
-
-fn preview(text: &str) -> String {
-    match text.char_indices().nth(PREVIEW_CHARACTERS) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
     }
 }
 

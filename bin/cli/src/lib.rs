@@ -19,6 +19,7 @@ mod confirm;
 mod consume;
 mod context;
 mod dead_letters;
+mod delayed;
 mod failure;
 mod fetch;
 mod files;
@@ -94,6 +95,9 @@ pub enum Command {
     /// List the messages that a subscription gave up on, and return them to it
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
+    /// List and cancel the delayed messages that are still scheduled
+    #[command(subcommand)]
+    Delayed(delayed::Command),
     /// Show how far consumers are behind, and why they are stalled. The greatest lag comes first
     #[command(after_help = lag::EXAMPLES)]
     Lag(lag::Args),
@@ -164,6 +168,7 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Oldest(args) => oldest::run(args, &mut context).await,
         Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
         Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
+        Command::Delayed(command) => delayed::run(command, &mut context).await,
         Command::Lag(args) => lag::run(args, &mut context).await,
         Command::Acl(command) => acl::run(command, &mut context).await,
         Command::Quota(command) => quota::run(command, &mut context).await,

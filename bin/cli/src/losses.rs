@@ -116,6 +116,16 @@ pub(crate) async fn of_subscription(client: &Client, topic: &str, consumer: &str
     ))
 }
 
+/// Describes the cancellation of all delayed messages of a topic.
+pub(crate) async fn of_delayed(client: &Client, topic: &str) -> Result<String, Failure> {
+    let stats = find_topic(client, topic).await?.stats;
+    let waiting = stats.map_or_else(|| "unknown".to_owned(), |stats| stats.delayed_messages.to_string());
+    Ok(format!(
+        "This permanently cancels all delayed messages of {topic}, from all publishers and for all subscriptions. \
+         Waiting now: {waiting}."
+    ))
+}
+
 /// Describes a seek.
 pub(crate) async fn of_seek(
     client: &Client,

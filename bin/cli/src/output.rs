@@ -73,6 +73,15 @@ pub(crate) fn age(seconds: u64) -> String {
     }
 }
 
+/// Shortens a key or a payload for a table.
+pub(crate) fn preview(text: &str) -> String {
+    const CHARACTERS_MAX: usize = 40;
+    match text.char_indices().nth(CHARACTERS_MAX) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
 /// Formats a number with a noun, which gets an `s` unless the number is 1.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

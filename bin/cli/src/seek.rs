@@ -15,6 +15,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline seek orders billing --to latest      # skip the backlog
 
 Messages that were popped before the seek can no longer be acknowledged. Other consumers are not affected.
+A seek does not skip delayed messages that are still scheduled; see `trunkline delayed`.
 The command shows how many messages it will skip or replay, and asks for confirmation.";
 
 /// The arguments of `trunkline seek`.
@@ -39,6 +40,7 @@ struct Line<'a> {
     consumer: &'a str,
     position: u64,
     generation: u64,
+    delayed_messages: u64,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
@@ -48,12 +50,19 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if args.confirm.is_needed() {
         args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, to).await?)?;
     }
-    let subscription = client.seek(topic, consumer, to).await?;
+    let (subscription, delayed_messages) = client.seek_and_count_delayed(topic, consumer, to).await?;
     let (position, generation) = (subscription.position, subscription.generation);
     if args.connection.json {
-        output::json(context, &Line { topic, consumer, position, generation })?;
+        output::json(context, &Line { topic, consumer, position, generation, delayed_messages })?;
     } else {
         writeln!(context.stdout, "{consumer} continues in {topic} from message {}", position + 1)?;
+        if delayed_messages > 0 {
+            writeln!(
+                context.stdout,
+                "still scheduled: {}; `trunkline delayed cancel {topic} --all` cancels them for all subscriptions",
+                output::count(delayed_messages, "delayed message")
+            )?;
+        }
     }
     Ok(())
 }

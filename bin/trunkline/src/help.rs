@@ -6,7 +6,7 @@ use clap::Command;
 
 /// The headings, each with its commands. Every command must be in exactly one group.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Messages", &["push", "pop", "consume", "tail", "fetch", "oldest"]),
+    ("Messages", &["push", "pop", "consume", "tail", "fetch", "oldest", "delayed"]),
     ("Topics and subscriptions", &["topics", "subscribe", "subscriptions", "seek", "lag", "dead-letters"]),
     ("Local development", &["dev", "cut", "heal", "stop", "start"]),
     (

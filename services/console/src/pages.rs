@@ -1,6 +1,7 @@
 //! The pages that need a session. Only POST requests change anything.
 
 mod dead_letters;
+mod delayed;
 mod messages;
 mod overview;
 mod push;
@@ -21,6 +22,7 @@ pub(crate) fn router() -> Router {
         .route("/", get(overview::show))
         .route("/topics", get(topics::list))
         .route("/topic", get(messages::browse))
+        .route("/topic/delayed", get(delayed::list))
         .route("/message", get(messages::show))
         .route("/push", get(push::form).post(push::submit))
         .route("/subscriptions", get(subscriptions::list))

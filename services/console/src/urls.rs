@@ -12,6 +12,10 @@ pub(crate) fn topic(topic: &str) -> String {
     with_query("/topic", &[("topic", topic)])
 }
 
+pub(crate) fn delayed(topic: &str, page: &str) -> String {
+    with_query("/topic/delayed", &[("topic", topic), ("page", page)])
+}
+
 pub(crate) fn message(topic: &str, id: u64) -> String {
     with_query("/message", &[("topic", topic), ("id", &id.to_string())])
 }

@@ -5,7 +5,7 @@ import os
 import time
 
 import pytest
-from client import MIB, ApiError, ids, messages, payloads, seconds, stays, wait_until
+from client import MIB, ApiError, fails, ids, messages, payloads, seconds, stays, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
 from trunkline.v1.push_pb2 import RECEIPT_STATE_PENDING, RECEIPT_STATE_SCHEDULED
 
@@ -48,6 +48,51 @@ def test_messages_get_ids_in_due_order(nyc, sea):
     received = sea.read(5)
     assert payloads(received) == [b"1", b"3", b"2", b"0", b"4"]
     assert received[0].due_time.seconds == due and time.time() >= due + 1
+
+
+def waiting(client, **fields):
+    """The delay IDs and payloads of all waiting messages."""
+    found, token = [], ""
+    while True:
+        page = client.ListDelayedMessages(page_token=token, **fields)
+        found += [(one.delay_id, one.message.message.payload) for one in page.messages]
+        if not (token := page.next_page_token):
+            return found
+
+
+def test_waiting_messages_are_listed_and_cancelled(nyc, sea):
+    nyc.push(delayed(b"a", HOUR), delayed(b"released", 0), delayed(b"b", HOUR), delayed(b"c", HOUR))
+    nyc.read(1)
+    wait_until(lambda: waiting(sea, page_size=1) == [(1, b"a"), (3, b"b"), (4, b"c")])
+    result = sea.CancelDelayedMessages(delay_ids=[2, 3, 2**64 - 1])
+    assert (result.cancelled, result.not_waiting) == (1, [2, 2**64 - 1])
+    assert not sea.CancelDelayedMessages(delay_ids=[3]).not_waiting
+    assert (waiting(nyc), sea.GetTopic().stats.delayed_messages) == ([(1, b"a"), (4, b"c")], 2)
+    assert nyc.CancelDelayedMessages(all=True).cancelled == 2
+    assert waiting(sea) == []
+    wait_until(lambda: nyc.GetTopic().stats.delayed_bytes == 0)
+
+
+@pytest.mark.parametrize("fields", [{}, {"all": True, "delay_ids": [1]}, {"delay_ids": range(1, 102)}], ids=["none", "both", "too many"])
+def test_invalid_cancellation_is_rejected(nyc, fields):
+    with fails("INVALID_ARGUMENT", field="delay_ids"):
+        nyc.CancelDelayedMessages(**fields)
+
+
+def test_purge_reports_the_scheduled_messages(shared, nyc):
+    nyc.subscribe()
+    nyc.push(delayed(b"first", HOUR), delayed(b"second", HOUR))
+    assert nyc.Seek(to={"latest": {}}).delayed_messages == 2
+    purged = shared.cli("seek", nyc.topic, "c", "--to", "latest", "--yes").stdout
+    assert "2 delayed messages" in purged and f"trunkline delayed cancel {nyc.topic} --all" in purged
+    listed = [json.loads(line) for line in shared.cli("delayed", "list", nyc.topic, "--json").stdout.splitlines()]
+    assert [(one["delay_id"], one["payload"]) for one in listed] == [(1, "first"), (2, "second")]
+    partly = shared.cli("delayed", "cancel", nyc.topic, "1", "9", check=False)
+    assert partly.returncode == 1 and "cancelled 1 delayed message" in partly.stdout and "not waiting: 9" in partly.stderr
+    assert "--yes" in shared.cli("delayed", "cancel", nyc.topic, "--all", check=False).stderr
+    assert "second" in shared.cli("delayed", "list", nyc.topic).stdout
+    shared.cli("delayed", "cancel", nyc.topic, "--all", "--yes")
+    assert "scheduled" not in shared.cli("seek", nyc.topic, "c", "--to", "latest", "--yes").stdout
 
 
 def test_past_time_means_now(client):
@@ -109,8 +154,9 @@ def test_retry_is_a_duplicate_after_the_release_and_a_restart(processes):
 def test_backup_keeps_waiting_messages(dev, tmp_path):
     client, location, large = dev.client(), tmp_path / "backups", os.urandom(MIB + 1)
     (tmp_path / "large").write_bytes(large)
-    push(client, delayed(b"released", 0), delayed(b"never", HOUR, **numbered(1)))
+    push(client, delayed(b"released", 0), delayed(b"never", HOUR, **numbered(1)), delayed(b"cancelled", HOUR))
     client.read(1)
+    assert client.CancelDelayedMessages(delay_ids=[3]).cancelled == 1
     dev.cli("push", "t", "--file", tmp_path / "large", "--delay", "6s", "--ack", "everywhere")
     dev.cli("push", "t", "small", "--delay", "6s", "--ack", "everywhere")
     dev.cli("backup", "create", "--to", location)

@@ -164,6 +164,13 @@ def test_push_and_seek(console, nyc, topic):
     assert beyond.status == 400 and "at most 5 is allowed" in beyond.text, beyond.text
 
 
+def test_delayed_messages_are_listed(console, nyc, topic):
+    nyc.subscribe()
+    nyc.push({"payload": b"tomorrow", "delay": {"seconds": 86400}})
+    console.wait_for("tomorrow", "/topic/delayed", topic=topic)
+    console.wait_for("stay scheduled: 1", "/seek", topic=topic, consumer="c", to="latest")
+
+
 def test_dead_letters_are_listed_and_redriven(console, nyc, topic):
     nyc.subscribe(dead_letter={"topic": f"{topic}.dead", "attempts": 1})
     nyc.push(b"bad-1", b"bad-2")

@@ -63,6 +63,19 @@ def test_each_administrative_call_has_one_record(secured, tenant):
         assert ("consumer=c" in record["resource"]) == record["action"].startswith("PopService")
 
 
+def test_cancellation_names_its_messages(secured, tenant):
+    user = tenant.user("manage")
+    user.CreateTopic()
+    user.CancelDelayedMessages(delay_ids=[7, 8])
+    user.CancelDelayedMessages(all=True)
+
+    def resources():
+        return [record["resource"] for record in secured.records(principal=user.name, action="PopService/CancelDelayedMessages")]
+
+    wait_until(lambda: len(resources()) == 2)
+    assert resources() == [f"topic={user.topic} delay_ids={ids}" for ids in ("7,8", "all")]
+
+
 def test_automatic_creation_has_a_record(secured, tenant):
     user = tenant.user("push,manage")
     user.push(b"creates the topic")

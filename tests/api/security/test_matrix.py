@@ -38,7 +38,7 @@ INTERNAL = {
         ("ForwardReports ConfirmCommitTime DeclareDatacenter", {ID}),
         ("CreateTopic ListTopics", {PUSH, POP}),
         ("UpdateTopic DeleteTopic", {PUSH}),
-        ("BeginRestore RestoreProducers FinishRestore ListProducers", {POP}),
+        ("BeginRestore RestoreProducers FinishRestore ListProducers CancelDelayed", {POP}),
         ("FindTopic", {PUSH, POP, POSITION}),
         ("GetReleases", {POP, STORE}),
         ("Release", {STORE}),

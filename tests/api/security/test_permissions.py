@@ -108,6 +108,13 @@ def test_push_stream_checks_every_topic(tenant, neighbor, large):
     assert neighbor.admin.push(b"first") == [1]
 
 
+def test_content_of_delayed_messages_needs_consume(tenant):
+    tenant.admin.push({"payload": b"secret", "key": "secret", "attributes": {"a": "secret"}, "delay": seconds(3600)})
+    listed = tenant.user("manage").ListDelayedMessages()
+    assert listed.content_hidden and len(listed.messages) == 1 and b"secret" not in listed.SerializeToString()
+    assert tenant.admin.ListDelayedMessages().messages[0].message.message.payload == b"secret"
+
+
 def test_redrive_needs_consume_on_dead_letters_and_force_needs_push(secured, tenant, neighbor):
     tenant.admin.subscribe(dead_letter={"topic": neighbor.topic})
     forged = {"trunkline-dead-letter-topic": tenant.topic, "trunkline-dead-letter-consumer": "c"}

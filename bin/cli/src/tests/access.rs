@@ -83,7 +83,8 @@ async fn revoke_warns_of_remaining_grants() {
     let response = AccessChangeResponse { overlapping: vec![push_everywhere()], ..changed() };
     let (_, out, err) = exchange("acl revoke shop push --prefix a.", access_service::REVOKE, response).await;
     assert_eq!(out, "shop no longer has push on the topics that start with \"a.\"\n");
-    assert_eq!(err, "warning: shop still has push on all topics\n");
+    assert!(err.starts_with("warning: shop still has push on all topics\n"), "{err}");
+    assert!(err.contains("`trunkline delayed cancel`"), "{err}");
     let (request, out, _) = exchange("acl revoke shop --all --json", access_service::REVOKE, changed()).await;
     assert_eq!(request, RevokeRequest { principal: "shop".to_owned(), all: true, ..Default::default() });
     assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["changed"], true);

@@ -45,7 +45,12 @@ fn start_server() -> (Fixture, RequestLog) {
     let router = Router::new()
         .unary(pop_service::SEEK, move |_, request| {
             record(&seek, format!("{:?}", request.to.and_then(|to: StartPosition| to.at)));
-            async move { Ok(SeekResponse { subscription: Some(subscription(&request.consumer, 41)) }) }
+            async move {
+                Ok(SeekResponse {
+                    subscription: Some(subscription(&request.consumer, 41)),
+                    delayed_messages: 0,
+                })
+            }
         })
         .unary(pop_service::UPDATE_SUBSCRIPTION, move |_, request| {
             let seconds =
@@ -116,7 +121,10 @@ async fn seek_sends_requested_position() {
         assert_eq!(take(&requests), [expected], "{to}");
     }
     let (_, out, _) = fixture.run("seek orders billing --to 7 --json --yes").await;
-    assert_eq!(out, "{\"topic\":\"orders\",\"consumer\":\"billing\",\"position\":41,\"generation\":2}\n");
+    assert_eq!(
+        out,
+        "{\"topic\":\"orders\",\"consumer\":\"billing\",\"position\":41,\"generation\":2,\"delayed_messages\":0}\n"
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -83,7 +83,7 @@ pub(super) async fn browse(
                 (figure(label, value, Tone::Neutral))
             }
             @if let Some(stats) = described.stats.filter(|stats| stats.delayed_messages > 0) {
-                (figure("Delayed", format::count(stats.delayed_messages), Tone::Neutral))
+                (figure("Delayed", html! { a href=(urls::delayed(&topic, "")) { (format::count(stats.delayed_messages)) } }, Tone::Neutral))
             }
             @if options.retention_age.is_some() { (figure("Retention", format::period(options.retention_age), Tone::Neutral)) }
             @if options.default_ttl.is_some() { (figure("Default TTL", format::period(options.default_ttl), Tone::Neutral)) }

@@ -1,0 +1,157 @@
+//! `trunkline delayed`: lists and cancels the delayed messages of a topic.
+
+use serde::Serialize;
+use trunkline_client::api::ListDelayedMessagesRequest;
+
+use crate::args::Connection;
+use crate::confirm::Confirm;
+use crate::context::Context;
+use crate::failure::Failure;
+use crate::output::{count, preview};
+use crate::{losses, messages, output};
+
+const LIST_EXAMPLES: &str = "Examples:
+  trunkline delayed list reminders
+  trunkline delayed list reminders --max 20 --json
+
+The command needs the manage permission. It shows keys and payloads only with the consume permission too.";
+
+const CANCEL_EXAMPLES: &str = "Examples:
+  trunkline delayed cancel reminders 17 18
+  trunkline delayed cancel reminders --all
+
+A cancelled message never gets an ID, so no subscription receives it. It is safe to repeat the command.";
+
+/// The subcommands of `trunkline delayed`.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum Command {
+    /// List the delayed messages that are waiting, in the order in which the topic received them
+    #[command(after_help = LIST_EXAMPLES)]
+    List(ListArgs),
+    /// Cancel delayed messages that are waiting
+    #[command(after_help = CANCEL_EXAMPLES)]
+    Cancel(CancelArgs),
+}
+
+/// The arguments of `trunkline delayed list`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ListArgs {
+    /// The topic's name
+    topic: String,
+    /// Stop after this many messages
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    max: Option<u64>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+/// The arguments of `trunkline delayed cancel`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CancelArgs {
+    /// The topic's name
+    topic: String,
+    /// The messages to cancel, by the ID in the first column of `trunkline delayed list`
+    #[arg(value_name = "DELAY_ID", required_unless_present = "all", conflicts_with = "all")]
+    delay_ids: Vec<u64>,
+    /// Cancel all waiting messages of the topic, after a confirmation
+    #[arg(long)]
+    all: bool,
+    #[command(flatten)]
+    confirm: Confirm,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Debug, Serialize)]
+struct ListLine<'a> {
+    delay_id: u64,
+    #[serde(flatten)]
+    message: messages::Line<'a>,
+}
+
+#[derive(Debug, Serialize)]
+struct CancelLine<'a> {
+    topic: &'a str,
+    cancelled: u64,
+    not_waiting: &'a [u64],
+}
+
+pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
+    match command {
+        Command::List(args) => list(args, context).await,
+        Command::Cancel(args) => cancel(args, context).await,
+    }
+}
+
+async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
+    let client = context.client(&args.connection)?;
+    let mut request = ListDelayedMessagesRequest { topic: args.topic, ..Default::default() };
+    let mut table = output::table(&["delay id", "due", "pushed", "key", "payload"], &[0]);
+    let (max, mut listed) = (args.max.unwrap_or(u64::MAX), 0);
+    let last_page = loop {
+        let page = client.list_delayed_messages(&request).await?;
+        for delayed in page.messages.iter().take(usize::try_from(max - listed).unwrap_or(usize::MAX)) {
+            let Some(received) = &delayed.message else { continue };
+            if args.connection.json {
+                let message = messages::Line::new(&request.topic, received);
+                output::json(context, &ListLine { delay_id: delayed.delay_id, message })?;
+            } else {
+                // `trunkline fetch` cannot download the payload yet.
+                let payload = received.large.as_ref().map(|large| format!("<{} bytes>", large.bytes));
+                table.add_row([
+                    delayed.delay_id.to_string(),
+                    messages::time(received.due_time.as_ref()),
+                    messages::time(received.push_time.as_ref()),
+                    preview(&output::escape(&messages::content(received).key)),
+                    payload.unwrap_or_else(|| preview(&messages::payload(received))),
+                ]);
+            }
+            listed += 1;
+        }
+        if listed == max || page.next_page_token.is_empty() {
+            break page;
+        }
+        request.page_token = page.next_page_token;
+    };
+    if !table.is_empty() {
+        output::print(context, &table)?;
+    } else if !args.connection.json {
+        writeln!(context.stdout, "no delayed messages")?;
+    }
+    context.stdout.flush()?;
+    if listed == max && last_page.total_size > listed {
+        context.note(&format!("these are the first {listed} of {}", last_page.total_size));
+    }
+    if listed > 0 && last_page.content_hidden {
+        context.note("keys, attributes and payloads are left out, because they need the consume permission");
+    }
+    Ok(())
+}
+
+async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> {
+    let (client, topic) = (context.client(&args.connection)?, args.topic.as_str());
+    let (cancelled, not_waiting) = if args.all {
+        if args.confirm.is_needed() {
+            args.confirm.ask(context, &losses::of_delayed(&client, topic).await?)?;
+        }
+        (client.cancel_all_delayed_messages(topic).await?, Vec::new())
+    } else {
+        let response = client.cancel_delayed_messages(topic, &args.delay_ids).await?;
+        (response.cancelled, response.not_waiting)
+    };
+    if args.connection.json {
+        output::json(context, &CancelLine { topic, cancelled, not_waiting: &not_waiting })?;
+    } else {
+        writeln!(context.stdout, "cancelled {} of {topic}", count(cancelled, "delayed message"))?;
+    }
+    if not_waiting.is_empty() {
+        return Ok(());
+    }
+    context.stdout.flush()?;
+    let ids: Vec<String> = not_waiting.iter().map(u64::to_string).collect();
+    context.note(&format!(
+        "not waiting: {}. These messages are already due, were cancelled earlier, or do not exist",
+        ids.join(", ")
+    ));
+    Err(Failure::AlreadyReported)
+}
