@@ -155,16 +155,16 @@ impl TopicTable {
         self.by_name.len()
     }
 
+    /// Returns `true` if no topic exists.
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
     /// Returns the number of the topic's delayed messages that are waiting for their IDs.
     pub fn delayed_messages(&self, topic: TopicId) -> u64 {
         self.get(topic.delay_log())
             .and_then(|log| Some(log.releases.as_ref()?.waiting(log.next_id)))
             .unwrap_or(0)
-    }
-
-    /// Returns `true` if no topic exists.
-    pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
     }
 
     /// Returns the topic with this ID.

@@ -279,7 +279,7 @@ fn message_gets_an_id_exactly_if_it_was_not_cancelled() {
                 .await
                 .expect("there are no faults")
         };
-        let delay = |number| Duration::from_millis(2_000 + number * 150);
+        let delay = |number| Duration::from_millis(2_000 + number * 50);
         let messages = (1..=COUNT).map(|number| message(number).delayed_by(delay(number))).collect();
         push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
         let mut expected = Vec::new();
