@@ -29,7 +29,7 @@ use trunkline_delivery::position::AttemptCounts;
 use trunkline_rpc::Caller;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicName};
-use trunkline_wire::internal::{MessageAddress, StoredSubscription};
+use trunkline_wire::internal::{MessageAddress, RecordBody, StoredSubscription};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
@@ -140,9 +140,11 @@ impl DeadLetterPublisher {
             (*dedup_key, batch.subscription.dead_letter(message.received(), *counts, *ttl_expired))
         };
         let cluster = self.peers.ctx().map().cluster;
+        // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.
+        let push_time_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(0);
         let copy = |id: MessageId| {
             let (key, body) = copy(id);
-            (key, with_origin(body, cluster, topic))
+            (key, with_origin(RecordBody { push_time_ms, ..body }, cluster, topic))
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });

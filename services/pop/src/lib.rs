@@ -25,6 +25,7 @@
 //! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
 //! | `worker` | Runs one task per dispatched subscription. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
+//! | `delayed` | Lists and cancels delayed messages. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
 //! | `calls` | Validates requests, checks permissions and quotas, and queues responses. |
 //! | `stores` | The client of the message stores. |
@@ -34,6 +35,7 @@ mod backup;
 mod calls;
 mod consuming;
 mod dead_letters;
+mod delayed;
 mod error;
 mod metrics;
 mod options;
@@ -68,6 +70,7 @@ use calls::access::AccessControl;
 use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
+use delayed::DelayedHandler;
 use metrics::Metrics;
 use positions::PositionClient;
 use reading::ReadHandler;
@@ -108,9 +111,10 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
+    let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
     let backup = BackupServer::new(&access, &peers, &topics, &positions, &stores, &dispatch);
-    let starts = StartResolver::new(stores.clone());
+    let starts = StartResolver::new(stores.clone(), topics.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),
         topics: topics.clone(),
@@ -160,6 +164,7 @@ pub async fn start(
         reader,
         fetcher,
         redrives,
+        delayed,
         metrics,
     };
     Ok(into_service(public, backup, internal, shutdown))

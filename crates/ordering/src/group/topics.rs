@@ -160,6 +160,13 @@ impl TopicTable {
         self.by_id.is_empty()
     }
 
+    /// Returns the number of the topic's delayed messages that are waiting for their IDs.
+    pub fn delayed_messages(&self, topic: TopicId) -> u64 {
+        self.get(topic.delay_log())
+            .and_then(|log| Some(log.releases.as_ref()?.waiting(log.next_id)))
+            .unwrap_or(0)
+    }
+
     /// Returns the topic with this ID.
     pub fn get(&self, id: TopicId) -> Option<&Topic> {
         self.by_id.get(&id)

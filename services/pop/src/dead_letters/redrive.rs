@@ -223,7 +223,6 @@ impl RedriveHandler {
         let read = v1::ReadRequest { topic: source.as_str().to_owned(), ..read };
         let response = self.reader.read_as(&self.access, caller, read, deadline).await?;
         let topic = TopicId(response.topic_id);
-        let now_ms = self.peers.ctx().process.wall_clock_ms();
         let (mut dead_letters, mut producers) = (BTreeMap::new(), BTreeMap::new());
         for received in response.messages {
             let id = MessageId(received.message_id);
@@ -241,7 +240,10 @@ impl RedriveHandler {
             };
             dead_letter.redriven =
                 found.producer_sequences.iter().any(|range| (range.from..range.to).contains(&key.sequence));
-            let age = Duration::from_millis(now_ms.saturating_sub(written_ms));
+            if found.commit_time_ms == 0 {
+                return Err(PopError::Stale("clocks"));
+            }
+            let age = Duration::from_millis(found.commit_time_ms.saturating_sub(written_ms));
             dead_letter.unverified |= !dead_letter.redriven && age >= remembered_for(found);
             dead_letter.redriven &= skipped.copy_of(key).is_none();
             dead_letters.insert(id, dead_letter);

@@ -49,7 +49,7 @@ pub(crate) struct Push<'a> {
     /// The topic that receives the copies.
     pub(crate) topic: TopicId,
     /// Returns the deduplication key and the body of a message's copy. The push sets `large`, and `push_time_ms`
-    /// unless the message is restored.
+    /// unless the body has one or the message is restored.
     pub(crate) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
     /// Set if the push consists of one message with a large payload.
     pub(crate) large: Option<MessageAddress>,
@@ -166,7 +166,7 @@ impl Push<'_> {
     fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
         let (dedup_key, body) = (self.copy)(id);
         let (upload, large) = uploaded.unzip();
-        let push_time_ms = if body.restored.is_some() {
+        let push_time_ms = if body.restored.is_some() || body.push_time_ms > 0 {
             body.push_time_ms
         } else {
             self.peers.ctx().process.wall_clock_ms()

@@ -53,7 +53,7 @@ impl SubscriptionAdmin {
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
-        let replayed = self.starts.resolve_to_end(key.topic, to, "to", deadline).await?;
+        let replayed = self.starts.resolve_seek(key.topic, to, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
             match self.positions.seek(&key, &seen, seek_id, &replayed, deadline).await? {

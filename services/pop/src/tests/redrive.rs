@@ -77,12 +77,14 @@ async fn expired_dead_letter_is_not_found() {
 #[tokio::test(start_paused = true)]
 async fn dead_letter_that_outlives_deduplication_needs_force() {
     let (cluster, body) = with_one_dead_letter().await;
-    let push_time_ms = body.push_time_ms - u64::try_from(RETENTION_AGE_DEFAULT.as_millis()).unwrap();
+    // Only the commit time advances, and not the pop server's clock.
+    let push_time_ms = body.push_time_ms + u64::try_from(RETENTION_AGE_DEFAULT.as_millis()).unwrap();
+    cluster.topics.advance_commit_time(push_time_ms);
     cluster.topics.push_bodies("dead", &RecordBody { push_time_ms, ..body }, 1);
     let response = redrive(&cluster, &[1, 2], false).await;
-    assert_eq!((response.redriven, response.unverified), (vec![1], vec![2]));
-    assert_eq!(redrive(&cluster, &[2], true).await.redriven, [2]);
-    assert_eq!(redrive(&cluster, &[2], false).await.already_redriven, [2]);
+    assert_eq!((response.redriven, response.unverified), (vec![2], vec![1]));
+    assert_eq!(redrive(&cluster, &[1], true).await.redriven, [1]);
+    assert_eq!(redrive(&cluster, &[1], false).await.already_redriven, [1]);
 }
 
 /// Pops and acknowledges until no message comes. Returns the payloads, which are the IDs of the original messages.

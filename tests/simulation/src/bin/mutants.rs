@@ -15,7 +15,7 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, check, replaced_dispatcher, revoked_owner, run, slow_clients,
+    Simulation, World, bit_rot, check, replaced_dispatcher, revoked_owner, run, slow_clients, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -54,6 +54,7 @@ enum Scenario {
     ReplacedDispatcher,
     BitRot,
     RevokedOwner,
+    WrongClocks,
 }
 
 impl Scenario {
@@ -84,6 +85,10 @@ impl Scenario {
             | Mutant::StaleRoundAccepted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
+            Mutant::VoterTrustsOwnClock
+            | Mutant::TimeReportHasNoAge
+            | Mutant::SeekStartsEarly
+            | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
@@ -111,6 +116,7 @@ impl Scenario {
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
+            Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

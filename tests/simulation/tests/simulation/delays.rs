@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
-use trunkline_api::v1::{self, AckLevel, Message, ReceiptState, backup_service, push_service, topic_service};
+use trunkline_api::v1::{
+    self, AckLevel, Message, ReceiptState, backup_service, pop_service, push_service, topic_service,
+};
 use trunkline_message_store::COLUMN_FAMILIES;
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::features::{Clients, Delays};
@@ -106,6 +108,36 @@ fn voter_that_restarts_with_a_wrong_clock_releases_nothing() {
         }
         push(&clients[1], TOPIC, AckLevel::Ordered, vec![message(2)]).await;
         assert_eq!(read(&clients[1], TOPIC, 1).await, [2]);
+    });
+}
+
+/// The push server then takes the time from another datacenter. Its own clock cannot make up for that.
+#[test]
+fn stream_keeps_its_order_when_the_nearest_voter_stops() {
+    const COUNT: u64 = 600;
+    Simulation::check(1, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        cluster.set_clock_offset_ms(&format!("{}-push-1", clients[0].name()), -3_600_000);
+        let voter = format!("{}-message-id-1", clients[0].name());
+        let (requests, mut responses) = clients[0].push_stream().await.expect("the stream opens");
+        let publish = async {
+            for number in 1..=COUNT {
+                match number {
+                    100 => cluster.crash(&voter),
+                    300 => cluster.start_node(&voter),
+                    _ => {}
+                }
+                let messages = vec![message(number).delayed_by(2 * SECOND)];
+                let request =
+                    v1::PushStreamRequest { topic: TOPIC.to_owned(), messages, ..Default::default() };
+                requests.send(&request).await.expect("the stream is open");
+                sleep(Duration::from_millis(15)).await;
+            }
+            drop(requests);
+        };
+        let receive = async { while responses.next().await.expect("the pushes succeed").is_some() {} };
+        tokio::join!(biased; publish, receive);
+        assert!(read(&clients[1], TOPIC, 600).await.into_iter().eq(1..=COUNT));
     });
 }
 
@@ -227,6 +259,46 @@ fn backlog_keeps_its_order_and_lets_other_topics_pass() {
         assert!(due_at.elapsed() < 2 * SECOND, "{:?}", due_at.elapsed());
         assert!(read(&clients[1], TOPIC, 12_000).await.into_iter().eq(1..=BACKLOG));
         assert!(due_at.elapsed() < 5 * SECOND, "{:?}", due_at.elapsed());
+    });
+}
+
+/// The cancellations race with the rounds, so each message has either outcome, and the response must state which.
+#[test]
+fn message_gets_an_id_exactly_if_it_was_not_cancelled() {
+    const COUNT: u64 = 30;
+    Simulation::check(2, |world| async move {
+        let (mut cluster, clients) = start(&world).await;
+        let cancel = async |delay_ids: Vec<u64>| {
+            let request = v1::CancelDelayedMessagesRequest {
+                topic: TOPIC.to_owned(),
+                all: delay_ids.is_empty(),
+                delay_ids,
+            };
+            clients[1]
+                .call(pop_service::CANCEL_DELAYED_MESSAGES, &request)
+                .await
+                .expect("there are no faults")
+        };
+        let delay = |number| Duration::from_millis(2_000 + number * 50);
+        let messages = (1..=COUNT).map(|number| message(number).delayed_by(delay(number))).collect();
+        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+        let mut expected = Vec::new();
+        for number in 1..=COUNT {
+            expected.extend(cancel(vec![number]).await.not_waiting);
+        }
+        assert!((1..30).contains(&expected.len()), "{expected:?}");
+
+        let messages = (31..=40).map(|number| message(number).delayed_by(20 * SECOND)).collect();
+        push(&clients[0], TOPIC, AckLevel::Ordered, messages).await;
+        assert_eq!(cancel(Vec::new()).await.cancelled, 10);
+        let names: Vec<String> = cluster.names().map(str::to_owned).collect();
+        names.iter().for_each(|name| cluster.crash(name));
+        cluster.start_all().await;
+        push(&clients[0], TOPIC, AckLevel::Local, vec![message(41).delayed_by(30 * SECOND)]).await;
+        expected.push(41);
+        assert_eq!(read(&clients[2], TOPIC, expected.len()).await, expected);
+        let is_empty = |stats: &v1::TopicStats| (stats.delayed_messages, stats.delayed_bytes) == (0, 0);
+        wait_for_stats(&clients[2], "an empty delay log", is_empty).await;
     });
 }
 
