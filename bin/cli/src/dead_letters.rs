@@ -9,6 +9,7 @@ use trunkline_types::limits::PAGE_SIZE_MAX;
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::output::preview;
 use crate::{messages, output};
 
 const LIST_EXAMPLES: &str = "Examples:
@@ -22,10 +23,9 @@ const REDRIVE_EXAMPLES: &str = "Examples:
   trunkline dead-letters redrive jobs workers --all
   trunkline dead-letters redrive jobs workers 17 18
 
-Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.";
+Only this subscription receives the messages again. Each dead letter is redriven once, so it is safe to repeat the command.
+If a seek or a new subscription has skipped a redriven message, its dead letter can be redriven again.";
 
-/// The table shows this many characters of a key or payload.
-const PREVIEW_CHARACTERS: usize = 40;
 /// An error names at most this many IDs.
 const NAMED_IDS_MAX: usize = 10;
 
@@ -197,6 +197,9 @@ async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure
         if !line.already_redriven.is_empty() {
             write!(context.stdout, "; {} had already been redriven", line.already_redriven.len())?;
         }
+        if !line.unverified.is_empty() {
+            write!(context.stdout, "; {} unverified and not returned", line.unverified.len())?;
+        }
         writeln!(context.stdout)?;
     }
     context.stdout.flush()?;
@@ -233,13 +236,6 @@ fn state(dead_letter: &DeadLetter) -> &'static str {
         "unverified"
     } else {
         "waiting"
-    }
-}
-
-fn preview(text: &str) -> String {
-    match text.char_indices().nth(PREVIEW_CHARACTERS) {
-        Some((end, _)) => format!("{}...", &text[..end]),
-        None => text.to_owned(),
     }
 }
 

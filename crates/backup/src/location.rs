@@ -9,6 +9,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::local::LocalFileSystem;
+use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
@@ -52,6 +53,11 @@ impl Location {
             .filter(|url| url.scheme() == "file")
             .and_then(|url| url.to_file_path().ok());
         Ok(Self { directory, ..Self::new(location, store) })
+    }
+
+    /// Returns an empty location in memory, for the simulator.
+    pub fn in_memory() -> Self {
+        Self::new("memory", Arc::new(InMemory::new()))
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {

@@ -13,8 +13,9 @@
 //! - `skips`: bugs in filters and TTLs.
 //! - `access`: bugs in enforcing the access policy.
 //! - `resize`: bugs in changing the placement.
-//! - `restore`: bugs in restoring a topic.
+//! - `restore`: bugs in saving and restoring a topic.
 //! - `delay`: bugs in releasing delayed messages.
+//! - `time`: bugs in keeping the time and in seeking to a time.
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
 
 mod access;
@@ -34,6 +35,7 @@ mod short_scrub;
 mod skips;
 mod streams;
 mod tamper;
+mod time;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -131,6 +133,8 @@ crate::named_enum! {
         RevocationsIgnored = "keep grants after they are revoked",
         /// A stream is authorized only when it opens, so it outlives its permission.
         StreamsAuthorizedOnce = "authorize a stream only when it opens",
+        /// A dispatcher copies dead letters without the permissions of the principal that set the policy.
+        DeadLettersAuthorizedOnce = "authorize dead letters only when their policy is set",
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
         /// A server counts as connected while its local voter responds, so its readers are never told of a partition.
@@ -149,7 +153,7 @@ crate::named_enum! {
         RenewalIgnored = "job queue: count only acknowledgements as use",
         /// A redriven message has no recipient, so every subscription receives it.
         RedriveReachesEveryone = "deliver a redriven message to every subscription",
-        /// A redriven message names the wrong instance of its subscription, so that subscription skips it too.
+        /// A redriven message names the wrong consumer, so its own subscription skips it too.
         RedriveSkippedByRecipient = "skip a redriven message in its own subscription",
         /// A dispatcher that takes over a subscription does not apply its filter.
         FilterLostAtTakeover = "ignore the filter after a takeover",
@@ -165,12 +169,24 @@ crate::named_enum! {
         RestoreLosesCommitTimes = "restore a message without its commit time",
         /// A restored topic has no deduplication state for the producers of its messages.
         RestoreLosesProducers = "restore a topic without its producer state",
+        /// A backup has the last ID that a dead-letter topic had before the subscriptions were read.
+        BackupEndsBeforeDeadLetters = "back up a dead-letter topic before its subscriptions",
+        /// A backup has only the position of a subscription, and not the acknowledgements above it.
+        BackupKeepsOnlyPosition = "back up only the position of a subscription",
         /// A store's estimate of the commit time is ahead, and the ordering group does not check it.
         ReleaseTimeUnchecked = "release delayed messages by a store's clock",
         /// A round that was computed from an old state takes effect, so it releases messages again.
         StaleRoundAccepted = "release delayed messages in an outdated round",
         /// A delay log is trimmed up to its last released message, although earlier ones are still waiting.
         WaitingMessagesTrimmed = "trim delayed messages that are still waiting",
+        /// A voter takes the time from its own wall clock.
+        VoterTrustsOwnClock = "time: trust a voter's own clock",
+        /// A server takes a report of the commit time as current, however long it was on its way.
+        TimeReportHasNoAge = "time: date a report when it is read",
+        /// A search by time starts 100 ms early.
+        SeekStartsEarly = "time: start a seek 100 ms early",
+        /// A search by time ends at the last message of a store that is behind.
+        SeekTrustsLaggingStore = "time: seek in a store that is behind",
         /// Voter nodes that a change adds keep the old number of voters, so they get only some of the groups.
         NewVotersGetSomeGroups = "spread the groups over added voter nodes",
         /// A store that gains a bucket of a group that it already follows receives no index for it.
@@ -272,10 +288,13 @@ impl MutantHooks {
             Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
                 tamper::edit_options(stored, |options| options.processing_time_max = None);
             }))),
+            Mutant::DeadLettersAuthorizedOnce => {
+                Some(Arc::new(delivery::EditsAcquired(|stored| stored.dead_letter_owner.clear())))
+            }
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
-                Some(Provenance { subscription_instance: provenance.subscription_instance + 1, ..provenance })
+                Some(Provenance { consumer: format!("{}-2", provenance.consumer), ..provenance })
             }))),
             Mutant::FilterLostAtTakeover => {
                 Some(Arc::new(delivery::EditsAcquired(skips::lose_filter_at_takeover)))
@@ -289,8 +308,13 @@ impl MutantHooks {
                 Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
+            Mutant::BackupEndsBeforeDeadLetters => Some(Arc::new(restore::KeepsEarlierLastIds::default())),
+            Mutant::BackupKeepsOnlyPosition => Some(Arc::new(restore::SavesOnlyPositions)),
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
+            Mutant::TimeReportHasNoAge => Some(Arc::new(time::ReportsHaveNoAge)),
+            Mutant::SeekStartsEarly => Some(Arc::new(time::SearchesEarly)),
+            Mutant::SeekTrustsLaggingStore => Some(Arc::new(time::HidesIndexEnd)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
             Mutant::LeasesEndWithStream => Some(Arc::new(leases::EditsConsumeRequests(|request| {
@@ -396,6 +420,11 @@ impl PortHooks for MutantHooks {
             (Mutant::TtlByOneVotersClock, _) => {
                 per_node =
                     Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
+                &per_node
+            }
+            (Mutant::VoterTrustsOwnClock, _) => {
+                per_node =
+                    Arc::new(time::SeesOnlyOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
                 &per_node
             }
             (Mutant::LeaverIsNoSource, _) => {

@@ -228,17 +228,14 @@ pub const POLICY_BYTES_MAX: usize = 1_280 * KIB;
 
 // Ordering.
 
-/// The resolution of *commit time*, the timestamp that a message gets with its ID. The leader advances the
-/// timestamp at most once per interval. This saves bytes, because a Raft entry omits a timestamp that has not
-/// changed.
-pub const COMMIT_TIME_STEP: Duration = Duration::from_millis(100);
 /// The largest change of the voters' wall clocks that an ordering group treats as normal drift and not as a clock
 /// jump.
 ///
 /// The leader predicts the wall-clock time: the last time that it accepted, plus the time since then on its
 /// monotonic clock. If the voters' clocks differ from the prediction by more than this, they have jumped.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(2);
-/// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator.
+/// If the wall clocks of an ordering group's voters jump by more than this, the jump is reported to the operator. A
+/// larger step of a monotonic clock counts as a jump too.
 pub const CLOCK_JUMP_MAX: Duration = Duration::from_secs(60);
 /// If the wall clocks of an ordering group's voters jump and keep the new time for this long, the group accepts the
 /// new time without an operator's confirmation.
@@ -317,6 +314,10 @@ pub const RELEASE_ROUND_MESSAGES_MAX: usize = 1_000;
 pub const RELEASES_PENDING_MAX: usize = 4_096;
 /// Maximum number of cutoffs with which an ordering group describes the released messages of one topic.
 pub const RELEASE_CUTOFFS_MAX: usize = 16;
+/// Maximum number of delayed messages that one call cancels by their IDs.
+pub const CANCEL_IDS_MAX: usize = 100;
+/// Maximum number of a topic's delayed messages that were cancelled by their IDs, and are not due yet.
+pub const CANCELLED_MESSAGES_MAX: usize = 10_000;
 /// Maximum number of delayed messages that one store copies to their topics per second.
 pub const RELEASE_MESSAGES_PER_SECOND_MAX: u64 = 20_000;
 /// Maximum bytes of delayed messages that one store copies to their topics per second, without large payloads.
@@ -527,6 +528,12 @@ pub const RESERVED_MAX: u64 = 500;
 /// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
 /// unacknowledged message.
 pub const DELIVERY_COUNTS_MAX: usize = 50_000;
+/// Maximum number of ranges of IDs in each part of a subscription's history, such as its unacknowledged redrives.
+pub const HISTORY_RANGES_MAX: usize = 5_000;
+/// Maximum number of earlier filters that one subscription remembers.
+pub const EARLIER_FILTERS_MAX: usize = 8;
+/// Maximum number of deleted subscriptions of one topic whose unacknowledged redrives a position group remembers.
+pub const DELETED_WITH_REDRIVES_MAX: usize = 16;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The default number of attempts before a message is moved to a dead letter topic.

@@ -30,15 +30,14 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
-use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
-use trunkline_wire::internal::MessageAddress;
+use trunkline_wire::internal::{MessageAddress, RecordBody, StoredSubscription};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
 
-use self::dedup_keys::DedupKeyAllocator;
+use self::dedup_keys::{DedupKeyAllocator, with_origin};
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::error::PopError;
 use crate::stores::append::{Push, PushOutcome};
@@ -110,6 +109,11 @@ impl DeadLetterPublisher {
         self.dedup_keys.lock().unwrap_or_else(PoisonError::into_inner).next(to, generate_id)
     }
 
+    /// Returns the caller on whose behalf the dead letters of `subscription` are pushed.
+    pub(crate) fn owner(&self, subscription: &StoredSubscription) -> Caller {
+        self.access.dead_letter_owner(&subscription.dead_letter_owner)
+    }
+
     /// Pushes a batch in as many parts as the rate quota of its owner requires, and yields the outcome of each. `timeout`
     /// applies to each part, after its wait. If a part fails, the rest of the batch fails with it.
     pub(crate) fn push_at_rate(
@@ -148,27 +152,47 @@ impl DeadLetterPublisher {
     /// Pushes a batch, and waits until each message has an ID in the dead letter topic or has failed.
     async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
         let mut outcome = PushOutcome::new(batch.messages.keys().copied().collect());
-        let topic = match self.resolve(batch, deadline).await {
-            Ok(topic) => topic,
-            Err(error) => return PushOutcome { error, ..outcome },
+        let append = Box::pin(self.append(batch, &mut outcome, deadline));
+        let result =
+            self.access.while_copying(&batch.owner, &batch.subscription.topic, &batch.to, append).await;
+        if let Err(error) = result {
+            outcome.error = error;
+        }
+        outcome
+    }
+
+    /// Finds or creates the dead letter topic, and appends the batch to it.
+    async fn append(
+        &self,
+        batch: &DeadLetterBatch,
+        outcome: &mut PushOutcome,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let topic = match self.topics.resolve(&batch.to, deadline).await? {
+            Some(topic) => topic,
+            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
         };
+        let cluster = self.peers.ctx().map().cluster;
+        // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.
+        let push_time_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(0);
         let copy = |id: MessageId| {
             let DeadLetterMessage { dedup_key, counts, ttl_expired, message } = &batch.messages[&id];
-            (*dedup_key, batch.subscription.dead_letter(message.received(), *counts, *ttl_expired))
+            let body = batch.subscription.dead_letter(message.received(), *counts, *ttl_expired);
+            (*dedup_key, with_origin(RecordBody { push_time_ms, ..body }, cluster, topic))
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
         let principal = batch.owner.principal_tag();
         let push =
             Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
-        let admitted = self.admit(batch, topic, &mut outcome);
-        let at_producer_limit = push.run(admitted, &mut outcome).await;
-        Push { deduplicate: false, ..push }.run(at_producer_limit, &mut outcome).await;
+        let admitted = self.admit(batch, topic, outcome);
+        let at_producer_limit = push.run(admitted, outcome).await;
+        Push { deduplicate: false, ..push }.run(at_producer_limit, outcome).await;
         if !outcome.failed.is_empty() {
             // The topic may have been deleted or re-created.
             self.topics.evict(&batch.to);
         }
-        outcome
+        Ok(())
     }
 
     /// Returns the first messages of `batch` for which the storage quotas have room. The others stay in their subscription.
@@ -187,15 +211,6 @@ impl DeadLetterPublisher {
             admitted.insert(id);
         }
         admitted
-    }
-
-    /// Checks the owner's permission, and returns the ID of the dead letter topic.
-    async fn resolve(&self, batch: &DeadLetterBatch, deadline: Instant) -> Result<TopicId, PopError> {
-        self.access.check(&batch.owner, Permission::Push, &batch.to)?;
-        Ok(match self.topics.resolve(&batch.to, deadline).await? {
-            Some(topic) => topic,
-            None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
-        })
     }
 }
 

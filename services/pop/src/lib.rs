@@ -25,6 +25,7 @@
 //! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
 //! | `worker` | Runs one task per dispatched subscription. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
+//! | `delayed` | Lists and cancels delayed messages. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
 //! | `calls` | Validates requests, checks permissions and quotas, ends waits in a partition, and queues responses. |
 //! | `stores` | The client of the message stores. |
@@ -34,6 +35,7 @@ mod backup;
 mod calls;
 mod consuming;
 mod dead_letters;
+mod delayed;
 mod error;
 mod metrics;
 mod options;
@@ -68,6 +70,7 @@ use calls::access::AccessControl;
 use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
+use delayed::DelayedHandler;
 use metrics::Metrics;
 use positions::PositionClient;
 use reading::ReadHandler;
@@ -89,24 +92,29 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 
 /// Starts a pop server. The server has no persistent state to recover.
 ///
+/// `superusers` has the names of the principals that need no grants, or is `None` if the process authenticates no
+/// callers. The server needs them to act on behalf of a principal outside of a call, as it does for dead letters.
+///
 /// # Errors
 /// Returns [`StartError`] if the options are invalid.
 #[allow(clippy::unused_async, reason = "every service starts the same way")]
 pub async fn start(
     ctx: NodeContext,
     options: Options,
+    superusers: Option<Vec<String>>,
     shutdown: Shutdown,
     registry: &mut Registry,
 ) -> Result<Service, StartError> {
     options.validate()?;
     let metrics = Metrics::new(registry);
-    let access = AccessControl::new(ctx.clone(), metrics.quota_rejections.clone());
+    let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
     let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
-    let backup = BackupServer::new(&peers, &topics, &positions, &stores);
+    let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
-    let starts = StartResolver::new(stores.clone());
+    let backup = BackupServer::new(&access, &peers, &topics, &positions, &stores, &dispatch);
+    let starts = StartResolver::new(stores.clone(), topics.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),
         topics: topics.clone(),
@@ -156,6 +164,7 @@ pub async fn start(
         reader,
         fetcher,
         redrives,
+        delayed,
         metrics,
     };
     Ok(into_service(public, backup, internal, shutdown))

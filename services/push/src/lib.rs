@@ -41,6 +41,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use thiserror::Error;
+use tokio::time::Instant;
 use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::datacenter::is_in_service;
 use trunkline_cluster::guard::ClientGuard;
@@ -100,6 +101,7 @@ pub async fn start(
         authorizer: Authorizer::new(ctx.map.clone()),
         stream_quotas: quotas.for_streams(),
         quotas,
+        started_at: Instant::now(),
         node: ctx,
         options,
         storage,

@@ -75,6 +75,7 @@ async fn push_messages(
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
     let mut topic = ctx.topics.for_push(name, caller, require_topic, deadline).await?;
     let level = topic.effective_level(level);
+    ctx.await_commit_time(&topic, &messages, deadline).await;
     let now = ctx.push_time(topic.id);
     for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
         validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)

@@ -82,13 +82,14 @@ PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
     **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read Fetch".split()},
     **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription", "RedriveDeadLetters")},
+    **{f"PopService/{name}": {"manage"} for name in ("ListDelayedMessages", "CancelDelayedMessages")},
     **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
     **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
     **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
     **dict.fromkeys(BACKUP_CALLS, {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
-# The calls on dead letters also need the consume permission on this topic.
+# The calls on dead letters also need the consume permission on this topic. A redrive also needs push on its own topic.
 DEAD_LETTER_TOPIC = "matrix-dead-letters"
 
 
@@ -150,6 +151,8 @@ class Target:
             "PopService/DeleteSubscription": subscription,
             "PopService/ListDeadLetters": subscription | {"dead_letter_topic": DEAD_LETTER_TOPIC},
             "PopService/RedriveDeadLetters": subscription | {"dead_letter_topic": DEAD_LETTER_TOPIC, "ids": [1]},
+            "PopService/ListDelayedMessages": topic,
+            "PopService/CancelDelayedMessages": topic | {"all": True},
             "TopicService/CreateTopic": {"topic": f"{self.topic}.new"},
             "TopicService/GetTopic": topic,
             "TopicService/ListTopics": {"prefix": self.topic},
@@ -199,6 +202,7 @@ class Target:
             "OrderService/FinishRestore": {"topic_id": self.topic_id},
             "OrderService/ListProducers": {"topic_id": self.topic_id},
             **dict.fromkeys(["OrderService/GetReleases", "OrderService/Release"], {"topic_id": self.topic_id | 1 << 63}),
+            "OrderService/CancelDelayed": {"topic_id": self.topic_id | 1 << 63, "all": True},
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},

@@ -87,16 +87,21 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
     far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)
 }
 
-/// Leaves a topic with one released message and one that is waiting.
+/// Leaves a topic with one released message, one that is waiting and one that is cancelled.
 async fn publish_delayed(near: &Client) -> Result<(), Status> {
     let topic = "delayed";
     near.create_topic(topic).await?;
     let messages = [
         message!(Message { payload: "later", delay: seconds(3_600) }),
         message!(Message { payload: "now", deliver_at: Timestamp { seconds: 1, nanos: 0 } }),
+        message!(Message { payload: "never", delay: seconds(3_600) }),
     ];
     near.call(push_service::PUSH, &message!(PushRequest { topic: topic, messages: messages })).await?;
-    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await.map(drop)
+    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, wait: seconds(10) })).await?;
+    near.call(pop_service::LIST_DELAYED_MESSAGES, &message!(ListDelayedMessagesRequest { topic: topic }))
+        .await?;
+    let cancel = message!(CancelDelayedMessagesRequest { topic: topic, delay_ids: [2_u64, 3] });
+    near.call(pop_service::CANCEL_DELAYED_MESSAGES, &cancel).await.map(drop)
 }
 
 async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
@@ -135,9 +140,20 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
     }
     let get = message!(GetSubscriptionRequest { topic: TOPIC, consumer: consumer });
     far.call(pop_service::GET_SUBSCRIPTION, &get).await?;
+    let names = [("trunkline-dead-letter-topic", TOPIC), ("trunkline-dead-letter-consumer", consumer)];
+    let attributes = names.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let letter = message!(Message { payload: "letter", attributes: attributes });
+    let push =
+        message!(PushRequest { topic: "letters", messages: [letter], ack_level: AckLevel::Everywhere });
+    near.call(push_service::PUSH, &push).await?;
     let list = message!(ListDeadLettersRequest { topic: TOPIC, consumer: consumer, page_size: 1_u32 });
     far.call(pop_service::LIST_DEAD_LETTERS, &list).await?;
-    let redrive = message!(RedriveDeadLettersRequest { topic: TOPIC, consumer: consumer, ids: [1_u64, 2] });
+    let redrive = message!(RedriveDeadLettersRequest {
+        topic: TOPIC,
+        consumer: consumer,
+        ids: [1_u64, 2],
+        force: true
+    });
     near.call(pop_service::REDRIVE_DEAD_LETTERS, &redrive).await?;
 
     near.subscribe(TOPIC, "default").await?;

@@ -51,10 +51,11 @@ pub(crate) const SLOW_CLIENTS_ARE_BOUNDED: Invariant = Invariant {
     name: "slow clients are bounded",
     description: "Clients that do not read hold at most the response budget, and do not starve other clients.",
 };
-const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
+/// [`crate::revoked_owner`] checks the part about dead letters.
+pub(crate) const ACCESS_FOLLOWS_POLICY: Invariant = Invariant {
     id: "G5",
     name: "access follows the policy",
-    description: "Only granted calls have an effect, a revoke ends calls and streams, and no committed change is lost.",
+    description: "Only granted calls have an effect, a revoke ends calls, streams and copies, and no committed change is lost.",
 };
 /// Checked by [`crate::replaced_dispatcher`], because it needs a large backlog.
 pub(crate) const DUPLICATES_ARE_BOUNDED: Invariant = Invariant {
@@ -80,6 +81,12 @@ pub(crate) const LEASES_HOLD: Invariant = Invariant {
     name: "leases hold",
     description: "On request, a key has one delivery at a time. Between takeovers, a delivery outlives its stream, and a stream holds a limited number of messages.",
 };
+/// Checked by [`crate::wrong_clocks`].
+pub(crate) const NOTHING_IS_EARLY: Invariant = Invariant {
+    id: "G15",
+    name: "nothing is early",
+    description: "Wrong clocks in one datacenter make no message due or expire early, and no seek skip it. With correct clocks, a seek is exact.",
+};
 /// Checked by [`crate::bit_rot`], because a read would repair the data too.
 pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     id: "G8",
@@ -88,7 +95,7 @@ pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
 };
 /// Checked by [`crate::cut_off`], because it needs readers that are idle.
 pub(crate) const PARTITIONS_ARE_REPORTED: Invariant = Invariant {
-    id: "G19",
+    id: "G16",
     name: "partitions are reported",
     description: "Waiting readers get CUT_OFF within the failure timeout if and only if their datacenter is cut off.",
 };
@@ -101,7 +108,7 @@ const INCREMENTAL_CATCH_UP: Invariant = Invariant {
 pub(crate) const RESTORE_MATCHES_BACKUP: Invariant = Invariant {
     id: "G9",
     name: "a restore matches its backup",
-    description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them.",
+    description: "A restored topic has the messages, IDs, timestamps, positions and producer state of its backup, and is hidden until it has all of them. Every unfinished job is delivered again or is a dead letter, and none that was finished before the backup is.",
 };
 const CHANGES_COMPLETE: Invariant = Invariant {
     id: "G10",
@@ -145,6 +152,7 @@ pub fn is_violation(finding: &str) -> bool {
         &SUBSCRIPTION_TIMERS_HOLD,
         &GLOBAL_NAMES_ARE_UNIQUE,
         &LEASES_HOLD,
+        &NOTHING_IS_EARLY,
         &CORRUPTION_IS_REPAIRED,
         &PARTITIONS_ARE_REPORTED,
         &RESTORE_MATCHES_BACKUP,

@@ -1,4 +1,4 @@
-//! Checks G19: readers that wait in a datacenter get `CUT_OFF` within the failure timeout if it is cut off, and no error
+//! Checks G16: readers that wait in a datacenter get `CUT_OFF` within the failure timeout if it is cut off, and no error
 //! if another datacenter is.
 //!
 //! Each datacenter is cut off in turn, so one of the partitions causes an election. Then only the voters are cut off

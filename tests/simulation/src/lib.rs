@@ -22,8 +22,9 @@
 //! - [`report`]: formats the results of a campaign, which is a run of many seeds (`src/bin/sim.rs`, `make
 //!   sim`).
 //!
-//! Four scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! [`cut_off`] needs idle readers, and the messages of [`bit_rot`] must not be read.
+//! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! [`revoked_owner`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not be read,
+//! [`wrong_clocks`] checks times to the millisecond, and [`cut_off`] needs idle readers.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -48,11 +49,13 @@ pub mod raft;
 pub mod rare;
 pub mod replaced_dispatcher;
 pub mod report;
+pub mod revoked_owner;
 mod roles;
 pub mod run;
 pub mod services;
 pub mod simulation;
 pub mod slow_clients;
+pub mod wrong_clocks;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.
 #[global_allocator]

@@ -83,7 +83,8 @@ async fn revoke_warns_of_remaining_grants() {
     let response = AccessChangeResponse { overlapping: vec![push_everywhere()], ..changed() };
     let (_, out, err) = exchange("acl revoke shop push --prefix a.", access_service::REVOKE, response).await;
     assert_eq!(out, "shop no longer has push on the topics that start with \"a.\"\n");
-    assert_eq!(err, "warning: shop still has push on all topics\n");
+    assert!(err.starts_with("warning: shop still has push on all topics\n"), "{err}");
+    assert!(err.contains("`trunkline delayed cancel`"), "{err}");
     let (request, out, _) = exchange("acl revoke shop --all --json", access_service::REVOKE, changed()).await;
     assert_eq!(request, RevokeRequest { principal: "shop".to_owned(), all: true, ..Default::default() });
     assert_eq!(serde_json::from_str::<serde_json::Value>(&out).unwrap()["changed"], true);
@@ -114,6 +115,20 @@ async fn quota_set_sends_only_the_given_limits() {
         request,
         SetPrefixQuotaRequest { prefix: "a.".to_owned(), delete: true, ..Default::default() }
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn list_prefers_an_address_with_a_quorum() {
+    let fixture = Fixture::new();
+    for (address, stale) in [("127.0.0.1:8120", true), ("127.0.0.1:8220", false)] {
+        let grants = if stale { Vec::new() } else { vec![push_everywhere()] };
+        let response = ListGrantsResponse { grants, policy_version: 1, stale };
+        let router = Router::new()
+            .unary(access_service::LIST_GRANTS, move |_, _| std::future::ready(Ok(response.clone())));
+        fixture.network.listen(&fixture.server.process, address, router);
+    }
+    let (exit, out, err) = fixture.run("acl list --admin 127.0.0.1:8120,127.0.0.1:8220").await;
+    assert!(exit == Exit::Done && out.contains("shop") && err.is_empty(), "{out}{err}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -143,6 +143,8 @@ pub(super) struct MessageLine {
 #[derive(Serialize, Deserialize)]
 struct Provenance {
     kind: String,
+    #[serde(default, with = "as_text")]
+    origin: u64,
     #[serde(with = "as_text")]
     topic_id: u64,
     consumer: String,
@@ -151,6 +153,10 @@ struct Provenance {
     original_id: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     replaced_attributes: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_id: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_expire_time: Option<String>,
 }
 
 impl MessageLine {
@@ -172,11 +178,14 @@ impl MessageLine {
             producer_sequence: producer_id.map(|_| message.producer_sequence.to_string()),
             provenance: received.provenance.map(|provenance| Provenance {
                 kind: provenance.kind().as_str_name().to_owned(),
+                origin: provenance.origin,
                 topic_id: provenance.topic_id,
                 consumer: provenance.consumer,
                 subscription_instance: provenance.subscription_instance,
                 original_id: provenance.original_id,
                 replaced_attributes: provenance.replaced_attributes,
+                previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
+                previous_expire_time: provenance.previous_expire_time.map(|time| time.to_string()),
             }),
             payload_base64: (!saved.lost).then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
         }
@@ -226,11 +235,14 @@ impl Provenance {
         let kind = v1::ProvenanceKind::from_str_name(&self.kind);
         Ok(v1::Provenance {
             kind: kind.ok_or_else(|| format!("provenance.kind: {} is not known", self.kind))?.into(),
+            origin: self.origin,
             topic_id: self.topic_id,
             consumer: self.consumer,
             subscription_instance: self.subscription_instance,
             original_id: self.original_id,
             replaced_attributes: self.replaced_attributes,
+            previous_id: self.previous_id.unwrap_or(0),
+            previous_expire_time: parse("provenance.previous_expire_time", self.previous_expire_time)?,
         })
     }
 }

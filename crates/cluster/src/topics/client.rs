@@ -13,18 +13,19 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
-use trunkline_types::releases::Releases;
+use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::{
-    BEGIN_RESTORE, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES, LIST_PRODUCERS,
-    LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
+    BEGIN_RESTORE, CANCEL_DELAYED, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES,
+    LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
-    GetReleasesRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse,
-    OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest,
-    OrderListTopicsResponse, OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
-    TopicDescription, TopicQuery,
+    CancelDelayedRequest, CancelDelayedResponse, DelayedKey, GetReleasesRequest, GetReleasesResponse,
+    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
+    TopicQuery,
 };
 
 use super::describe;
@@ -160,14 +161,19 @@ impl TopicClient {
         (response.commit_time_ms > 0).then_some(response.commit_time_ms)
     }
 
-    /// Estimates the current commit time of the topic's ordering group, in Unix milliseconds. Makes no call, and does
-    /// not use this server's wall clock.
+    /// Returns a commit time that the topic's ordering group has certainly reached, in Unix milliseconds. Use it to
+    /// decide whether a time has passed. Makes no call, and does not use this server's wall clock.
     ///
-    /// Voters report the time with every response of the change feed, but only while the clocks of a majority of them
-    /// agree. Between reports, and while no voter reports a time, the estimate advances with the monotonic clock. It
-    /// is behind by the network delay of the last report, so a new report can move it back slightly.
-    ///
-    /// Returns `None` until the first report, which normally arrives right after the server has started.
+    /// Voters report the time with every response of the change feed. Between reports, and while there are none, it
+    /// advances with the monotonic clock. Returns `None` until the first report, which normally arrives right after the
+    /// server has started.
+    pub fn earliest_commit_time(&self, topic: TopicId) -> Option<u64> {
+        Some(self.changes.commit_time_range(self.group_of_id(topic))?.earliest_ms)
+    }
+
+    /// Like [`Self::earliest_commit_time`], for computing a time in the future. The result is this server's wall clock
+    /// if the voters' reports confirm it, and otherwise slightly late. It does not go back, unless most voters' clocks
+    /// do. Also returns `None` while the known clocks disagree.
     pub fn estimated_commit_time(&self, topic: TopicId) -> Option<u64> {
         self.changes.estimated_commit_time(self.group_of_id(topic))
     }
@@ -194,10 +200,51 @@ impl TopicClient {
     /// # Errors
     /// See [`TopicClient`].
     pub async fn releases(&self, topic: TopicId, deadline: Instant) -> Result<(Releases, MessageId), Status> {
+        let found = self.get_releases(topic, deadline).await?;
+        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
+    }
+
+    /// Like [`Self::releases`], but returns the next ID of the topic itself, from the same state as the releases. That
+    /// ID is 0 if the topic is deleted.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn releases_and_next_id(
+        &self,
+        topic: TopicId,
+        deadline: Instant,
+    ) -> Result<(Releases, MessageId), Status> {
+        let found = self.get_releases(topic, deadline).await?;
+        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.topic_next_id)))
+    }
+
+    async fn get_releases(&self, topic: TopicId, deadline: Instant) -> Result<GetReleasesResponse, Status> {
         let (envelope, topic_id) = (Some(self.ctx().envelope()), topic.delay_log().0);
         let request = GetReleasesRequest { envelope, topic_id, confirmed: true };
-        let found = self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await?;
-        Ok((found.releases.unwrap_or_default().try_into()?, MessageId(found.next_id)))
+        self.peers.call_voters(self.group_of_id(topic), GET_RELEASES, &request, deadline).await
+    }
+
+    /// Cancels the messages of the topic's delay log that have these `keys`, or all if it is `None`.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the topic has too many cancelled messages. Also see [`TopicClient`].
+    pub async fn cancel_delayed(
+        &self,
+        topic: TopicId,
+        keys: Option<&[DueKey]>,
+        deadline: Instant,
+    ) -> Result<CancelDelayedResponse, Status> {
+        let request = CancelDelayedRequest {
+            envelope: Some(self.ctx().envelope()),
+            topic_id: topic.delay_log().0,
+            all: keys.is_none(),
+            keys: keys
+                .unwrap_or_default()
+                .iter()
+                .map(|key| DelayedKey { due_ms: key.due_ms, id: key.id.0 })
+                .collect(),
+        };
+        self.peers.call_voters(self.group_of_id(topic), CANCEL_DELAYED, &request, deadline).await
     }
 
     /// Asks the stores for the range of IDs, the size and the rates of topics, and for the commit times of messages.
@@ -206,6 +253,14 @@ impl TopicClient {
     /// Returns one description per query, in order. It is `None` if no replica has responded by `deadline`.
     pub async fn describe(&self, queries: &[TopicQuery], deadline: Instant) -> Vec<Option<TopicDescription>> {
         describe::describe(&self.peers, queries, deadline).await
+    }
+
+    /// Returns an ID above those of all messages that got their ID before this call. The read is linearizable.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn next_id(&self, topic: TopicId, deadline: Instant) -> Result<MessageId, Status> {
+        Ok(MessageId(self.confirm_id(topic, deadline).await?.next_id).max(MessageId::FIRST))
     }
 
     /// Looks up a topic by ID with a linearizable read.

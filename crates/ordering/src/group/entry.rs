@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
-use trunkline_types::releases::Round;
+use trunkline_types::releases::{Cancellation, DueKey, Round};
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
@@ -14,7 +14,7 @@ use super::encoding::{node_id, node_ids};
 use super::retention::Retention;
 
 /// The format version, which is the first byte of every encoded entry.
-const FORMAT: u8 = 5;
+const FORMAT: u8 = 6;
 
 /// A command in the Raft log of an [ordering group](crate#ordering), the Raft group that holds topics and assigns their
 /// message IDs. [`GroupState::apply`](super::GroupState::apply) executes it.
@@ -101,14 +101,22 @@ pub enum Entry {
         producers: Vec<(ProducerId, Vec<(u64, u64)>)>,
     },
     /// Releases delayed messages that are due, so that a store may copy them from their [delay log](crate#delays) to
-    /// their topic. Also advances the group's time.
+    /// their topic.
     Release {
         /// The ID of the hidden topic in which the messages wait.
         log: TopicId,
-        /// The leader's time when it proposed the round.
-        time: EntryTime,
+        /// A time that had certainly been reached when the leader proposed the round, in milliseconds since the Unix
+        /// epoch.
+        now_ms: u64,
         /// The messages to release. See [`Releases::apply`](trunkline_types::releases::Releases::apply).
         round: Round,
+    },
+    /// Cancels delayed messages that no round has released, so that they never get an ID in their topic.
+    CancelDelayed {
+        /// The ID of the hidden topic in which the messages wait.
+        log: TopicId,
+        /// The messages to cancel, or `None` for all.
+        keys: Option<Vec<DueKey>>,
     },
 }
 
@@ -241,6 +249,8 @@ pub enum ApplyResult {
     },
     /// `ConfigureTopic` or `RestoreProducers` failed because the topic does not exist.
     TopicNotFound,
+    /// The result of `CancelDelayed`. `None` if the topic has too many cancelled messages.
+    Cancelled(Option<Cancellation>),
 }
 
 /// The error for bytes that cannot be decoded as an [`ApplyResult`], the response to a Raft proposal.

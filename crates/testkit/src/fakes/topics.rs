@@ -13,6 +13,7 @@ use trunkline_api::{Message as _, Status};
 use trunkline_cluster::metadata::Feed;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
+use trunkline_types::clock::TimeRange;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
 use trunkline_wire::internal::{
@@ -217,7 +218,9 @@ impl FakeTopics {
         self.groups().for_each(|group| self.feed.attach_fake(group, self.index.subscribe()));
         for group in self.groups() {
             let state = self.state.clone();
-            self.feed.attach_commit_time(group, move || Some(state.lock().ok()?.commit_time_ms));
+            self.feed.attach_commit_time(group, move || {
+                Some(TimeRange::exactly(state.lock().ok()?.commit_time_ms))
+            });
         }
         let [find, create, update, delete, list] = std::array::from_fn(|_| self.clone());
         self.feed
@@ -264,6 +267,7 @@ impl FakeTopics {
             deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
             index: *self.index.borrow(),
             commit_time_ms: state.commit_time_ms,
+            delayed_messages: 0,
         }
     }
 
@@ -396,6 +400,7 @@ impl FakeTopics {
             unknown_topic: messages.is_none(),
             topic_deleted: messages.is_some_and(|messages| messages.is_deleted),
             first_id: 1 + times.partition_point(|&at_ms| at_ms < request.at_ms) as u64,
+            next_id: 1 + times.len() as u64,
             commit_time_ms: commit_time_ms.copied().unwrap_or(0),
             rows: rows
                 .map(|(first_id, &commit_time_ms)| CommitTimeRow { first_id, commit_time_ms })

@@ -9,7 +9,7 @@ use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamP
 use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::access::{Permission, PrincipalQuota};
+use trunkline_types::access::{Permission, Principal, PrincipalName, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{TopicId, TopicName};
 
@@ -20,6 +20,8 @@ use crate::stores::memory::{content_bytes, response_bytes};
 pub(crate) struct AccessControl {
     ctx: NodeContext,
     authorizer: Authorizer,
+    /// See [`crate::start`].
+    superusers: Option<Vec<String>>,
     quotas: QuotaTracker,
     stream_quotas: QuotaTracker,
     storage: StorageQuotas,
@@ -27,10 +29,14 @@ pub(crate) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(crate) fn new(ctx: NodeContext, quota_rejections: Counter) -> Arc<Self> {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        superusers: Option<Vec<String>>,
+        quota_rejections: Counter,
+    ) -> Arc<Self> {
         let (authorizer, quotas) = (Authorizer::new(ctx.map.clone()), QuotaTracker::new(ctx.map.clone()));
         let (stream_quotas, storage) = (quotas.for_streams(), StorageQuotas::start(&ctx));
-        Arc::new(Self { ctx, authorizer, quotas, stream_quotas, storage, quota_rejections })
+        Arc::new(Self { ctx, authorizer, superusers, quotas, stream_quotas, storage, quota_rejections })
     }
 
     /// Checks that `caller` has `permission` on `topic`.
@@ -48,6 +54,11 @@ impl AccessControl {
     /// Checks that `caller` has the admin permission.
     pub(crate) fn check_admin(&self, caller: &Caller) -> Result<(), PopError> {
         Ok(self.authorizer.check_admin(caller)?)
+    }
+
+    /// Waits until `caller` does not have the admin permission.
+    pub(crate) async fn admin_revoked(&self, caller: &Caller) -> PopError {
+        self.authorizer.admin_revoked(caller).await.into()
     }
 
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
@@ -70,6 +81,47 @@ impl AccessControl {
             }
             result = call => result,
         }
+    }
+
+    /// Checks that the server may copy messages from the topic `from` to the topic `to` on behalf of `caller`.
+    pub(crate) fn check_copy(
+        &self,
+        caller: &Caller,
+        from: &TopicName,
+        to: &TopicName,
+    ) -> Result<(), AccessError> {
+        self.check(caller, Permission::Consume, from)?;
+        self.check(caller, Permission::Push, to)
+    }
+
+    /// Runs `copy` while [`Self::check_copy`] succeeds. Cancels it when either permission is revoked.
+    pub(crate) async fn while_copying<T>(
+        &self,
+        caller: &Caller,
+        from: &TopicName,
+        to: &TopicName,
+        copy: impl Future<Output = Result<T, PopError>>,
+    ) -> Result<T, PopError> {
+        self.check_copy(caller, from, to)?;
+        let denied = tokio::select! {
+            biased;
+            denied = self.authorizer.revoked(caller, Permission::Consume, from) => denied,
+            denied = self.authorizer.revoked(caller, Permission::Push, to) => denied,
+            result = copy => return result,
+        };
+        Err(AccessError::Revoked(Box::new(denied)).into())
+    }
+
+    /// Returns the caller on whose behalf dead letters are copied. `name` is the subscription's `dead_letter_owner`.
+    ///
+    /// The current configuration decides whether it is a superuser.
+    pub(crate) fn dead_letter_owner(&self, name: &str) -> Caller {
+        let Some(superusers) = self.superusers.as_ref().filter(|_| !name.is_empty()) else {
+            return Caller::UNRESTRICTED;
+        };
+        let is_superuser = superusers.iter().any(|superuser| superuser == name);
+        let principal = |name| Authentication::Principal(Arc::new(Principal::new(name, is_superuser)));
+        Caller::new(PrincipalName::new(name).map_or(Authentication::Anonymous, principal))
     }
 
     /// Returns the prefixes of the topics whose subscriptions `caller` may list. They are sorted, and none starts

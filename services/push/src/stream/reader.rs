@@ -3,7 +3,6 @@
 //! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
 
-use std::iter::{Enumerate, Peekable};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use trunkline_types::limits::{
 use super::access::StreamAccess;
 use super::submitter::{StreamBatch, Submitter};
 use super::window::StreamWindow;
-use crate::append::EncodedRecord;
+use crate::append::{EncodedRecord, PushTime};
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
@@ -36,8 +35,12 @@ use crate::validate;
 /// payload is slow.
 const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
 
-/// The small messages of a request that the stream has not taken yet, each with its index in the request.
-type Messages = Peekable<Enumerate<std::vec::IntoIter<Message>>>;
+/// The small messages of one request.
+struct Messages {
+    count: usize,
+    /// Those that have been neither accepted nor rejected yet.
+    rest: std::vec::IntoIter<Message>,
+}
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
 pub(super) struct Reader<'a> {
@@ -59,6 +62,8 @@ pub(super) struct Reader<'a> {
     topic: Option<TopicName>,
     level: AckLevel,
     chunks: Chunks<'a>,
+    /// Whether the stream has sent a message with a relative due time.
+    has_relative_delays: bool,
 }
 
 /// The destination of arriving chunks.
@@ -107,6 +112,7 @@ impl<'a> Reader<'a> {
             topic: None,
             level,
             chunks,
+            has_relative_delays: false,
         }
     }
 
@@ -170,7 +176,7 @@ impl<'a> Reader<'a> {
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
         }
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
-        let mut messages = request.messages.into_iter().enumerate().peekable();
+        let mut messages = Messages { count: request.messages.len(), rest: request.messages.into_iter() };
         let large = request.large.as_ref();
         while !self.take_messages(&name, request.require_topic, &mut messages, large).await? {}
         Ok(())
@@ -185,7 +191,7 @@ impl<'a> Reader<'a> {
         messages: &mut Messages,
         large: Option<&LargeMessage>,
     ) -> Result<bool, PushError> {
-        let count = messages.len() + usize::from(large.is_some());
+        let count = messages.rest.len() + usize::from(large.is_some());
         if count > 0 {
             self.wait_for_rate().await?;
         }
@@ -219,7 +225,7 @@ impl<'a> Reader<'a> {
             bytes: 0,
         };
         self.on_small_messages(messages, new_batch).await?;
-        if messages.peek().is_some() {
+        if !messages.rest.as_slice().is_empty() {
             return Ok(false);
         }
         let Some(large) = large else { return Ok(true) };
@@ -278,12 +284,14 @@ impl<'a> Reader<'a> {
         new_batch: impl Fn(u64) -> StreamBatch<'a>,
     ) -> Result<(), PushError> {
         let mut batch = new_batch(self.next);
-        let now = self.ctx.push_time(batch.topic.id);
-        while let Some((index, message)) = messages.peek() {
+        self.ctx.await_commit_time(&batch.topic, messages.rest.as_slice(), batch.deadline).await;
+        let now = self.push_time(&batch.topic, messages.rest.as_slice());
+        while let Some(message) = messages.rest.as_slice().first() {
+            let index = messages.count - messages.rest.len();
             let (checked, bytes) =
-                (check(*index, message, &batch.topic, now.commit_ms), validate::size(message));
+                (check(index, message, &batch.topic, now.commit_ms), validate::size(message));
             if let Err(status) = checked {
-                messages.next();
+                messages.rest.next();
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
                 self.reject_next(1, &PushError::Invalid(status)).await;
                 continue;
@@ -294,8 +302,10 @@ impl<'a> Reader<'a> {
                 // Send the current batch first, because only its results free the window for this message.
                 self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
             }
-            let is_admitted = self.ctx.stream_quotas.admit(self.access.caller(), [bytes as u64]).is_ok();
-            let Some((_, message)) = messages.next_if(|_| is_admitted) else { break };
+            if self.ctx.stream_quotas.admit(self.access.caller(), [bytes as u64]).is_err() {
+                break;
+            }
+            let Some(message) = messages.rest.next() else { break };
             if let Err(full) =
                 self.ctx.storage.admit(&batch.name, batch.topic.id, [validate::to_store(&message, 0)])
             {
@@ -384,7 +394,7 @@ impl<'a> Reader<'a> {
         };
         batch.since = Instant::now();
         batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
-        let now = self.ctx.push_time(batch.topic.id);
+        let now = self.push_time(&batch.topic, std::slice::from_ref(&message));
         batch.records.push(EncodedRecord::new(
             message,
             Some(payload),
@@ -393,6 +403,14 @@ impl<'a> Reader<'a> {
             &mut self.producers,
         ));
         self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
+    }
+
+    /// Returns the time at which `messages` are pushed. After one relative due time, all later ones of the stream are
+    /// relative too. They could otherwise be earlier than that one.
+    fn push_time(&mut self, topic: &TopicInfo, messages: &[Message]) -> PushTime {
+        let now = self.ctx.push_time(topic.id);
+        self.has_relative_delays |= now.is_relative && messages.iter().any(Message::is_delayed);
+        PushTime { is_relative: now.is_relative || self.has_relative_delays, ..now }
     }
 
     /// Rejects the open large message, if any, because its remaining chunks will not arrive.

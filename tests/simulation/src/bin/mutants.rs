@@ -15,7 +15,8 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, check, cut_off, replaced_dispatcher, run, slow_clients,
+    Simulation, World, bit_rot, check, cut_off, replaced_dispatcher, revoked_owner, run, slow_clients,
+    wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -54,6 +55,8 @@ enum Scenario {
     ReplacedDispatcher,
     BitRot,
     CutOff,
+    RevokedOwner,
+    WrongClocks,
 }
 
 impl Scenario {
@@ -78,10 +81,17 @@ impl Scenario {
             | Mutant::RestoreIgnoresOriginalIds
             | Mutant::RestoreLosesCommitTimes
             | Mutant::RestoreLosesProducers
+            | Mutant::BackupEndsBeforeDeadLetters
+            | Mutant::BackupKeepsOnlyPosition
             | Mutant::ReleaseTimeUnchecked
             | Mutant::StaleRoundAccepted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
+            Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
+            Mutant::VoterTrustsOwnClock
+            | Mutant::TimeReportHasNoAge
+            | Mutant::SeekStartsEarly
+            | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
@@ -109,6 +119,8 @@ impl Scenario {
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::CutOff => Box::pin(cut_off::explore_with(world, hooks)).await,
+            Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
+            Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

@@ -1,4 +1,4 @@
-//! Runs the scenario for G19, the report of a partition to waiting readers.
+//! Runs the scenario for G16, the report of a partition to waiting readers.
 
 use std::sync::Arc;
 

@@ -3,7 +3,7 @@
 use super::*;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
-const FORMAT: u8 = 7;
+const FORMAT: u8 = 8;
 
 #[test]
 fn golden_bytes() {
