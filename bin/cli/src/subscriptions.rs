@@ -57,7 +57,7 @@ pub enum Command {
         /// The consumer's name
         consumer: String,
         #[command(flatten)]
-        changes: UpdateFlags,
+        changes: Box<UpdateFlags>,
         #[command(flatten)]
         connection: Connection,
     },

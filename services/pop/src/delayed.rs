@@ -17,7 +17,7 @@ use trunkline_types::releases::DueKey;
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
 
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, received_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
@@ -79,7 +79,7 @@ impl DelayedHandler {
         if from >= end || response.total_size == 0 {
             return Ok(response);
         }
-        let batch = self.read(topic, from..end, deadline).await?;
+        let batch = self.read(caller, topic, from..end, deadline).await?;
         let mut next = batch.first_retained(from);
         for mut received in batch.messages {
             if response.messages.len() == size {
@@ -88,7 +88,7 @@ impl DelayedHandler {
             let key = due_key(&received);
             next = key.id + 1;
             if releases.is_waiting(key) {
-                self.access.charge(caller, std::iter::once(&received));
+                self.access.charge(caller, [received_bytes(&received)]);
                 received.message_id = 0;
                 if response.content_hidden {
                     (received.message, received.large) = (None, None);
@@ -104,6 +104,7 @@ impl DelayedHandler {
 
     pub(crate) async fn cancel(
         &self,
+        caller: &Caller,
         request: &v1::CancelDelayedMessagesRequest,
         deadline: Instant,
     ) -> Result<v1::CancelDelayedMessagesResponse, PopError> {
@@ -114,7 +115,7 @@ impl DelayedHandler {
         }
         let topic = self.find(&name, deadline).await?;
         let ids: BTreeSet<MessageId> = request.delay_ids.iter().copied().map(MessageId).collect();
-        let keys = if request.all { None } else { Some(self.due_keys(topic, &ids, deadline).await?) };
+        let keys = if request.all { None } else { Some(self.due_keys(caller, topic, &ids, deadline).await?) };
         let result = self.topics.client().cancel_delayed(topic, keys.as_deref(), deadline).await?;
         self.cancelled.inc_by(result.cancelled);
         let is_cancelled =
@@ -127,6 +128,7 @@ impl DelayedHandler {
     /// whether it is released.
     async fn due_keys(
         &self,
+        caller: &Caller,
         topic: TopicId,
         ids: &BTreeSet<MessageId>,
         deadline: Instant,
@@ -135,7 +137,7 @@ impl DelayedHandler {
         let mut keys = Vec::new();
         for &id in ids {
             if (releases.waiting_from.max(MessageId::FIRST)..end).contains(&id) {
-                let batch = self.read(topic, id..id + 1, deadline).await?;
+                let batch = self.read(caller, topic, id..id + 1, deadline).await?;
                 keys.extend(batch.messages.first().map(due_key).filter(|key| key.id == id));
             }
         }
@@ -149,12 +151,14 @@ impl DelayedHandler {
     /// Reads the first of `ids` from the topic's delay log. Fails if it can neither return nor pass any of them.
     async fn read(
         &self,
+        caller: &Caller,
         topic: TopicId,
         ids: Range<MessageId>,
         deadline: Instant,
     ) -> Result<ReadBatch, PopError> {
         let range = ReadRange {
             topic: topic.delay_log(),
+            principal: caller.principal_tag(),
             from: ids.start,
             messages_max: (ids.end - ids.start).min(READ_MESSAGES_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,

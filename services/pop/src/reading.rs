@@ -65,13 +65,14 @@ impl ReadHandler {
         let (name, .., wait) = validate::read(request)?;
         let is_empty =
             |response: &v1::ReadResponse| response.messages.is_empty() && response.expired.is_empty();
-        let call = pin!(self.read_stores(request, deadline));
+        let call = pin!(self.read_stores(request, principal, deadline));
         unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
     }
 
     async fn read_stores(
         &self,
         request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;

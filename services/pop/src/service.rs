@@ -384,7 +384,7 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::CancelDelayedMessagesRequest,
     ) -> Result<v1::CancelDelayedMessagesResponse, PopError> {
-        self.delayed.cancel(&request, validate::deadline(&context)).await
+        self.delayed.cancel(&context.caller, &request, validate::deadline(&context)).await
     }
 }
 

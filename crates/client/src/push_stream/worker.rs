@@ -504,7 +504,7 @@ impl Worker {
         let pause = self.client.inner.backoff(pending.retries + 1);
         match retry_decision(pending.kind(), &failure.status) {
             RetryDecision::Final => None,
-            RetryDecision::FailOver { .. } | RetryDecision::TlsFailed => Some(pause),
+            RetryDecision::FailOver { .. } | RetryDecision::TlsFailed | RetryDecision::CutOff => Some(pause),
             RetryDecision::After(delay) if self.client.is_lasting_quota(&failure.status, delay) => None,
             RetryDecision::After(delay) => Some(delay + pause),
         }

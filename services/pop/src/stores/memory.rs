@@ -7,7 +7,7 @@ use bytes::Bytes;
 use trunkline_api::{Message as _, v1};
 use trunkline_cluster::access::PerPrincipal;
 use trunkline_delivery::dispatcher::{Key, Payload, Redrive};
-use trunkline_delivery::token::{self, PrincipalTag};
+use trunkline_delivery::token::PrincipalTag;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{MessageId, hash64};
 use trunkline_wire::convert::timestamp;
