@@ -116,7 +116,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             Ok(())
         }
         Command::Update { topic, consumer, changes, connection } => {
-            update(topic, consumer, changes, &connection, context).await
+            update(topic, consumer, *changes, &connection, context).await
         }
         Command::Delete { topic, consumer, confirm, connection } => {
             let client = context.client(&connection)?;
