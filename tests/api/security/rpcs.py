@@ -5,6 +5,9 @@ import importlib
 import json
 import os
 import pkgutil
+import subprocess
+import sys
+import tempfile
 import time
 import uuid
 
@@ -12,7 +15,9 @@ import grpc
 import trunkline.internal.v1
 import trunkline.v1
 from client import MIB, TIMEOUT, ApiError, messages, seconds, tokens
-from cluster import ORDERING_GROUP
+from cluster import ORDERING_GROUP, ROOT
+from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
@@ -30,6 +35,7 @@ class Method:
         self.path = f"/{service}/{descriptor.name}"
         self.name = f"{service.rsplit('.', 1)[1]}/{descriptor.name}"
         self.request_type, self.response_type = map(GetMessageClass, (descriptor.input_type, descriptor.output_type))
+        self.has_request_stream = descriptor.client_streaming
 
     def call(self, channel, fields, timeout=TIMEOUT):
         """Sends one request and returns the first response, or None if the call succeeds without one.
@@ -59,6 +65,17 @@ def methods_of(*modules):
 def modules_of(package):
     names = [module.name for module in pkgutil.iter_modules(package.__path__) if module.name.endswith("_pb2")]
     return [importlib.import_module(f"{package.__name__}.{name}") for name in names]
+
+
+def google_methods():
+    """The served methods of Google's API. They need a descriptor pool of their own, because Google's client defines the same names."""
+    source, pool = "google/pubsub/v1/pubsub.proto", DescriptorPool()
+    with tempfile.NamedTemporaryFile() as output:
+        flags = ["-I.", "--include_imports", f"--descriptor_set_out={output.name}"]
+        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *flags, source], cwd=ROOT / "proto", check=True)
+        for file in FileDescriptorSet.FromString(output.read()).file:
+            pool.Add(file)
+    return [Method(method) for service in pool.FindFileByName(source).services_by_name.values() for method in service.methods]
 
 
 PUBLIC_METHODS = methods_of(*modules_of(trunkline.v1))
