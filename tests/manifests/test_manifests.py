@@ -217,6 +217,12 @@ class Plan(unittest.TestCase):
         keys = ("voters-per-datacenter", "replicas-per-datacenter", "ordering-groups", "position-groups")
         self.assertEqual([found[key] for key in keys], [5, 3, 10, 2])
 
+    def test_push_pods_have_all_local_voters_as_seeds(self):
+        mci = render("mci")
+        voters = ["mci-message-id-1", "mci-message-id-2", "mci-message-id-3", "nyc-message-id-1", "sea-message-id-1"]
+        seeds = mci.config(*workload(mci, "push")[1:])["cluster"]["seeds"]
+        self.assertCountEqual(seeds, [f"{voter}:7104" for voter in voters])
+
     def test_small_and_large_loads_render(self):
         for changes in (("load.topics=10", "consumers=10"), ("message-size=100B", "messages-per-topic=10000000/day", "retention=1d")):
             with self.subTest(changes=changes):

@@ -134,6 +134,13 @@ volumeMounts:
 {{- $seeds = append $seeds (printf "%s-message-id-1:7104" .name) }}
 {{- $endpoints = append $endpoints (printf "%s=%s-edge:7101" .name .name) }}
 {{- end }}
+{{- if $node.clients }}
+{{- /* A new pod has no saved cluster map. In a partition, it needs one of the local voters. */}}
+{{- range until (int (get $root.Values.roles "message-id").replicas) }}
+{{- $seeds = prepend $seeds (printf "%s-message-id-%d:7104" $datacenter (add1 .)) }}
+{{- end }}
+{{- $seeds = uniq $seeds }}
+{{- end }}
 {{- $config := dict
   "cluster" (dict "name" $root.Values.cluster.name "seeds" $seeds)
   "node" (dict "datacenter" $datacenter "data-dir" "/var/lib/trunkline")
