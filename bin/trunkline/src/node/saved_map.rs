@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_rpc::Backoff;
 use trunkline_runtime::map_sync::{Fetched, MapPoller};
+use trunkline_types::ClusterMap;
 
 use crate::map_cache::MapCache;
 
@@ -21,8 +22,18 @@ pub(super) async fn use_until_a_voter_responds(poller: &MapPoller, cache: &MapCa
     let fallback_at = Instant::now() + process.failure_timeout();
     loop {
         let is_in_use = cache.get().version > 0;
-        match poller.fetch(&saved).await {
+        // The seeds come first, because they may now name another cluster while the saved one is still running.
+        let mut fetched = poller.fetch(&ClusterMap::default()).await;
+        if matches!(fetched, Fetched::Unreachable) {
+            if Instant::now() < fallback_at {
+                backoff.wait(process).await;
+                continue;
+            }
+            fetched = poller.fetch(&saved).await;
+        }
+        match fetched {
             Fetched::Map(map) if is_in_use && map.cluster != saved.cluster => {
+                // A running service cannot change its cluster. systemd restarts a node after `fail`, but not after `refuse`.
                 cache.remove_fallback();
                 return process.fail("the saved cluster map belongs to another cluster; restart this node");
             }
@@ -31,14 +42,14 @@ pub(super) async fn use_until_a_voter_responds(poller: &MapPoller, cache: &MapCa
                 let _ = cache.offer(*map).await;
                 return;
             }
-            Fetched::Unreachable if !is_in_use && Instant::now() >= fallback_at => {
+            Fetched::Unreachable if !is_in_use => {
                 tracing::info!("no message-id node is reachable; starting with the saved cluster map");
                 if let Err(error) = cache.offer(saved.clone()).await {
                     tracing::warn!(%error, "rejected the saved cluster map");
                     return;
                 }
             }
-            // Without a cluster, the saved map is that of a cluster whose data was deleted.
+            // After `NoCluster`, the saved map is not used, because it is that of a deleted or different cluster.
             Fetched::Unreachable | Fetched::NoCluster => {}
         }
         backoff.wait(process).await;
