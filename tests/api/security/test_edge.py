@@ -41,7 +41,7 @@ def test_grpcio_works_through_the_edge(secured, tenant):
 
 def test_edge_adds_no_identity(secured, tenant, tmp_path):
     certificate = Credential(secured.ca, certificate=secured.certs.authority().issue(tmp_path, "admin"))
-    # The edge sends the calls of several clients over one connection.
+    # An earlier call of the superuser must not authenticate later calls.
     secured.client(address=secured.edge).ListTopics()
     for credential in (Credential(secured.ca), secured.principal("admin", ttl=-HOUR), certificate):
         client = secured.client(topic=tenant.topic, address=secured.edge, credential=credential)
@@ -60,6 +60,19 @@ def test_status_of_a_rejected_stream_passes_the_edge(secured, code):
         with client.push_stream() as stream, fails(code, code):
             stream.send(topic=client.topic, messages=messages(b"x"))
             stream.wait_for_end()
+
+
+def test_each_client_of_the_edge_has_its_own_connection_to_a_node(secured, topic):
+    def addresses():
+        lines = (secured.directory / "data/audit.log").read_text().split("\n")[:-1]
+        return [json.loads(line)["address"] for line in lines if topic in line]
+
+    clients = [secured.client(address=secured.edge, options=[("grpc.use_local_subchannel_pool", 1)]) for _ in range(2)]
+    for number in range(10):
+        clients[number % 2].CreateTopic(topic=f"{topic}.{number}")
+    wait_until(lambda: len(addresses()) == 10)
+    first, second = addresses()[:2]
+    assert first != second and addresses() == [first, second] * 5
 
 
 def test_large_token_passes_the_edge(secured):
