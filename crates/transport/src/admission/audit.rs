@@ -52,7 +52,8 @@ enum Source {
     /// A principal, from any address. Its administrative calls are limited separately, so that it cannot hide a denied
     /// change among denied reads.
     Principal { tag: u64, is_administrative: bool },
-    /// The IP address and the identity of any other caller. A failed handshake has no identity.
+    /// The IP address and the identity of any other caller. Behind a trusted proxy, it is the client's address. A failed
+    /// handshake has no identity.
     Other(Option<IpAddr>, Option<String>),
 }
 
@@ -158,7 +159,8 @@ fn source(caller: &Caller, is_administrative: bool) -> Source {
     match caller.principal() {
         Some(principal) => Source::Principal { tag: principal.tag().get(), is_administrative },
         None => {
-            Source::Other(caller.address.map(|address| address.ip()), Some(caller.authentication.to_string()))
+            let address = caller.forwarded_for.or(caller.address.map(|address| address.ip()));
+            Source::Other(address, Some(caller.authentication.to_string()))
         }
     }
 }
@@ -401,6 +403,15 @@ mod tests {
         assert!((50..150).contains(&admitted), "{admitted}");
         assert_eq!(log.suppressed()["flooder"], 1_000 - admitted);
         assert!(admits(&principal("flooder"), true) && admits(&principal("alice"), false));
+    }
+
+    #[test]
+    fn anonymous_clients_of_a_proxy_are_separate_sources() {
+        let [first, second] = [1, 2].map(|number| Caller {
+            forwarded_for: Some(std::net::Ipv4Addr::from_bits(number).into()),
+            ..from_address(9, Caller::new(Authentication::Anonymous))
+        });
+        assert_ne!(source(&first, false), source(&second, false));
     }
 
     #[test]
