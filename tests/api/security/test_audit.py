@@ -98,6 +98,14 @@ def test_records_name_the_dead_letter_topic(secured, tenant):
     assert rests == [f"dead_letter_topic={first}", *[f"dead_letter_topic={second}"] * 2, f"force=true dead_letter_topic={second}"]
 
 
+def test_denied_update_names_the_dead_letter_topic(secured, tenant):
+    user = tenant.user("push,consume,manage")
+    user.subscribe()
+    assert outcome(lambda: user.UpdateSubscription(options={"dead_letter": {"topic": "foreign"}})) == "PERMISSION_DENIED"
+    [record] = wait_until(lambda: secured.records(principal=user.name, outcome="PermissionDenied"))
+    assert record["resource"] == f"topic={user.topic} consumer=c dead_letter_topic=foreign"
+
+
 def test_cancelled_push_cannot_hide_the_topic_that_it_creates(secured, tenant):
     user = tenant.user("push,manage")
     user.push(b"opens the connection")

@@ -89,6 +89,7 @@ impl SubscriptionAdmin {
     ) -> Result<v1::Subscription, PopError> {
         let new_target = changes.dead_letter_topic();
         if let Some(to) = &new_target {
+            caller.add_to_record(|| dead_letter_target(to.as_str()));
             self.access.check_copy(caller, name, to)?;
         }
         // A principal that keeps the dead-letter policy needs no permission on its topic, and must not create it.
