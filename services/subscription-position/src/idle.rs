@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
-use tracing::info;
 use trunkline_delivery::position::idle::IdleTimers;
 use trunkline_delivery::position::{ApplyResult, DeleteIdle, Entry};
 use trunkline_ports::NodeContext;
+use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::limits::CLOCK_JUMP_MAX;
-use trunkline_types::{GroupId, MessageId, TopicId};
+use trunkline_types::{GroupId, MessageId, Role, TopicId};
 
 use crate::groups::{GroupMember, PositionGroups};
 use crate::sweep::{find_named_topic, find_topic};
@@ -24,6 +24,8 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of deletions per group and check.
 const DELETIONS_MAX: usize = 256;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The action in the audit record of a deletion.
+const AUDIT_ACTION: &str = "PopService/DeleteSubscription (idle)";
 
 /// Checks the groups that this node leads. Never returns.
 pub(crate) async fn run(ctx: NodeContext, groups: Arc<PositionGroups>) {
@@ -111,6 +113,7 @@ async fn delete(groups: &PositionGroups, member: &GroupMember, idle: DeleteIdle,
     groups.metrics.record_proposal("delete_idle", if is_deleted { "applied" } else { "conflict" });
     if is_deleted {
         groups.metrics.idle_deletions.inc();
-        info!(%topic, %consumer, "deleted a subscription that was idle for longer than its delete_after_idle");
+        let node = Caller::new(Authentication::Node(Role::SubscriptionPosition.as_str().into()));
+        node.audit(AUDIT_ACTION, &format!("topic={topic} consumer={consumer}"), Ok(()));
     }
 }

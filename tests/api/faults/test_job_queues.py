@@ -95,3 +95,6 @@ def test_only_an_idle_subscription_is_deleted(shared, nyc):
         assert [outcome(client.GetSubscription) for client in (streamed, kept)] == ["OK", "OK"]
     with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
         idle.Pop()
+    # The audit log also has the changes that no client has requested, even without authentication.
+    for action, resource in (("CreateTopic (automatic)", nyc.topic), ("DeleteSubscription (idle)", f"{nyc.topic} consumer=idle")):
+        wait_until(lambda: any(action in line and resource in line for line in shared.log("dev").splitlines()))  # noqa: B023

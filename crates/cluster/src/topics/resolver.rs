@@ -56,7 +56,7 @@ struct CreationRecord<'a> {
 
 impl Drop for CreationRecord<'_> {
     fn drop(&mut self) {
-        if let Some(outcome) = self.outcome.as_ref().filter(|_| self.caller.principal().is_some()) {
+        if let Some(outcome) = &self.outcome {
             self.caller.audit(
                 AUTOMATIC_CREATION,
                 &format!("topic={}", self.name),
