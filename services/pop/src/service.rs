@@ -105,7 +105,7 @@ impl PopService for PopServer {
     const LIST_SUBSCRIPTIONS: Declaration<v1::ListSubscriptionsRequest> =
         Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
     const LIST_DEAD_LETTERS: Declaration<v1::ListDeadLettersRequest> =
-        Declaration::new(Limits::SHORT, Needs::CONSUME, Audit::Denials);
+        Declaration::new(Limits::BULK_READ, Needs::CONSUME, Audit::Denials);
     const SUBSCRIBE: Declaration<v1::SubscribeRequest> = Declaration::new(
         Limits::SHORT,
         Needs::CONSUME,
