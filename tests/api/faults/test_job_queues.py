@@ -1,6 +1,7 @@
 """Stuck messages, nack delays across a failover, the limit on extensions, and idle subscriptions."""
 
 import json
+import re
 import time
 
 import pytest
@@ -96,5 +97,5 @@ def test_only_an_idle_subscription_is_deleted(shared, nyc):
     with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
         idle.Pop()
     # The audit log also has the changes that no client has requested, even without authentication.
-    for action, resource in (("CreateTopic (automatic)", nyc.topic), ("DeleteSubscription (idle)", f"{nyc.topic} consumer=idle")):
-        wait_until(lambda: any(action in line and resource in line for line in shared.log("dev").splitlines()))  # noqa: B023
+    wait_until(lambda: re.search(rf"DeleteSubscription \(idle\).*{nyc.topic} consumer=idle", shared.log("dev")))
+    assert re.search(rf"CreateTopic \(automatic\).*{nyc.topic}", shared.log("dev"))
