@@ -1,6 +1,7 @@
 """Stuck messages, nack delays across a failover, the limit on extensions, and idle subscriptions."""
 
 import json
+import re
 import time
 
 import pytest
@@ -95,3 +96,6 @@ def test_only_an_idle_subscription_is_deleted(shared, nyc):
         assert [outcome(client.GetSubscription) for client in (streamed, kept)] == ["OK", "OK"]
     with fails("FAILED_PRECONDITION", "NOT_SUBSCRIBED"):
         idle.Pop()
+    # The audit log also has the changes that no client has requested, even without authentication.
+    wait_until(lambda: re.search(rf"DeleteSubscription \(idle\).*{nyc.topic} consumer=idle", shared.log("dev")))
+    assert re.search(rf"CreateTopic \(automatic\).*{nyc.topic}", shared.log("dev"))
