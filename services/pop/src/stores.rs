@@ -328,7 +328,9 @@ impl StoreClient {
         for (index, candidate) in candidates.iter().enumerate() {
             let only_candidate = std::slice::from_ref(candidate);
             let is_last = index + 1 == candidates.len();
-            let until = if is_last { deadline } else { deadline.min(self.failure_deadline()) };
+            // With a fallback, a store that does not respond must leave time for the rest of the call.
+            let is_only_source = is_last && fallback.is_none();
+            let until = if is_only_source { deadline } else { deadline.min(self.failure_deadline()) };
             match self.peers.call(only_candidate, FIND_TIME, &request, until).await {
                 Ok(found) if found.topic_deleted => return Err(PopError::TopicDeleted),
                 Ok(found) if !found.unknown_topic && is_complete(&found) => return Ok(found),

@@ -58,6 +58,7 @@ struct State {
     uploads_open: usize,
     upload_error: Option<Status>,
     watermark_max: Option<u64>,
+    index_end: Option<u64>,
     /// The message IDs whose record and payload are corrupt.
     corrupt: BTreeSet<u64>,
     chunks_before_failure: Option<u32>,
@@ -111,6 +112,11 @@ impl FakeStore {
     /// Makes the store lag: it knows all ordered IDs, but serves none above `watermark`.
     pub fn limit_watermark(&self, watermark: u64) {
         self.state().watermark_max = Some(watermark);
+    }
+
+    /// Makes a search by time cover only the IDs below `end`, as if the store had not learned of the others.
+    pub fn limit_time_index(&self, end: u64) {
+        self.state().index_end = Some(end);
     }
 
     /// Corrupts this store's copy of message `id` in every topic.
@@ -183,7 +189,12 @@ impl FakeStore {
                 ready(Ok(read.read(&request)))
             })
             .unary(store_service::RESOLVE, move |_, _| ready(Ok(resolve.state().resolved)))
-            .unary(store_service::FIND_TIME, move |_, request| ready(Ok(time.topics.find_time(&request))))
+            .unary(store_service::FIND_TIME, move |_, request| {
+                let end = time.state().index_end.unwrap_or(u64::MAX);
+                let mut found = time.topics.find_time(&request);
+                (found.first_id, found.next_id) = (found.first_id.min(end), found.next_id.min(end));
+                ready(Ok(found))
+            })
             .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request))))
             .unary(store_service::DESCRIBE_TOPICS, move |_, request| {
                 let watermark_max = describe.state().watermark_max.unwrap_or(u64::MAX);

@@ -217,6 +217,19 @@ async fn seek_to_the_end_passes_messages_that_the_local_stores_lack() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn seek_to_the_present_uses_the_furthest_store_that_responds() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.push("t", 5);
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    for (datacenter, end) in [("nyc", 3), ("mci", 5)] {
+        cluster.stores(datacenter, "t").iter().for_each(|name| cluster.store(name).limit_time_index(end));
+    }
+    assert_eq!(cluster.seek("nyc", at_ms(99_000), "").await.unwrap().position, 5);
+    cluster.stores("sea", "t").iter().for_each(|name| cluster.nodes[name].process.pause());
+    assert_eq!(cluster.seek("nyc", at_ms(99_000), "").await.unwrap().position, 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn expired_messages_are_not_lag() {
     let cluster = TestCluster::new().await;
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
