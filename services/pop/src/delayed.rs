@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::v1;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::{Reach, TopicResolver};
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::target;
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::DueKey;
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
@@ -53,7 +53,8 @@ impl DelayedHandler {
         self.topics.client().find(name, Reach::Cluster, until).await.map_or(0, |found| found.delayed_messages)
     }
 
-    /// Returns the waiting messages among those of one read. The page token is the delay ID at which a page starts.
+    /// Returns the waiting messages among those of one read, up to about one second of the caller's rate quota. The page
+    /// token is the delay ID at which a page starts.
     pub(crate) async fn list(
         &self,
         caller: &Caller,
@@ -62,12 +63,14 @@ impl DelayedHandler {
     ) -> Result<v1::ListDelayedMessagesResponse, PopError> {
         let name = validate::topic(&request.topic)?;
         validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "messages")?;
-        let size = if request.page_size == 0 { PAGE_SIZE_MAX } else { request.page_size as usize };
         let from = match request.page_token.as_str() {
             "" => 0,
             token => token.parse().map_err(|_| invalid("page_token", "is not from an earlier response"))?,
         };
         self.access.check_rate(caller)?;
+        let mut size = if request.page_size == 0 { u32::MAX } else { request.page_size };
+        let mut bytes_left = RESPONSE_CONTENT_BYTES_MAX;
+        self.access.limit_batch(caller, &mut size, &mut bytes_left);
         let topic = self.find(&name, deadline).await?;
         let (releases, end) = self.topics.client().releases(topic, deadline).await?;
         let from = MessageId(from).max(releases.copied_below()).max(MessageId::FIRST);
@@ -82,17 +85,18 @@ impl DelayedHandler {
         let batch = self.read(caller, topic, from..end, deadline).await?;
         let mut next = batch.first_retained(from);
         for mut received in batch.messages {
-            if response.messages.len() == size {
+            if response.messages.len() == size as usize || bytes_left == 0 {
                 break;
             }
             let key = due_key(&received);
             next = key.id + 1;
             if releases.is_waiting(key) {
-                self.access.charge(caller, [received_bytes(&received)]);
                 received.message_id = 0;
                 if response.content_hidden {
                     (received.message, received.large) = (None, None);
                 }
+                self.access.charge(caller, [received_bytes(&received)]);
+                bytes_left = bytes_left.saturating_sub(received.encoded_len() as u64);
                 response.messages.push(v1::DelayedMessage { delay_id: key.id.0, message: Some(received) });
             }
         }
@@ -160,7 +164,7 @@ impl DelayedHandler {
             topic: topic.delay_log(),
             principal: caller.principal_tag(),
             from: ids.start,
-            messages_max: (ids.end - ids.start).min(READ_MESSAGES_MAX as u64),
+            messages_max: (ids.end - ids.start).min(PAGE_SIZE_MAX as u64),
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT,
             filter: None,

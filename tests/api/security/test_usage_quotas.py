@@ -63,6 +63,17 @@ def test_delayed_messages_are_limited_by_the_retention_quota(secured, tenant):
     user.push(b"not delayed")
 
 
+def test_page_of_delayed_messages_fits_the_rate(secured, tenant):
+    reader, manager = tenant.user("manage,consume"), tenant.user("manage")
+    tenant.admin.push(*[{"payload": bytes(60_000), "delay": seconds(HOUR)}] * 10)
+    for user in (reader, manager):
+        secured.change_policy(f"quota set --principal {user.name} --bytes-per-second 100KiB")
+    page = reader.ListDelayedMessages()
+    assert (len(page.messages), page.next_page_token) == (2, "3")
+    # Content that is hidden does not count.
+    assert [len(manager.ListDelayedMessages().messages) for _ in range(2)] == [10, 10]
+
+
 def test_stored_bytes_of_a_prefix_are_limited(secured, tenant, neighbor):
     user = tenant.user("push,manage")
     second, remote = user.using(topic=f"{tenant.prefix}second"), tenant.client(user.name, "sea")
