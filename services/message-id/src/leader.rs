@@ -282,7 +282,7 @@ impl LeaderDriver {
             self.propose_at = None;
             let version = self.map_version;
             let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { return };
-            let proposal = self.member.read(|state| leader.assign(state, version, || Some(time)));
+            let proposal = self.member.read(|state| leader.assign(state, version, Some(time)));
             let Some(proposal) = proposal else { return };
             self.metrics.assignments.inc();
             self.submit(proposal);
@@ -300,7 +300,7 @@ impl LeaderDriver {
         let Some((_, leader)) = &mut self.leading else { return };
         self.incomplete_logs.set(i64::try_from(leader.incomplete_logs()).unwrap_or(i64::MAX));
         let Some(now) = now.filter(|_| may_propose) else { return };
-        let proposals = self.member.read(|state| leader.periodic_tasks(state, version, || Some(now)));
+        let proposals = self.member.read(|state| leader.periodic_tasks(state, version, Some(now)));
         let trim = self.member.read(|state| {
             leader.propose_trim(state, version, now).or_else(|| leader.checkpoint_time(state, version, now))
         });

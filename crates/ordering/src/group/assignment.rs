@@ -1,7 +1,7 @@
 //! The assignment, which is the Raft entry that gives records their message IDs, and its compact encoding.
 //!
 //! Most assignments cover only a few messages, so every byte adds to the cost per message. A single message
-//! costs about 12 bytes, and a message in a long run less than one. All numbers are varints:
+//! costs about 22 bytes, and a message in a long run less than one. All numbers are varints:
 //!
 //! ```text
 //! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…

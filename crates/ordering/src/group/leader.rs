@@ -218,12 +218,12 @@ impl Leader {
     /// pauses ordering until the stores have saved its events.
     ///
     /// `map_version` is the version of the cluster map from which the leader's [`Replicas`] were computed. `time`
-    /// supplies the entry's timestamps, and is called only if there is an entry.
+    /// has the entry's timestamps, or is `None` to keep those of the previous entry.
     pub fn assign(
         &mut self,
         state: &GroupState,
         map_version: u64,
-        time: impl FnOnce() -> Option<EntryTime>,
+        time: Option<EntryTime>,
     ) -> Option<Proposal> {
         if state.history().size_in_runs() >= EVENT_RUNS_MAX {
             return None;
@@ -236,7 +236,7 @@ impl Leader {
             return None;
         }
         let drop_events_through = self.history_trim.take_due(state).unwrap_or(0);
-        let assignment = Assignment { map_version, time: time(), drop_events_through, logs };
+        let assignment = Assignment { map_version, time, drop_events_through, logs };
         Some(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(ends)))
     }
 
@@ -270,7 +270,7 @@ impl Leader {
         &mut self,
         state: &GroupState,
         map_version: u64,
-        time: impl FnOnce() -> Option<EntryTime>,
+        time: Option<EntryTime>,
     ) -> Vec<Proposal> {
         self.sessions.tick();
         self.history_trim.update(state, &self.replicas, &self.sessions);
@@ -279,7 +279,7 @@ impl Leader {
         proposals.extend(self.propose_close_logs(state, map_version));
         proposals.extend(self.propose_forget_producers(state, map_version));
         if let Some(drop_events_through) = self.history_trim.take_due(state) {
-            let assignment = Assignment { map_version, time: time(), drop_events_through, logs: Vec::new() };
+            let assignment = Assignment { map_version, time, drop_events_through, logs: Vec::new() };
             proposals
                 .push(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(Vec::new())));
         }

@@ -87,7 +87,7 @@ impl Group {
     }
 
     fn assign(&mut self) -> Option<Proposal> {
-        self.leader.assign(&self.state, 1, || None)
+        self.leader.assign(&self.state, 1, None)
     }
 
     /// Commits assignments until the leader has no more.
@@ -103,7 +103,7 @@ impl Group {
     }
 
     fn periodic_tasks(&mut self) -> Vec<Entry> {
-        let proposals = self.leader.periodic_tasks(&self.state, 1, || None);
+        let proposals = self.leader.periodic_tasks(&self.state, 1, None);
         proposals.iter().for_each(|proposal| self.commit(proposal));
         proposals.into_iter().map(|proposal| proposal.entry).collect()
     }

@@ -38,7 +38,7 @@ fn lost_event_trim_is_retried() {
     group.index += 1;
     group.state.apply(group.index, &Entry::EndIncarnations { node: NodeId(9), counter: 1 });
     (1..=4).for_each(|store| group.progress(store, 1, &[]));
-    let lost = group.leader.periodic_tasks(&group.state, 1, || None);
+    let lost = group.leader.periodic_tasks(&group.state, 1, None);
     assert_eq!(lost.len(), 1, "{lost:?}");
     assert_eq!(group.periodic_tasks(), [], "the trim is in flight");
     group.leader.completed(&group.state, lost[0].id, false);

@@ -56,7 +56,7 @@ fn fence_rejects_in_flight_proposal() {
     group.commit(&in_flight);
     assert_eq!(group.ordered(log(1, 1, 1)), 1, "it was applied after the fence");
     group.first_report(4, 1, vec![log_report(log(1, 1, 1), 1, 3, &[(1, 2)])]);
-    let again = group.leader.assign(&group.state, 2, || None);
+    let again = group.leader.assign(&group.state, 2, None);
     assert_eq!(parts(&again), [(1, 2)]);
     group.commit(&again.expect("checked above"));
     assert_eq!(group.ordered(log(1, 1, 1)), 3);
@@ -71,7 +71,7 @@ fn new_map_retries_rejected_assignment() {
     group.assign_all();
     assert_eq!((group.ordered(log(1, 1, 1)), group.assign()), (1, None), "it waits");
     group.leader.set_replicas(without_three());
-    let proposal = group.leader.assign(&group.state, 2, || None).expect("the new map allows a retry");
+    let proposal = group.leader.assign(&group.state, 2, None).expect("the new map allows a retry");
     group.commit(&proposal);
     assert_eq!(group.ordered(log(1, 1, 1)), 4);
 }
@@ -122,7 +122,7 @@ fn closing_waits_for_replacement_store() {
     let report_end =
         |group: &mut Group, store, durable_end| group.progress(store, fenced, &[(own, durable_end)]);
     let closes = |group: &mut Group| {
-        let proposals = group.leader.periodic_tasks(&group.state, 2, || None);
+        let proposals = group.leader.periodic_tasks(&group.state, 2, None);
         proposals.iter().for_each(|proposal| group.commit(proposal));
         proposals.iter().any(|proposal| matches!(proposal.entry, Entry::CloseLogs { .. }))
     };

@@ -25,7 +25,7 @@ fn only_latest_live_report_counts() {
         ("it has disconnected from its voter", |group| group.leader.disconnected(source(3), 1)),
         ("it has timed out", |group| {
             for _ in 0..=IDLE_TICKS_MAX {
-                group.leader.periodic_tasks(&group.state, 1, || None);
+                group.leader.periodic_tasks(&group.state, 1, None);
             }
         }),
         ("its digest differs", |group| {
