@@ -8,6 +8,9 @@
 //! 2. The subscriptions. Steps 1 and 2 are repeated once, for the topics that have appeared meanwhile.
 //! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
 //! 4. The messages.
+//!
+//! These steps are one *pass*. A topic at its retention limit loses its oldest messages before the first pass can copy
+//! them. Another pass then saves the later state of the cluster. It reuses the saved messages, and copies only new ones.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +31,8 @@ use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, MessageId};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
-    Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_of, large_of, sha256,
+    Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_count, id_of, large_of,
+    sha256,
 };
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
@@ -61,8 +65,8 @@ impl Default for CreateOptions {
 
 /// Takes a backup of all topics and of the access policy. Copies only the messages that the previous backup lacks.
 ///
-/// If messages expire before they are copied, or a topic has an unreadable message, the backup is committed without
-/// them or without that topic. The caller must check [`Backup::missing`].
+/// If the copy cannot keep up with retention, or a topic has an unreadable message, the backup is committed without the
+/// expired messages or without that topic. The caller must check [`Backup::missing`].
 ///
 /// Omits the cluster's own topics, topics whose restore is incomplete, and topics that are deleted meanwhile. If the
 /// call fails or is dropped, the earlier backups stay valid, and the next call reuses the topics that it finished.
@@ -99,12 +103,13 @@ pub async fn create(
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
     let (missing, skipped) = (RefCell::default(), RefCell::default());
-    let run = Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped };
-    let (mut topics, sizes): (Vec<TopicEntry>, Vec<Sizes>) = run.save_all().await?.into_iter().unzip();
-    topics.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut run = Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped };
+    let (saved, expired) = run.save_all().await?;
+    let topics: Vec<TopicEntry> = saved.iter().map(|topic| topic.entry.clone()).collect();
     let (mut missing, mut skipped) = (run.missing.take(), run.skipped.take());
     missing.sort_by(|a, b| a.topic.cmp(&b.topic));
     skipped.retain(|name| topics.binary_search_by(|entry| entry.name.cmp(name)).is_err());
+    skipped.retain(|name| missing.iter().all(|gap| gap.topic != *name));
     let contents = Contents { policy, topics };
     let object = location.put(number, "contents", contents.encode_to_vec().into()).await?;
     let summary = Backup {
@@ -114,9 +119,10 @@ pub async fn create(
         finished: (options.now)(),
         topics: contents.topics.len() as u64,
         messages: contents.topics.iter().map(TopicEntry::message_count).sum(),
-        bytes: object.bytes + sizes.iter().map(|sizes| sizes.all).sum::<u64>(),
-        new_bytes: object.bytes + sizes.iter().map(|sizes| sizes.new).sum::<u64>(),
+        bytes: object.bytes + saved.iter().map(|topic| topic.bytes).sum::<u64>(),
+        new_bytes: object.bytes + saved.iter().map(|topic| topic.new_bytes).sum::<u64>(),
         missing,
+        expired,
         skipped_topics: skipped.into_iter().collect(),
     };
     retained.push(number);
@@ -149,10 +155,21 @@ async fn finished_topics(
     Ok(found.into_iter().map(|(_, topic_id, object)| (topic_id, object)).collect())
 }
 
-/// The total size of a topic's objects, and of those that have the current number, in bytes.
-struct Sizes {
-    all: u64,
-    new: u64,
+/// The result of a pass for one topic.
+struct Saved {
+    entry: TopicEntry,
+    /// The first ID that the pass should have saved. It is below `entry.first_id` if messages have expired meanwhile.
+    wanted_id: u64,
+    /// The total size of the topic's objects.
+    bytes: u64,
+    /// The size of those that have the current number.
+    new_bytes: u64,
+}
+
+impl Saved {
+    fn expired_count(&self) -> u64 {
+        self.entry.first_id.saturating_sub(self.wanted_id)
+    }
 }
 
 /// The part of a topic that has been read so far.
@@ -182,8 +199,45 @@ struct Run<'a, C> {
 }
 
 impl<C: Cluster> Run<'_, C> {
+    /// Runs passes until one loses no message, or more than half as many as the previous one. Returns the topics of the
+    /// last pass, sorted by name, and [`Backup::expired`].
+    async fn save_all(&mut self) -> Result<(Vec<Saved>, Vec<Gap>), Error> {
+        // By topic ID: the first ID and the number of the messages that the first pass with a loss should have saved.
+        let mut wanted = BTreeMap::new();
+        let mut expired_before = u64::MAX;
+        let mut saved = loop {
+            let saved = self.pass().await?;
+            for Saved { entry, wanted_id, .. } in saved.iter().filter(|topic| topic.expired_count() > 0) {
+                wanted.entry(entry.topic_id).or_insert((*wanted_id, id_count(*wanted_id, entry.last_id)));
+            }
+            let expired: u64 = saved.iter().map(Saved::expired_count).sum();
+            if expired == 0 || expired > expired_before / 2 {
+                break saved;
+            }
+            expired_before = expired;
+            self.missing.get_mut().clear();
+            for Saved { entry, .. } in saved {
+                self.bases.insert(entry.topic_id, entry.index);
+                // The name is removed again if the last pass has the topic.
+                self.skipped.get_mut().insert(entry.name);
+            }
+        };
+        saved.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+        let mut replaced = Vec::new();
+        for topic in &saved {
+            let Some(&(wanted_id, count)) = wanted.get(&topic.entry.topic_id) else { continue };
+            let last_id = topic.entry.first_id - 1;
+            let problem = format!("messages {wanted_id} to {last_id} expired during the backup");
+            // The later state of a topic that has run empty is no substitute for the state that was to be saved.
+            let is_replaced = topic.expired_count() == 0 && 2 * topic.entry.message_count() >= count;
+            let gaps = if is_replaced { &mut replaced } else { self.missing.get_mut() };
+            gaps.push(Gap { topic: topic.entry.name.clone(), problem });
+        }
+        Ok((saved, replaced))
+    }
+
     /// Runs the steps that the module's documentation lists.
-    async fn save_all(&self) -> Result<Vec<(TopicEntry, Sizes)>, Error> {
+    async fn pass(&self) -> Result<Vec<Saved>, Error> {
         let (mut seen, mut drafts) = (BTreeSet::new(), Vec::new());
         // A subscription can have passed a message whose dead letter is in a topic that the first listing lacks.
         for _ in 0..2 {
@@ -273,7 +327,7 @@ impl<C: Cluster> Run<'_, C> {
         Ok(draft)
     }
 
-    async fn copy_messages(&self, draft: Draft) -> Result<(TopicEntry, Sizes), Error> {
+    async fn copy_messages(&self, draft: Draft) -> Result<Saved, Error> {
         let Draft { topic, mut index, mut producers, covered_id, .. } = draft;
         let (base, wanted_id) = (self.bases.get(&topic.topic_id), index.first_id);
         if let Some(base) = base {
@@ -281,7 +335,7 @@ impl<C: Cluster> Run<'_, C> {
         }
 
         let from = index.ranges.last().map_or(index.first_id, |range| range.last_id + 1);
-        let mut reader = Reader::new(self.cluster, self.transfer, topic.clone(), from, index.last_id);
+        let mut reader = Reader::new(self.cluster, self.transfer, topic, from, index.last_id);
         let mut batch = Batch::default();
         while let Some(item) = reader.next().await? {
             match item {
@@ -300,11 +354,7 @@ impl<C: Cluster> Run<'_, C> {
         }
         index.ranges.extend(self.put_batch(batch).await?);
         index.producers = producers.into_saved();
-        if index.first_id > wanted_id {
-            let problem = format!("messages {wanted_id} to {} expired during the backup", index.first_id - 1);
-            self.missing.borrow_mut().push(Gap { topic: topic.name, problem });
-        }
-        self.put_index(index, base).await
+        self.put_index(index, base, wanted_id).await
     }
 
     /// Saves the delayed messages that have no ID yet, numbered from 1. Adds their deduplication keys to `producers`,
@@ -408,25 +458,21 @@ impl<C: Cluster> Run<'_, C> {
         &self,
         index: TopicIndex,
         base: Option<&ObjectReference>,
-    ) -> Result<(TopicEntry, Sizes), Error> {
+        wanted_id: u64,
+    ) -> Result<Saved, Error> {
         let content = index.encode_to_vec();
         let object = match base {
             Some(base) if base.hash() == Some(sha256(&content).as_str()) => base.clone(),
             _ => self.location.put(self.number, "topic", content.into()).await?,
         };
         let objects = || index.objects().chain([&object]);
-        let sizes = Sizes {
-            all: objects().map(|object| object.bytes).sum(),
-            new: objects()
-                .filter(|object| object.number() == Some(self.number))
-                .map(|object| object.bytes)
-                .sum(),
-        };
+        let bytes = objects().map(|object| object.bytes).sum();
+        let new_bytes =
+            objects().filter(|object| object.number() == Some(self.number)).map(|object| object.bytes).sum();
         let TopicIndex { topic, first_id, last_id, .. } = index;
-        Ok((
-            TopicEntry { name: topic.name, topic_id: topic.topic_id, first_id, last_id, index: object },
-            sizes,
-        ))
+        let entry =
+            TopicEntry { name: topic.name, topic_id: topic.topic_id, first_id, last_id, index: object };
+        Ok(Saved { entry, wanted_id, bytes, new_bytes })
     }
 }
 

@@ -33,12 +33,15 @@ pub struct Backup {
     pub new_bytes: u64,
     /// The data that the backup could not save, sorted by topic. The backup is complete only if this is empty.
     pub missing: Vec<Gap>,
+    /// The messages that expired before they were copied, in topics of which the backup has saved a later state in full.
+    /// The backup is complete without them. Sorted by topic.
+    pub expired: Vec<Gap>,
     /// The topics that were deleted during the backup or were being restored, sorted. Clients could not use them either,
     /// so the backup is complete without them.
     pub skipped_topics: Vec<String>,
 }
 
-/// Data of one topic that an incomplete backup lacks.
+/// Data of one topic that a backup does not have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Gap {
     /// The name of the topic.

@@ -22,7 +22,7 @@ pub(super) const EXAMPLES: &str = "Examples:
 
 The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).
 
-Exit codes: 0 if the backup is complete, 1 if it has failed or lacks anything, such as messages that expired before they were copied.";
+Exit codes: 0 if the backup is complete, 1 if it has failed or lacks anything, for example because it could not keep up with retention.";
 
 /// The label of the status topic that turns the alert on.
 const AGE_MAX_LABEL: &str = "age-max-ms";
@@ -127,6 +127,9 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     let printed = printed.and_then(|()| context.stdout.flush());
     for topic in &backup.skipped_topics {
         context.note(&format!("skipped topic {topic}, which has been deleted or is being restored"));
+    }
+    for gap in &backup.expired {
+        context.note(&format!("{gap}, so it has saved the state after that"));
     }
     note_gaps(context, number, &backup.missing);
 

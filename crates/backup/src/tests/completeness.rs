@@ -95,13 +95,45 @@ async fn message_that_is_released_after_it_was_saved_is_restored_once() {
 
 #[tokio::test]
 async fn early_expiry_is_a_gap_only_if_a_subscription_needs_the_messages() {
-    for (position, is_complete) in [(2, true), (1, false)] {
+    for (position, is_complete) in [(3, true), (1, false)] {
         let cluster = job_queue("dead");
         cluster.topic("jobs").content.subscriptions[0].position = position;
-        cluster.before("range", 2, |cluster| cluster.topic("jobs").trim(3));
+        cluster.before("range", 2, |cluster| cluster.topic("jobs").trim(4));
         let backup = back_up(&cluster, &Store::default().location()).await.unwrap();
         assert_eq!(backup.missing.is_empty(), is_complete, "position {position}");
     }
+}
+
+/// Returns a cluster whose topic always has 20 messages. Before each read, `count` new ones replace the oldest.
+fn at_retention_limit(count: usize) -> FakeCluster {
+    let cluster = FakeCluster::new(1);
+    push(&cluster, "events", 20);
+    cluster.topic("events").subscribe("abandoned", 0);
+    cluster.before_calls(move |cluster, method| {
+        if method == "read" {
+            push(cluster, "events", count);
+            let next_id = cluster.topic("events").content.next_id;
+            cluster.topic("events").trim(next_id - 20);
+        }
+        Ok(())
+    });
+    cluster
+}
+
+#[tokio::test]
+async fn topic_at_its_retention_limit_is_saved_in_full() {
+    let (cluster, location) = (at_retention_limit(1), Store::default().location());
+    let backup = create(&cluster, &location, &FULL, QUIET).await.unwrap();
+    assert_eq!(backup.missing, []);
+    assert_eq!((backup.messages, backup.expired.len(), backup.skipped_topics.len()), (20, 1, 0));
+    assert!(cluster.messages_read.get() < 30, "the second pass reuses the messages of the first");
+    assert_eq!(restored(&location, None).await["events"].messages.len(), 20);
+}
+
+#[tokio::test]
+async fn backup_that_is_slower_than_retention_ends_incomplete() {
+    let backup = back_up(&at_retention_limit(15), &Store::default().location()).await.unwrap();
+    assert_eq!((backup.missing.len(), backup.expired.len()), (1, 0));
 }
 
 #[tokio::test]
