@@ -487,14 +487,17 @@ struct Batch {
 /// Returns the numbers, counted from 1, of those `keys` that `released` contains.
 fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64> {
     let pending: BTreeSet<u64> = released.pending.iter().copied().collect();
+    let cancelled: BTreeSet<u64> = released.cancelled.iter().copied().collect();
     let covers = |cutoff: &v1::ReleasedCutoff, key: DueKey| {
         let last = DueKey { due_ms: cutoff.last_due_ms, id: MessageId(cutoff.last_position) };
         Cutoff { end: MessageId(cutoff.end), last }.covers(key)
     };
-    let has_id = |key: DueKey| {
-        !pending.contains(&key.id.0) && released.cutoffs.iter().any(|cutoff| covers(cutoff, key))
+    let is_gone = |key: DueKey| {
+        let is_listed = key.id.0 < released.waiting_from || cancelled.contains(&key.id.0);
+        !pending.contains(&key.id.0)
+            && (is_listed || released.cutoffs.iter().any(|cutoff| covers(cutoff, key)))
     };
-    (1_u64..).zip(keys).filter(|(_, key)| has_id(**key)).map(|(number, _)| number).collect()
+    (1_u64..).zip(keys).filter(|(_, key)| is_gone(**key)).map(|(number, _)| number).collect()
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same topic, whose messages have not all expired.
@@ -508,5 +511,22 @@ fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     index.ranges.retain(|range| range.last_id >= index.first_id);
     if let Some(first) = index.ranges.first_mut() {
         first.payloads = first.payloads.split_off(&index.first_id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cancelled_messages_are_omitted_like_released_ones() {
+        let keys = [11, 12, 13, 14].map(|id| DueKey { due_ms: 5, id: MessageId(id) });
+        let released = v1::ReleasedMessages {
+            cutoffs: Vec::new(),
+            pending: vec![11],
+            waiting_from: 13,
+            cancelled: vec![14],
+        };
+        assert_eq!(released_numbers(&keys, &released), [2, 4]);
     }
 }

@@ -102,8 +102,8 @@ pub(crate) struct TopicIndex {
     /// The delayed messages that had no ID yet, numbered from 1 in the order of their arrival.
     #[prost(message, repeated, tag = "14")]
     pub(crate) waiting: Vec<MessageRange>,
-    /// The numbers of the messages in `waiting` that got an ID up to `last_id` after they were saved, in ascending
-    /// order. A restore omits them.
+    /// The numbers of the messages in `waiting` that got an ID up to `last_id`, or were cancelled, after they were
+    /// saved. In ascending order. A restore omits them.
     #[prost(uint64, repeated, tag = "15")]
     pub(crate) released: Vec<u64>,
 }

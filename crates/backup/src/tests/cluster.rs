@@ -284,9 +284,11 @@ impl Cluster for FakeCluster {
         let waiting = topic.content.waiting.iter().flatten().map(|(saved, _)| id_of(saved));
         let all = v1::ReleasedCutoff { end: u64::MAX, last_due_ms: u64::MAX, last_position: u64::MAX };
         Ok(v1::GetTopicRangeResponse {
-            released: request
-                .with_released
-                .then(|| v1::ReleasedMessages { cutoffs: vec![all], pending: waiting.collect() }),
+            released: request.with_released.then(|| v1::ReleasedMessages {
+                cutoffs: vec![all],
+                pending: waiting.collect(),
+                ..Default::default()
+            }),
             topic: Some(topic.describe(&request.topic.unwrap().name)),
             first_id: topic.earliest(),
             last_id: topic.content.next_id - 1,

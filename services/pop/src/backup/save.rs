@@ -297,6 +297,8 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
     v1::ReleasedMessages {
         cutoffs: releases.cutoffs.iter().map(cutoff).collect(),
         pending: releases.pending.iter().map(|id| id.0).collect(),
+        waiting_from: releases.waiting_from.0,
+        cancelled: releases.cancelled.iter().map(|id| id.0).collect(),
     }
 }
 
