@@ -212,6 +212,11 @@ def test_restored_dead_letter_is_redriven_once(dev, tmp_path):
     assert (result.already_redriven, result.redriven) == ([1], [2])
     assert payloads(client.pop()) == [b"waiting"] and not client.poll()
 
+    # A replay delivers the originals, and skips the copies from before and after the restore.
+    client.Seek(to={"earliest": {}})
+    client.push(b"last")
+    assert payloads(client.pop(3)) == [b"finished", b"waiting", b"last"]
+
 
 def test_backup_that_retention_overtakes_fails(dev, tmp_path):
     client, location = dev.client(), tmp_path / "backups"

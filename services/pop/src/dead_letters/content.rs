@@ -88,13 +88,25 @@ impl FailedSubscription {
     }
 
     /// Returns the copy of a dead letter that only this subscription receives. `skipped` is the ID of an earlier copy that
-    /// the subscription has skipped.
-    pub(super) fn redriven(&self, dead_letter: &v1::DeadLetter, skipped: Option<MessageId>) -> RecordBody {
+    /// the subscription has skipped. `restore` is the restore that has created the subscription's topic.
+    pub(super) fn redriven(
+        &self,
+        dead_letter: &v1::DeadLetter,
+        skipped: Option<MessageId>,
+        restore: Option<v1::TopicRestore>,
+    ) -> RecordBody {
+        // A restored topic has issued the IDs above its last restored one again, for other messages.
+        let is_in_topic = |failed: &Provenance| {
+            failed.topic_id == self.key.topic.0
+                || restore.is_some_and(|restore| {
+                    failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
+                })
+        };
         let mut provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
         let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
         if let Some(skipped) = skipped {
             provenance.previous_id = skipped.0;
-        } else if let Some(failed) = failed.filter(|failed| failed.topic_id == self.key.topic.0) {
+        } else if let Some(failed) = failed.filter(|failed| is_in_topic(failed)) {
             provenance.previous_id = failed.previous_id;
             provenance.previous_expire_time = failed.previous_expire_time;
         }

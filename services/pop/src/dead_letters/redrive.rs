@@ -68,6 +68,8 @@ struct Target {
     source: TopicName,
     /// The redriven copies that it has skipped.
     skipped: Redrives,
+    /// The restore that has created its topic. Set from [`Scan::restore`].
+    restore: Option<v1::TopicRestore>,
 }
 
 /// The result of one read of a dead letter topic.
@@ -79,6 +81,8 @@ struct Scan {
     next: u64,
     /// The highest ID that can be read.
     watermark: u64,
+    /// The restore that has created the subscription's topic. It is only looked up if there are dead letters.
+    restore: Option<v1::TopicRestore>,
 }
 
 impl RedriveHandler {
@@ -180,6 +184,7 @@ impl RedriveHandler {
             }
         }
         if !batch.is_empty() {
+            let target = Target { restore: scan.restore, ..target };
             let outcome = self.push_detached(caller, target, scan.topic, batch, deadline).await?;
             response.redriven.extend(outcome.copies.keys().map(|id| id.0));
             let duplicates = outcome.moved.iter().filter(|id| !outcome.copies.contains_key(*id));
@@ -211,6 +216,7 @@ impl RedriveHandler {
             subscription: FailedSubscription { topic, key, instance: stored.instance },
             source,
             skipped,
+            restore: None,
         })
     }
 
@@ -218,14 +224,15 @@ impl RedriveHandler {
     async fn scan(
         &self,
         caller: &Caller,
-        Target { subscription, source, skipped }: &Target,
+        Target { subscription, source, skipped, .. }: &Target,
         read: v1::ReadRequest,
         deadline: Instant,
     ) -> Result<Scan, PopError> {
         let read = v1::ReadRequest { topic: source.as_str().to_owned(), ..read };
         let response = self.reader.read_as(&self.access, caller, read, deadline).await?;
         let topic = TopicId(response.topic_id);
-        let (mut dead_letters, mut producers) = (BTreeMap::new(), BTreeMap::new());
+        let (mut dead_letters, mut producers) =
+            (BTreeMap::new(), BTreeMap::<_, OrderFindTopicResponse>::new());
         for received in response.messages {
             let id = MessageId(received.message_id);
             let written_ms = received.push_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
@@ -250,7 +257,8 @@ impl RedriveHandler {
             dead_letter.redriven &= skipped.copy_of(key).is_none();
             dead_letters.insert(id, dead_letter);
         }
-        Ok(Scan { topic, dead_letters, next: response.next, watermark: response.watermark })
+        let restore = producers.values().find_map(|found| found.topic.as_ref()?.restore().copied());
+        Ok(Scan { topic, dead_letters, next: response.next, watermark: response.watermark, restore })
     }
 
     /// Runs [`Self::push`] in a task of its own, so that the IDs of the copies are recorded even if the call is cancelled.
@@ -297,7 +305,7 @@ impl RedriveHandler {
         let copy = |id: MessageId| {
             let skipped = skipped_copy(id);
             let key = skipped.map_or(first_key(id), repeated_redrive_key);
-            (key, subscription.redriven(&batch[&id], skipped))
+            (key, subscription.redriven(&batch[&id], skipped, target.restore))
         };
         let (topic, principal) = (subscription.key.topic, caller.principal_tag());
         let push =
