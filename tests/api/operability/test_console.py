@@ -191,6 +191,11 @@ def test_dead_letters_are_listed_and_redriven(console, nyc, topic):
     assert sorted(one + payloads(nyc.pop())) == [b"bad-1", b"bad-2"]
     console.wait_for("No dead letters are waiting", "/subscription/dead-letters", topic=topic, consumer="c")
 
+    attributes = {"trunkline-dead-letter-topic": topic, "trunkline-dead-letter-consumer": "c"}
+    nyc.using(topic=f"{topic}.dead").push({"payload": b"forged", "attributes": attributes})
+    page = console.wait_for("Unverified", "/subscription/dead-letters", topic=topic, consumer="c")
+    assert "Left out 1 unverified dead letter" in console.submit("/redrive", **page.hidden_fields()).text
+
 
 def test_sign_in_and_out(secured):
     console, token = Console(secured.admins["nyc"], Credential(secured.ca)), secured.admin().token

@@ -1,5 +1,6 @@
 //! ListDeadLetters and RedriveDeadLetters, with old and large dead letter topics, seeks and replaced subscriptions.
 
+use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_wire::internal::RecordBody;
 
@@ -149,6 +150,20 @@ async fn copies_that_a_seek_skips_can_be_redriven_again() {
         [1, 2, 3],
         "each has one delivery, whatever its number of copies"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_redrive_still_records_its_copy() {
+    let (cluster, _) = with_one_dead_letter().await;
+    // The first store hangs, so the copy goes to the next one after the caller has left.
+    cluster.set_append_behavior(&AppendBehavior::Hang);
+    tokio::time::timeout(Duration::from_millis(500), redrive(&cluster, &[1], false)).await.unwrap_err();
+    cluster.set_append_behavior(&AppendBehavior::Normal);
+    tokio::time::sleep(TIMEOUT).await;
+    assert_eq!(cluster.topics.bodies("t").len(), 2);
+
+    cluster.seek("nyc", LATEST, "").await.unwrap();
+    assert_eq!(redrive(&cluster, &[1], false).await.redriven, [1]);
 }
 
 #[tokio::test(start_paused = true)]
