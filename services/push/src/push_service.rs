@@ -35,8 +35,9 @@ impl PushService for PushHandlers {
         Declaration::new(Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH, Audit::Denials);
     const PUSH_STREAM: Declaration<PushStreamRequest> =
         Declaration::new(Limits::new(CallClass::PushStream, Backpressure::None), Needs::PUSH, Audit::Denials);
+    // Clients also use this method as their ping. It must work without the push permission, and during a debt.
     const GET_RECEIPT: Declaration<GetReceiptRequest> =
-        Declaration::new(Limits::SHORT, Needs::PUSH, Audit::Denials);
+        Declaration::without_cost(Limits::SHORT, Needs::Handler, Audit::Denials);
 
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.admission.enter()?;

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use prost_types::FieldMask;
 use tokio::time::{Instant, sleep};
-use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason, reason_of, retry_after};
 use trunkline_api::v1::{
-    AckLevel, DeleteTopicRequest, ListTopicsRequest, TopicOptions, UpdateTopicRequest, topic_service,
+    AckLevel, DeleteTopicRequest, GetReceiptRequest, ListTopicsRequest, TopicOptions, UpdateTopicRequest,
+    push_service, topic_service,
 };
+use trunkline_api::{Code, Status};
 use trunkline_testkit::fixture::policy;
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
 
@@ -66,6 +67,8 @@ async fn changes_and_lookups_each_have_the_byte_rate() {
     list().await.expect("changes do not block lookups");
     quota_delay(&list().await.expect_err("the response had the label"));
     alice.push("a", &[1]).await.expect("neither blocks messages");
+    let ping = alice.call(push_service::GET_RECEIPT, GetReceiptRequest::default()).await;
+    assert_eq!(ping.expect_err("no receipt").code(), Code::InvalidArgument);
     assert_eq!(cluster.quota_rejections(), 2);
 
     sleep(delay).await;
