@@ -192,9 +192,9 @@ type SharedLookup = watch::Receiver<Option<Result<TopicInfo, LookupError>>>;
 #[derive(Debug)]
 struct State {
     cache: LruCache<TopicName, CachedTopic>,
-    /// The lookups in flight, by name and by whether they may create the topic. Callers share a lookup only if they
-    /// agree in both, so that one caller's permission never decides another's result.
-    lookups: BTreeMap<(TopicName, bool), SharedLookup>,
+    /// The lookups in flight, by name and by the principal for which they may create the topic. Callers share a lookup
+    /// only if they agree in both, so that one caller's permission or quota never decides another's result.
+    lookups: BTreeMap<(TopicName, Option<u64>), SharedLookup>,
     /// Topics that a store has reported as deleted. A voter or replica that still returns one of them is ignored.
     tombstones: LruCache<TopicId, ()>,
 }
@@ -485,7 +485,7 @@ impl TopicResolver {
         owner: u64,
     ) -> Result<SharedLookup, LookupError> {
         let creator = caller.filter(|caller| self.may_create(name, caller)).cloned();
-        let key = (name.clone(), creator.is_some());
+        let key = (name.clone(), creator.is_some().then_some(owner));
         let mut state = self.state();
         if let Some(lookup) = state.lookups.get(&key) {
             return Ok(lookup.clone());

@@ -7,13 +7,13 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, poll_immediate};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_api::Status;
-use trunkline_api::status::invalid;
+use trunkline_api::status::{invalid, throttle_delay};
 use trunkline_api::v1::{AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest};
 use trunkline_cluster::datacenter::wait_for_service;
-use trunkline_cluster::topics::TopicInfo;
+use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Receiver;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{
@@ -205,6 +205,13 @@ impl<'a> Reader<'a> {
             .map_err(PushError::from)
         {
             Ok(topic) => topic,
+            // The topic must be created, and that has a rate of its own.
+            Err(PushError::Topic(LookupError::OverQuota(error)))
+                if let Some(delay) = throttle_delay(&error) =>
+            {
+                let is_in_time = self.pause(sleep(delay.min(THROTTLE_NOTICE_INTERVAL))).await?;
+                return if is_in_time { Ok(false) } else { Err(LookupError::OverQuota(error).into()) };
+            }
             Err(error) if error.is_policy_error() => return Err(error),
             Err(error) => {
                 self.reject_next(count, &error).await;
@@ -240,10 +247,19 @@ impl<'a> Reader<'a> {
 
     /// Pauses the stream until the caller's rate quota allows more messages. All earlier ones must have been submitted.
     async fn wait_for_rate(&mut self) -> Result<(), PushError> {
-        let (ctx, caller, accepted) = (self.ctx, self.access.caller(), self.next);
-        let mut turn = pin!(ctx.stream_quotas.wait(caller));
+        let (ctx, caller) = (self.ctx, self.access.caller());
+        if !self.pause(ctx.stream_quotas.wait(caller)).await? {
+            ctx.stream_quotas.check(caller)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for `turn`, and reports the pause to the client. Returns `false` if the pause deadline comes first.
+    async fn pause(&mut self, turn: impl Future<Output = ()>) -> Result<bool, PushError> {
+        let (ctx, accepted) = (self.ctx, self.next);
+        let mut turn = pin!(turn);
         if poll_immediate(&mut turn).await.is_some() {
-            return Ok(());
+            return Ok(true);
         }
         ctx.metrics.record_quota_pause();
         loop {
@@ -252,8 +268,8 @@ impl<'a> Reader<'a> {
                 () = self.broken.cancelled() => return Err(PushError::OrderNotKept { accepted }),
                 () = ctx.admission.draining() => return Err(PushError::StreamDrained { accepted }),
                 () = wait_for_service(&ctx.node, false) => return Err(PushError::StreamDrained { accepted }),
-                () = &mut turn => return Ok(()),
-                () = sleep_until(self.pause_deadline) => return Ok(ctx.stream_quotas.check(caller)?),
+                () = &mut turn => return Ok(true),
+                () = sleep_until(self.pause_deadline) => return Ok(false),
                 () = sleep_until(self.notice_at) => {
                     self.notice_at = Instant::now() + THROTTLE_NOTICE_INTERVAL;
                     self.submitter.report_throttling();

@@ -14,7 +14,7 @@ use trunkline_api::{Code, Status};
 use trunkline_testkit::fixture::policy;
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
 
-use super::streaming::{end, request};
+use super::streaming::{error, request, results};
 use super::{Cluster, Session};
 
 /// Starts a cluster with the topic `a`, in which these rates apply to Alice and to Bob. 0 means no limit.
@@ -24,6 +24,7 @@ async fn cluster(bytes: u64, messages: u64) -> Cluster {
         ("alice", Permission::Manage, ""),
         ("alice", Permission::Push, ""),
         ("bob", Permission::Manage, ""),
+        ("bob", Permission::Push, ""),
     ]);
     let default_quota = PrincipalQuota {
         bytes_per_second: NonZeroU64::new(bytes),
@@ -87,13 +88,27 @@ async fn small_changes_wait_for_the_message_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_without_messages_cannot_create_topics_at_any_rate() {
+async fn stream_creates_topics_at_the_message_rate() {
     let cluster = cluster(0, 1).await;
-    let mut stream = cluster.login("alice").open().await;
-    for number in 0..20 {
-        // The stream may have ended.
-        let _ = stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await;
+    let (mut stream, started) = (cluster.login("alice").open().await, Instant::now());
+    for number in 0..10 {
+        stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await.expect("sent");
     }
-    quota_delay(&end(&mut stream).await.1.expect_err("over the quota"));
-    assert!(cluster.topics.created() < 10, "{}", cluster.topics.created());
+    stream.0.send(&request("a", AckLevel::Local, &[1])).await.expect("sent");
+    assert!(error(&results(&mut stream, 1).await[0]).is_none());
+    assert!(cluster.topics.created() >= 10, "{}", cluster.topics.created());
+    assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_creation_does_not_fail_another_principal() {
+    let cluster = cluster(0, 1).await;
+    let (alice, bob) = (cluster.login("alice"), cluster.login("bob"));
+    let mut stream = alice.open().await;
+    for number in 0..10 {
+        stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await.expect("sent");
+    }
+    sleep(Duration::from_millis(500)).await;
+    let (_, pushed) = futures::join!(alice.push("shared", &[1]), bob.push("shared", &[1]));
+    pushed.expect("Bob has his own rate");
 }
