@@ -21,7 +21,7 @@ const QUOTA_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The [`Guard`] of a push or pop server.
 ///
 /// Lookups, changes and messages each have the principal's whole rate. With a common one, a busy consumer would block
-/// the management of its subscription, and a gateway's lookup could use up the rate that its next call needs.
+/// the management of its subscription.
 #[derive(Debug)]
 pub struct ClientGuard {
     map: watch::Receiver<Arc<ClusterMap>>,

@@ -21,8 +21,8 @@ pub struct Caller {
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
     pub forwarded_for: Option<IpAddr>,
-    /// Set by a gateway on the calls that complete a request which the principal's quotas have already admitted. They
-    /// count toward its rates, but its quotas neither delay nor reject them.
+    /// Set by a gateway on the calls that only prepare or complete a client's request. Quotas neither delay nor reject
+    /// them. Their messages count toward the principal's rates, but their lookups do not.
     pub is_admitted: bool,
     /// The audit record of the call. `None` unless every call of its method gets one.
     pub record: Option<Arc<dyn AuditRecord>>,

@@ -402,7 +402,7 @@ fn counted<Q: Message + 'static, A: Message + 'static>(
     method: TypedUnary<Q, A>,
 ) -> TypedUnary<Q, A> {
     Arc::new(move |context: CallContext, request: Q| -> BoxFuture<'static, Result<A, Status>> {
-        if context.caller.principal().is_none() {
+        if context.caller.principal().is_none() || (cost == Cost::Lookup && context.caller.is_admitted) {
             return method(context, request);
         }
         let (guard, method) = (guard.clone(), method.clone());

@@ -102,7 +102,7 @@ pub(crate) fn halfway(context: &CallContext) -> Instant {
     now + context.deadline.saturating_duration_since(now) / 2
 }
 
-/// Returns `context` for the calls that complete an admitted request. See [`Caller::is_admitted`].
+/// Returns `context` for the calls that only prepare or complete a client's request. See [`Caller::is_admitted`].
 pub(crate) fn admitted(context: &CallContext) -> CallContext {
     CallContext { caller: Caller { is_admitted: true, ..context.caller.clone() }, ..context.clone() }
 }

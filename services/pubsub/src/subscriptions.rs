@@ -58,7 +58,8 @@ impl Subscriptions {
     /// Returns the subscription with the resource name `name`, as of a few seconds ago.
     pub(crate) async fn bind(&self, context: &CallContext, name: &str) -> Result<Arc<Binding>, Status> {
         let lookup = async {
-            let found = self.find(&within(context, DEADLINE_DEFAULT), "subscription", name).await?;
+            let found =
+                self.find(&within(&admitted(context), DEADLINE_DEFAULT), "subscription", name).await?;
             let options = found.options.unwrap_or_default();
             Ok(Arc::new(Binding {
                 topic: found.topic,

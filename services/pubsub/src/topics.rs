@@ -12,7 +12,7 @@ use trunkline_types::limits::{
 use crate::cache::Cache;
 use crate::names::{self, Names};
 use crate::native::{
-    Native, is_permanent, mask_paths, not_updatable, page_size, reject_unsupported, seconds,
+    Native, admitted, is_permanent, mask_paths, not_updatable, page_size, reject_unsupported, seconds,
 };
 
 /// The label that selects the ack level of `Publish`.
@@ -61,7 +61,8 @@ impl Topics {
         let lookup = async {
             let request =
                 v1::ListTopicsRequest { prefix: topic.to_owned(), page_size: 1, ..Default::default() };
-            let first = self.native.call(context, topic_service::LIST_TOPICS, request).await?.topics.pop();
+            let first =
+                self.native.call(&admitted(context), topic_service::LIST_TOPICS, request).await?.topics.pop();
             let found = first.filter(|first| first.name == topic).ok_or_else(|| status::not_found(topic))?;
             Ok(PublishSettings::new(&found.options.unwrap_or_default()))
         };
