@@ -22,6 +22,7 @@ mod outstanding;
 mod ready;
 mod redelivery;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
@@ -41,6 +42,10 @@ use ack_tracker::{AckTracker, ClientAttempts};
 use expired_ranges::ExpiredRanges;
 use redelivery::Redelivery;
 
+/// The number of times that nacks can change the delay after one delivery. Each change takes a commit, and no quota
+/// counts it.
+const DELAY_CHANGES_MAX: u8 = 8;
+
 /// Records which messages are acknowledged, outstanding or expired. It has no message bodies.
 #[derive(Debug)]
 pub(super) struct Ledger {
@@ -54,6 +59,8 @@ pub(super) struct Ledger {
     earliest: MessageId,
     /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
     finished_below: MessageId,
+    /// [`DeliveryHistory::delay_changes`] for the deliveries that earlier dispatchers have left unacknowledged.
+    inherited_delay_changes: BTreeMap<MessageId, u8>,
 }
 
 impl Ledger {
@@ -69,6 +76,7 @@ impl Ledger {
             expired_ranges: ExpiredRanges::default(),
             earliest: MessageId(0),
             finished_below: start_id,
+            inherited_delay_changes: BTreeMap::new(),
         }
     }
 
@@ -245,7 +253,7 @@ impl Ledger {
 
     /// Applies the delay of a nack whose valid token no longer holds its message, for example because the ack deadline
     /// has passed or the dispatcher has changed. Repeating the nack has no effect. If the message has been delivered
-    /// again, the error is its ID.
+    /// again, or its delay has changed too often, the error is its ID.
     pub(super) fn delay_unheld(
         &mut self,
         token: &DeliveryToken,
@@ -268,6 +276,15 @@ impl Ledger {
         if is_repeated || self.is_out_of_attempts(id) {
             return Ok(());
         }
+        let changes = if is_own {
+            &mut history.delay_changes
+        } else {
+            self.inherited_delay_changes.entry(id).or_default()
+        };
+        if *changes == DELAY_CHANGES_MAX {
+            return Err(id);
+        }
+        *changes += 1;
         let counts = AttemptCounts { delay: Some(delay), ..history.counts() };
         self.acks.record_counts([(id, counts)], now_ms);
         if !is_own {

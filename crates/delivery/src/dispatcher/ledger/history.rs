@@ -36,6 +36,8 @@ pub(crate) struct DeliveryHistory {
     pub(super) nacks: u32,
     /// The delay that a nack of the last delivery has asked for. Used to recognize a repeated nack.
     pub(super) nack_delay_ms: Option<u64>,
+    /// The number of nacks that have changed the delay after the last delivery had ended.
+    pub(super) delay_changes: u8,
     /// Whether a push to the dead-letter topic has started. From then on no token of the message is valid.
     pub(super) is_dead_lettered: bool,
 }
@@ -72,6 +74,7 @@ impl DeliveryHistory {
             is_suspect: false,
             nacks: 0,
             nack_delay_ms: None,
+            delay_changes: 0,
             is_dead_lettered: false,
         }
     }
@@ -134,7 +137,7 @@ impl DeliveryHistory {
     pub(super) fn record_delivery(&mut self, pop: &Pop, now_ms: u64) -> Attempt {
         let client = &pop.client;
         self.attempt += 1;
-        (self.delivered_at_ms, self.nack_delay_ms) = (now_ms, None);
+        (self.delivered_at_ms, self.nack_delay_ms, self.delay_changes) = (now_ms, None, 0);
         let has_identity = matches!(client, Client::Named(..) | Client::Stream(_));
         if !has_identity || pop.options.latest_token_only || self.last.as_ref() != Some(client) {
             self.since = self.attempt;

@@ -116,6 +116,18 @@ fn nack_after_a_release_sets_its_delay_once() {
 }
 
 #[test]
+fn one_delivery_cannot_cause_commits_forever() {
+    let mut old = harness(1, 1, BTreeMap::new());
+    let token = old.pop(named("a"), &[], 1)[0].token;
+    old.nack(&[(token, Some(1_000))]).unwrap();
+    for mut harness in [old, harness(2, 1, BTreeMap::new())] {
+        let accepted = (2..50).filter(|seconds| harness.nack(&[(token, Some(seconds * 1_000))]).is_ok());
+        assert_eq!(Vec::from_iter(accepted), Vec::from_iter(2..10_u64));
+        harness.next_after(9_000);
+    }
+}
+
+#[test]
 fn wrong_commit_time_cannot_lengthen_a_delay() {
     const NOW_MS: u64 = 1_800_000_000_000;
     let delay = RetryDelay::starting(500, 10_000).unwrap();
