@@ -407,6 +407,12 @@ impl ProducerId {
         self.0.starts_with(&Self::GENERATED_PREFIX) || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX)
     }
 
+    /// Returns `true` if a pop server derived this ID from a dead letter, to deduplicate its redrive. Such an ID has no
+    /// [owner](Self::owner), because it must be the same for every principal.
+    pub fn is_redrive(&self) -> bool {
+        self.0.starts_with(b"rdv") || self.0.starts_with(b"rdr")
+    }
+
     /// Returns the form in which the cluster keeps this ID if a principal uses it: a prefix, the owner, and `hash`.
     pub(crate) fn scoped(self, owner: ProducerOwner, hash: [u8; 8]) -> Self {
         let prefix = if self.is_generated() { Self::SCOPED_GENERATED_PREFIX } else { Self::SCOPED_PREFIX };

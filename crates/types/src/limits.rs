@@ -378,6 +378,9 @@ pub const PRODUCERS_PER_PRINCIPAL_DEFAULT: u64 = 50_000;
 pub const PRODUCERS_PER_PRINCIPAL_MAX: u64 = 250_000;
 /// The number of producers that a store accepts from each principal, even if others have filled its table.
 pub const PRODUCERS_PER_PRINCIPAL_RESERVED: u64 = 100;
+/// The number of producers at which a store accepts no more for redrives, except for the first few of each topic. These
+/// producers belong to no principal, and could otherwise fill the store's table.
+pub const REDRIVE_PRODUCERS_MAX: u64 = 200_000;
 /// This many ranges of sequence numbers need about as much memory as a producer, and count as one toward the limits
 /// per store and per principal.
 pub const RANGES_PER_PRODUCER: usize = 16;
@@ -597,7 +600,7 @@ const _: () = assert!(READ_RESPONSE_BYTES_MAX * DISK_READS_MAX as u64 * 2 <= REA
 // A slow reader must reach this limit before the HTTP/2 window, so that its responses do not block those of
 // other streams.
 const _: () = assert!(READS_IN_FLIGHT_BYTES_MAX < STREAM_WINDOW_BYTES as u64);
-const _: () = assert!(PRODUCERS_PER_PRINCIPAL_MAX < PRODUCERS_PER_STORE_MAX / 2);
+const _: () = assert!(PRODUCERS_PER_PRINCIPAL_MAX + REDRIVE_PRODUCERS_MAX < PRODUCERS_PER_STORE_MAX / 2);
 const _: () = assert!(READ_AHEAD_BYTES_MAX < CACHED_BYTES_MAX);
 const _: () = assert!(UNCOMMITTED_DELIVERIES_MIN < UNCOMMITTED_DELIVERIES_MAX);
 const _: () = assert!(HEARTBEAT_INTERVAL.as_millis() * 3 < DEFAULT_FAILURE_TIMEOUT.as_millis());

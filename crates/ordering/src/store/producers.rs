@@ -11,9 +11,12 @@ use thiserror::Error;
 use trunkline_types::access::{AccessPolicy, PrincipalName};
 use trunkline_types::limits::{
     PRODUCER_RANGES_MAX, PRODUCERS_PER_PRINCIPAL_RESERVED, PRODUCERS_PER_STORE_MAX, PRODUCERS_PER_TOPIC_MAX,
-    RANGES_PER_PRODUCER,
+    RANGES_PER_PRODUCER, REDRIVE_PRODUCERS_MAX,
 };
 use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
+
+/// The number of a topic's producers without an owner that are exempt from [`REDRIVE_PRODUCERS_MAX`].
+const REDRIVE_PRODUCERS_RESERVED: u64 = 4;
 
 /// The producer sequence numbers of one producer in one topic.
 #[derive(Clone, Debug, Default)]
@@ -46,6 +49,8 @@ impl ProducerSequences {
 struct Counts {
     /// The [weight](ProducerSequences::weight) of all producers.
     total: u64,
+    /// The weight of the producers of redrives.
+    redrives: u64,
     /// The weight of each owner's producers.
     by_owner: BTreeMap<Option<ProducerOwner>, u64>,
     /// The number of each owner's producers in each topic.
@@ -63,6 +68,9 @@ impl Counts {
         }
         if before != after {
             self.total = self.total + after - before;
+            if producer.is_redrive() {
+                self.redrives = self.redrives + after - before;
+            }
             adjust(&mut self.by_owner, producer.owner(), before, after);
             adjust(&mut self.by_topic, (topic, producer.owner()), before.min(1), after.min(1));
         }
@@ -107,6 +115,11 @@ pub enum ProducerLimitError {
     /// The store has reached this limit of producers.
     #[error("the store has reached its limit of {0} producers")]
     Store(u64),
+    /// The store has reached its limit of producers for redrives.
+    #[error(
+        "the store has reached its limit of {REDRIVE_PRODUCERS_MAX} producers for redrives; retry after older ones have expired"
+    )]
+    Redrives,
 }
 
 impl ProducerTracker {
@@ -161,6 +174,7 @@ impl ProducerTracker {
         let owner = key.producer.owner();
         // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly configured producers.
         let divisor: u64 = if key.producer.is_generated() { 2 } else { 1 };
+        let mut is_reserved = false;
         if let Some(state) = self.get(topic, &key.producer) {
             let ranges = state.range_count();
             let has_room = ranges < PRODUCER_RANGES_MAX && !(ranges + 1).is_multiple_of(RANGES_PER_PRODUCER);
@@ -172,9 +186,14 @@ impl ProducerTracker {
             }
         } else {
             let limit = PRODUCERS_PER_TOPIC_MAX as u64 / divisor;
-            if self.counts.by_topic.get(&(topic.base(), owner)).is_some_and(|count| *count >= limit) {
+            let in_topic = self.counts.by_topic.get(&(topic.base(), owner)).copied().unwrap_or(0);
+            if in_topic >= limit {
                 return Err(ProducerLimitError::Topic(limit));
             }
+            is_reserved = in_topic < REDRIVE_PRODUCERS_RESERVED;
+        }
+        if key.producer.is_redrive() && self.counts.redrives >= REDRIVE_PRODUCERS_MAX && !is_reserved {
+            return Err(ProducerLimitError::Redrives);
         }
         let owned = self.counts.by_owner.get(&owner).copied().unwrap_or(0);
         let quota = owner.and_then(|owner| self.quotas.get(&owner)).map(|(_, limit)| limit / divisor);
@@ -363,6 +382,22 @@ mod tests {
         for key in [key_of(&alice, u64::MAX, 1), key(2, 1)] {
             assert_eq!(producers.check(TOPIC, &key), Err(ProducerLimitError::Store(PRODUCERS_PER_STORE_MAX)));
         }
+    }
+
+    #[test]
+    fn redrives_cannot_fill_the_store() {
+        let redrive = |nth: u8| {
+            let mut id = *b"rdv-------------";
+            id[15] = nth;
+            ProducerSeq { producer: ProducerId(id), sequence: 1 }
+        };
+        let mut producers = ProducerTracker::default();
+        producers.counts.update(OTHER, &redrive(0).producer, 0, REDRIVE_PRODUCERS_MAX);
+        for nth in 0..4 {
+            assert_eq!(push(&mut producers, TOPIC, redrive(nth)), Ok(()), "each topic has a reserve");
+        }
+        assert_eq!(producers.check(TOPIC, &redrive(4)), Err(ProducerLimitError::Redrives));
+        assert_eq!(producers.check(TOPIC, &key(1, 1)), Ok(()));
     }
 
     #[test]

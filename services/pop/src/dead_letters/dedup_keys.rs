@@ -100,6 +100,7 @@ mod tests {
         // A change of these values would let every dead letter be redriven again after an upgrade.
         let producer = ProducerId(*b"rdv\0\0\0\0\x01\0\0\0\0\0\0\0\x07");
         assert_eq!(key(7, 2_048), ProducerSeq { producer, sequence: 1 });
+        assert!(producer.is_redrive() && repeated_redrive_key(MessageId(1)).producer.is_redrive());
         assert_eq!(key(7, 4_095), ProducerSeq { producer, sequence: 2_048 });
         for other in [key(7, 2_047), key(7, 4_096), key(8, 2_048), key(7, (1 << 48) + 2_048)] {
             assert_ne!(other.producer, producer);
