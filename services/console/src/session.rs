@@ -72,8 +72,18 @@ impl Session {
         self.principal.as_deref()
     }
 
-    /// Returns a client of the public API that has the user's token.
+    /// Returns a client of the public API that has the user's token. A long wait for a quota is an error, so that the page
+    /// can show the reason.
     pub(crate) fn client(&self) -> Result<Client, Status> {
+        self.new_client(false)
+    }
+
+    /// Like [`Self::client`], for a change that takes many calls and would stop halfway if a quota rejected one.
+    pub(crate) fn waiting_client(&self) -> Result<Client, Status> {
+        self.new_client(true)
+    }
+
+    fn new_client(&self, wait_for_quota: bool) -> Result<Client, Status> {
         let Some(endpoints) = &self.shared.endpoints else {
             return Err(Status::unavailable(
                 "this process does not know the client addresses of the cluster; set `console.endpoints`, or open the \
@@ -83,7 +93,7 @@ impl Session {
         let options = trunkline_client::Options {
             deadline: CALL_TIMEOUT,
             prefer_configured_order: true,
-            wait_for_quota: false,
+            wait_for_quota,
             ..trunkline_client::Options::default()
         };
         let network = self.backend.network(self.token.as_deref())?;

@@ -247,7 +247,7 @@ pub(super) async fn redrive(
     let url = urls::dead_letters(&topic, &consumer);
     let ids = id.into_iter().collect();
     let request = RedriveDeadLettersRequest { topic, consumer, dead_letter_topic, ids, force: false };
-    let client = session.client()?;
+    let client = session.waiting_client()?;
     let response = match id {
         Some(_) => client.redrive_dead_letters(&request).await?,
         None => client.redrive_all_dead_letters(&request).await?,
