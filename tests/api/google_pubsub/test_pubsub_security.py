@@ -167,6 +167,21 @@ def test_quotas_apply(secured, topic):
         limited.publish(name, b"m")
 
 
+def test_messages_and_acks_pass_while_lookups_are_throttled(secured, topic):
+    secured.change_policy(f"acl grant {topic} push,consume --prefix {topic}", f"quota set --principal {topic} --bytes-per-second 2kB")
+    admin, limited = connect(secured, secured.admin()), connect(secured, secured.principal(topic))
+    name = admin.topic(topic)
+    subscription = admin.subscription(name)
+    request = {"project": f"projects/{admin.project}", "page_token": "!" * 500_000}
+    for listing in (limited.publisher.list_topics, limited.subscriber.list_subscriptions):
+        # An invalid request counts too.
+        for error in (exceptions.InvalidArgument, exceptions.ResourceExhausted):
+            with pytest.raises(error):
+                listing(request, retry=None)
+    limited.publish(name, b"m")
+    limited.ack(subscription, limited.pull(subscription))
+
+
 def test_topic_retention_stays_within_a_prefix_quota(secured, topic):
     secured.change_policy(f"quota set --prefix {topic} --retention-age 7d --retention-bytes 10MiB")
     admin, day = connect(secured, secured.admin()), 86_400

@@ -279,6 +279,11 @@ def test_receipt_needs_push_on_its_topic(tenant, neighbor):
         user.GetReceipt(receipt=foreign.receipt)
 
 
+def test_ping_of_the_rust_client_needs_no_push_permission(tenant):
+    with fails("INVALID_ARGUMENT"):
+        tenant.user("consume").GetReceipt(receipt="")
+
+
 def test_topic_id_does_not_select_another_topic(tenant, neighbor):
     user = tenant.user("push,consume,manage")
     user.push(b"own")

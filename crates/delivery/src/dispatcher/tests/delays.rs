@@ -121,7 +121,7 @@ fn one_delivery_cannot_cause_commits_forever() {
     let token = old.pop(named("a"), &[], 1)[0].token;
     old.nack(&[(token, Some(1_000))]).unwrap();
     for mut harness in [old, harness(2, 1, BTreeMap::new())] {
-        let accepted = (2..50).filter(|seconds| harness.nack(&[(token, Some(seconds * 1_000))]).is_ok());
+        let accepted = (2..50_u64).filter(|&seconds| harness.nack(&[(token, Some(seconds * 1_000))]).is_ok());
         assert_eq!(Vec::from_iter(accepted), Vec::from_iter(2..10_u64));
         harness.next_after(9_000);
     }
