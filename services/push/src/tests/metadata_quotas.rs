@@ -5,15 +5,16 @@ use std::time::Duration;
 
 use prost_types::FieldMask;
 use tokio::time::{Instant, sleep};
-use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, reason, reason_of, retry_after};
 use trunkline_api::v1::{
-    AckLevel, DeleteTopicRequest, ListTopicsRequest, TopicOptions, UpdateTopicRequest, topic_service,
+    AckLevel, DeleteTopicRequest, GetReceiptRequest, ListTopicsRequest, TopicOptions, UpdateTopicRequest,
+    push_service, topic_service,
 };
+use trunkline_api::{Code, Status};
 use trunkline_testkit::fixture::policy;
 use trunkline_types::access::{AccessPolicy, Permission, PrincipalQuota};
 
-use super::streaming::{end, request};
+use super::streaming::{error, request, results};
 use super::{Cluster, Session};
 
 /// Starts a cluster with the topic `a`, in which these rates apply to Alice and to Bob. 0 means no limit.
@@ -23,6 +24,7 @@ async fn cluster(bytes: u64, messages: u64) -> Cluster {
         ("alice", Permission::Manage, ""),
         ("alice", Permission::Push, ""),
         ("bob", Permission::Manage, ""),
+        ("bob", Permission::Push, ""),
     ]);
     let default_quota = PrincipalQuota {
         bytes_per_second: NonZeroU64::new(bytes),
@@ -66,6 +68,8 @@ async fn changes_and_lookups_each_have_the_byte_rate() {
     list().await.expect("changes do not block lookups");
     quota_delay(&list().await.expect_err("the response had the label"));
     alice.push("a", &[1]).await.expect("neither blocks messages");
+    let ping = alice.call(push_service::GET_RECEIPT, GetReceiptRequest::default()).await;
+    assert_eq!(ping.expect_err("no receipt").code(), Code::InvalidArgument);
     assert_eq!(cluster.quota_rejections(), 2);
 
     sleep(delay).await;
@@ -84,13 +88,27 @@ async fn small_changes_wait_for_the_message_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_without_messages_cannot_create_topics_at_any_rate() {
+async fn stream_creates_topics_at_the_message_rate() {
     let cluster = cluster(0, 1).await;
-    let mut stream = cluster.login("alice").open().await;
-    for number in 0..20 {
-        // The stream may have ended.
-        let _ = stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await;
+    let (mut stream, started) = (cluster.login("alice").open().await, Instant::now());
+    for number in 0..10 {
+        stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await.expect("sent");
     }
-    quota_delay(&end(&mut stream).await.1.expect_err("over the quota"));
-    assert!(cluster.topics.created() < 10, "{}", cluster.topics.created());
+    stream.0.send(&request("a", AckLevel::Local, &[1])).await.expect("sent");
+    assert!(error(&results(&mut stream, 1).await[0]).is_none());
+    assert!(cluster.topics.created() >= 10, "{}", cluster.topics.created());
+    assert!(started.elapsed() >= Duration::from_secs(8), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn throttled_creation_does_not_fail_another_principal() {
+    let cluster = cluster(0, 1).await;
+    let (alice, bob) = (cluster.login("alice"), cluster.login("bob"));
+    let mut stream = alice.open().await;
+    for number in 0..10 {
+        stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await.expect("sent");
+    }
+    sleep(Duration::from_millis(500)).await;
+    let (_, pushed) = futures::join!(alice.push("shared", &[1]), bob.push("shared", &[1]));
+    pushed.expect("Bob has his own rate");
 }
