@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use trunkline_api::cause::Cause;
 use trunkline_client::api::{ExpiredRange, ReceivedMessage};
 use trunkline_rpc::Backoff;
 use trunkline_slo::{Event, PayloadKind, TopicEvent};
@@ -40,6 +41,13 @@ pub(crate) async fn read(
                 if last.is_some() {
                     readable.send_replace(last);
                 }
+            }
+            // The datacenter is reachable and has no new messages, so those that it lacks are late.
+            Err(error) if Cause::of(&error) == Cause::CutOff => {
+                let (messages, expired) = (Vec::new(), Vec::new());
+                let event = TopicEvent::Read { reader, started_at: since, messages, expired, next };
+                ctx.recorder.record(Event::Topic(topic, event));
+                backoff.wait(&ctx.process).await;
             }
             Err(error) => {
                 tracing::debug!(%error, topic = name, "a read of the probe failed");

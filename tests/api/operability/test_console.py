@@ -241,7 +241,7 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
 
     def seeks():
         lines = (secured.directory / "data/audit.log").read_text().splitlines()
-        return [line for line in lines if "PopService/Seek" in line and own.topic in line]
+        return [line for line in lines if "PopService/Seek" in line and topic in line]
 
     wait_until(lambda: len(seeks()) == 2)
     assert f'"principal":"{topic}"' in seeks()[0] and '"principal":"admin"' in seeks()[1]

@@ -152,7 +152,9 @@ def test_restarted_push_node_gets_the_policy_without_a_quorum(processes, new_ten
 
 def test_policy_survives_a_full_restart(secured_dev, new_tenant):
     def listed():
-        return [secured_dev.cli(command, "list").stdout for command in ("acl", "quota")]
+        grants, quotas = (secured_dev.cli(command, "list").stdout for command in ("acl", "quota"))
+        # The last column is the bytes in use, which are not part of the policy.
+        return [grants, [line.rsplit("  ", 1)[0].rstrip() for line in quotas.splitlines()]]
 
     tenant = new_tenant(secured_dev)
     kept, revoked = tenant.principal("push,manage"), tenant.principal("push")
@@ -162,7 +164,7 @@ def test_policy_survives_a_full_restart(secured_dev, new_tenant):
     secured_dev.kill("dev")
     secured_dev.launch("none", "--secure")
 
-    assert listed() == before and kept in before[0] and tenant.prefix in before[1]
+    assert listed() == before and kept in before[0] and tenant.prefix in str(before[1])
     for datacenter in secured_dev.endpoints:
         allowed, denied = (secured_dev.client(datacenter, tenant.topic, credential=one) for one in credentials)
         allowed.push(b"x")

@@ -15,6 +15,7 @@ import grpc
 
 from ._connection import Attempt, Connection
 from ._consumer import Consumer
+from ._errors import TrunklineError
 from ._message import Message, Subscription
 from ._producer import Producer, PushResult
 from ._proto import duration, message_class
