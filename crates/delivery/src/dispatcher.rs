@@ -12,7 +12,7 @@
 //! - The message has been pushed to the dead-letter topic.
 //! - The message has expired, and a client has acknowledged the expired range.
 //! - The subscription skips the message, because it was redriven to another one, is a copy of a message that the
-//!   subscription replays, does not match the filter, or is past its TTL. The module `skips` decides that.
+//!   subscription has finished, does not match the filter, or is past its TTL. The module `skips` decides that.
 //!
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
@@ -134,8 +134,11 @@ impl<M: Payload> Dispatcher<M> {
         self.activity.record_event(now_ms, &event, self.messages.ledger.outstanding());
         self.handle(now_ms, event, effects);
         self.advance(now_ms, effects);
-        let MessageState { ledger, skips, .. } = &mut self.messages;
-        ledger.end_step();
+        let MessageState { ledger, prefetcher, skips, .. } = &mut self.messages;
+        for copy in ledger.end_step() {
+            prefetcher.remove(copy);
+            skips.record_skipped_copy();
+        }
         effects.extend(skips.take_counts().map(Effect::Skipped));
         self.activity.record_oldest(now_ms, ledger.oldest_unfinished(), ledger.outstanding());
     }

@@ -8,12 +8,14 @@
 //! |---|---|
 //! | `ack_tracker` | Acknowledged IDs and their commits. |
 //! | `commit_window` | The limit on deliveries that no commit has confirmed. |
+//! | `copies` | Redriven copies that wait for the message that they replace. |
 //! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 
 mod ack_tracker;
 mod commit_window;
+mod copies;
 mod expired_ranges;
 mod held;
 mod history;
@@ -39,6 +41,7 @@ use super::policy::{AckMode, Policy};
 use crate::position::{AttemptCounts, RetryDelay};
 use crate::token::{DeliveryToken, ExpiredRangeToken, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts};
+use copies::WaitingCopies;
 use expired_ranges::ExpiredRanges;
 use redelivery::Redelivery;
 
@@ -55,6 +58,9 @@ pub(super) struct Ledger {
     outstanding: Outstanding,
     redelivery: Redelivery,
     expired_ranges: ExpiredRanges,
+    copies: WaitingCopies,
+    /// The waiting copies that the current step has acknowledged.
+    skipped_copies: Vec<MessageId>,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
     /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
@@ -74,6 +80,8 @@ impl Ledger {
             outstanding: Outstanding::new(policy.key_delivery, ownership.counts),
             redelivery: Redelivery::default(),
             expired_ranges: ExpiredRanges::default(),
+            copies: WaitingCopies::default(),
+            skipped_copies: Vec::new(),
             earliest: MessageId(0),
             finished_below: start_id,
             inherited_delay_changes: BTreeMap::new(),
@@ -173,7 +181,7 @@ impl Ledger {
     /// Returns whether no client holds anything, no message is delayed, and everything is committed.
     pub(super) fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
-            && !self.outstanding.has_delayed()
+            && self.outstanding.next_due().is_none()
             && !self.expired_ranges.are_outstanding()
             && self.acks.is_settled()
     }
@@ -201,9 +209,10 @@ impl Ledger {
         self.expired_ranges.expire(now_ms);
     }
 
-    /// Runs after every event.
-    pub(super) fn end_step(&mut self) {
+    /// Runs after every event. Returns the waiting copies that the event has acknowledged.
+    pub(super) fn end_step(&mut self) -> Vec<MessageId> {
         self.finished_below = self.lowest();
+        std::mem::take(&mut self.skipped_copies)
     }
 
     /// Records the delivery of a message to the client of `pop`.
@@ -231,10 +240,37 @@ impl Ledger {
         let had_it_last = dispatcher == self.signer.fencing_token && attempt >= since;
         let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
         self.acks.acknowledge_by(id, ClientAttempts { dispatcher, attempts }, now_ms);
+        self.skip_copies_of(id, now_ms);
+    }
+
+    /// Makes the redriven message `copy` wait for the unacknowledged message `previous`. If a client acknowledges that,
+    /// or it is dead-lettered, the copy is acknowledged with it. If it is skipped or has expired, the copy is delivered.
+    pub(super) fn add_waiting_copy(&mut self, copy: MessageId, previous: MessageId) {
+        self.copies.add(copy, previous);
+    }
+
+    pub(super) fn is_waiting_copy(&self, id: MessageId) -> bool {
+        self.copies.contains(id)
+    }
+
+    /// Acknowledges the copies that wait for the finished message `id`, and those that wait for these copies.
+    fn skip_copies_of(&mut self, id: MessageId, now_ms: u64) {
+        let mut copies = self.copies.take(&(id..id + 1));
+        while let Some(copy) = copies.pop() {
+            copies.extend(self.copies.take(&(copy..copy + 1)));
+            if !self.acks.is_acknowledged(copy) {
+                self.acknowledge_range(copy..copy + 1, now_ms);
+                self.skipped_copies.push(copy);
+            }
+        }
     }
 
     /// Acknowledges expired or skipped messages. It names no client, so a late ack of any of their deliveries succeeds.
+    /// The copies that wait for them become deliverable.
     pub(super) fn acknowledge_range(&mut self, range: Range<MessageId>, now_ms: u64) {
+        for copy in self.copies.take(&range) {
+            self.outstanding.resume(copy);
+        }
         self.outstanding.remove_range(range.clone());
         self.expired_ranges.acknowledged(&range);
         self.acks.acknowledge(range, now_ms);
@@ -339,6 +375,7 @@ impl Ledger {
         self.outstanding.resume_postponed();
         let no_client = ClientAttempts { dispatcher: self.signer.fencing_token, attempts: 0..=0 };
         self.acks.acknowledge_by(id, no_client, now_ms);
+        self.skip_copies_of(id, now_ms);
     }
 
     /// Acknowledges a message before its delivery, for ack mode IMMEDIATE.

@@ -109,7 +109,7 @@ impl<M: Payload> Prefetcher<M> {
             let expected = ledger.acks().first_missing(self.buffer.ahead());
             if id > expected {
                 break;
-            } else if id == expected && skips.check_new(id, &message, ledger) {
+            } else if id == expected && skips.check_new(id, &message, now_ms, ledger) {
                 self.buffer.skip_ahead(id + 1);
                 skipped.insert(id.0..id.0 + 1);
             } else if id == expected {

@@ -120,8 +120,11 @@ impl<'a, M: Payload> Response<'a, M> {
             }
             let key = ledger.policy().key_of(prefetcher.buffer().get(id).ok_or(Blocked::Evicted(id))?);
             let is_other_shard = self.pop.shard.is_some_and(|shard| !shard.contains(key));
+            let is_waiting_copy = ledger.is_waiting_copy(id);
             let outstanding = ledger.outstanding_mut();
-            if let Some(delay) = outstanding.inherited_delay(id, self.now_ms) {
+            if is_waiting_copy {
+                outstanding.suspend(id, key);
+            } else if let Some(delay) = outstanding.inherited_delay(id, self.now_ms) {
                 outstanding.delay(id, outstanding.initial_history(id, key), delay.ends_at_ms);
             } else if is_other_shard || !outstanding.is_free(key, &self.owner) {
                 outstanding.defer(id, key);
@@ -142,6 +145,7 @@ impl<'a, M: Payload> Response<'a, M> {
         let mut end = first;
         while end < limit
             && !state.ledger.acks().is_acknowledged(end)
+            && !state.ledger.is_waiting_copy(end)
             && state.ledger.outstanding().inherited(end).is_none()
             && let Ok(message) = self.check(end, state)
             && state.ledger.policy().key_of(message).is_none()

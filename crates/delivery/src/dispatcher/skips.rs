@@ -3,8 +3,9 @@
 //! A message is skipped if it was redriven to another subscription, does not match the filter, or is past its time to
 //! live (TTL).
 //!
-//! A subscription that starts before a message that was redriven to it reads both the original and the copy. It delivers
-//! the original and skips the copy, unless it cannot deliver the original.
+//! A subscription that starts before a message that was redriven to it reads both the original and the copy. The copy
+//! is skipped only when the original is finished, and waits unacknowledged until then. If the original is skipped or has
+//! expired, or its outcome is unknown, the copy is delivered.
 //!
 //! The dispatcher checks the TTL when a read returns a message, and whenever it would deliver it. A message that a
 //! client holds is left alone. Only the caller's estimate of the commit time decides, so nothing expires without one.
@@ -66,12 +67,18 @@ impl Skips {
     ///
     /// A skipped message never enters the buffer, from which all deliveries and reservations are made. It therefore
     /// cannot use credit or hold a key.
-    pub(super) fn check_new(&mut self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
+    pub(super) fn check_new(
+        &mut self,
+        id: MessageId,
+        message: &impl Payload,
+        now_ms: u64,
+        ledger: &mut Ledger,
+    ) -> bool {
         let count = match (message.redrive(), message.expire_time_ms()) {
-            (Some(copy), _)
-                if copy.consumer != self.rules.consumer
-                    || self.replays_previous(id, copy, message, ledger) =>
-            {
+            (Some(copy), _) if copy.consumer != self.rules.consumer => &mut self.counts.redriven,
+            (Some(copy), _) if self.check_copy(id, copy, message, ledger) => {
+                // A later copy in the same read must find this one acknowledged.
+                ledger.acknowledge_range(id..id + 1, now_ms);
                 &mut self.counts.redriven
             }
             (None, _) if message.is_filtered() => &mut self.counts.filtered,
@@ -89,25 +96,50 @@ impl Skips {
         true
     }
 
-    /// Returns whether the subscription has gone back to the message that the copy `id` replaces, and delivers that.
-    fn replays_previous(
+    /// Returns whether the current replay has finished the message that the copy `id` replaces. If that message is still
+    /// unacknowledged, makes the copy wait for it.
+    fn check_copy(
         &self,
         id: MessageId,
         copy: Redrive<'_>,
         message: &impl Payload,
-        ledger: &Ledger,
+        ledger: &mut Ledger,
     ) -> bool {
-        let SkipRules { filters, replayed, .. } = &self.rules;
+        let (SkipRules { filters, replayed, .. }, previous) = (&self.rules, copy.previous_id);
+        if !replayed.contains(&id) || !(replayed.start..id).contains(&previous) {
+            return false;
+        }
+        if ledger.acks().was_finished_here(previous) {
+            return true;
+        }
+        if previous < ledger.earliest() {
+            return false;
+        }
         // A copy has the attributes of its original. An earlier copy is exempt from the filter.
-        let is_selected = || {
-            copy.previous_id != copy.original_id
-                || filters.matches(copy.previous_id, |name| message.attribute(name))
+        let (is_selected, was_delivered) = if previous == copy.original_id {
+            (
+                filters.matches(previous, |name| message.attribute(name)),
+                filters.was_delivered(previous, |name| message.attribute(name)),
+            )
+        } else {
+            (true, filters.is_revisited(previous))
         };
-        replayed.contains(&id)
-            && replayed.contains(&copy.previous_id)
-            && copy.previous_id >= ledger.earliest()
-            && !copy.previous_expire_time_ms.is_some_and(|end_ms| self.has_passed(end_ms))
-            && is_selected()
+        let end_ms = copy.previous_expire_time_ms;
+        if ledger.is_immediate() {
+            // At-most-once delivery prefers a loss to a repeat, and has no acknowledgement to wait for.
+            return (is_selected || was_delivered) && !end_ms.is_some_and(|end_ms| self.has_passed(end_ms));
+        }
+        if !was_delivered && !ledger.acks().is_acknowledged(previous) {
+            ledger.add_waiting_copy(id, previous);
+            return false;
+        }
+        // An earlier dispatcher may have skipped a message with a TTL, whatever this one's estimate of the time is.
+        (is_selected || was_delivered) && end_ms.is_none()
+    }
+
+    /// Counts a copy that was acknowledged together with the message that it replaces.
+    pub(super) fn record_skipped_copy(&mut self) {
+        self.counts.redriven += 1;
     }
 
     /// Returns whether message `id` is dead-lettered when its TTL passes, instead of being skipped.

@@ -188,10 +188,14 @@ impl Filters {
 
     /// Returns whether message `id` matches its filter, and was not delivered under an earlier one.
     pub fn selects<'a>(&self, id: MessageId, attribute: impl Fn(&str) -> Option<&'a [u8]>) -> bool {
-        let was_delivered = |(filter, ids): &(Option<Filter>, IntervalSet)| {
+        self.matches(id, &attribute) && !self.was_delivered(id, attribute)
+    }
+
+    /// Returns whether message `id` was acknowledged under an earlier filter that it matches.
+    pub fn was_delivered<'a>(&self, id: MessageId, attribute: impl Fn(&str) -> Option<&'a [u8]>) -> bool {
+        self.revisited.iter().any(|(filter, ids)| {
             ids.contains(id.0) && filter.as_ref().is_none_or(|filter| filter.matches(&attribute))
-        };
-        self.matches(id, &attribute) && !self.revisited.iter().any(was_delivered)
+        })
     }
 
     /// Returns whether message `id` was acknowledged or skipped under an earlier filter.

@@ -202,6 +202,12 @@ impl Subscription {
     pub(super) fn change_filter(&mut self, new: &str, from: MessageId) -> bool {
         let current = &self.options.values.filter;
         let is_changed = self.history.filters.change(current, new, from, &mut self.filter_change);
+        if is_changed && from < self.start_id {
+            // After a restore, the replay begins below `start_id`. Those IDs cannot be revisited, so their new filter
+            // does not show whether they were delivered.
+            let replayed = &mut self.history.replayed;
+            replayed.start = self.start_id.min(replayed.end);
+        }
         self.revisit();
         is_changed
     }

@@ -5,7 +5,8 @@ use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
-use super::modes::{ack, nack};
+use super::filters::change;
+use super::modes::{ack, nack, release};
 use super::*;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -150,6 +151,36 @@ async fn copies_that_a_seek_skips_can_be_redriven_again() {
         [1, 2, 3],
         "each has one delivery, whatever its number of copies"
     );
+}
+
+/// Returns a cluster in which message 1 has been redriven as message 2. After a seek to message 1, a client has received
+/// and released it.
+async fn with_unfinished_replay() -> TestCluster {
+    let (cluster, _) = with_one_dead_letter().await;
+    assert_eq!(redrive(&cluster, &[1], false).await.redriven, [1]);
+    cluster.seek("nyc", EARLIEST, "").await.unwrap();
+    let deliveries = cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap();
+    assert_eq!(ids(&deliveries), [1]);
+    // The dispatcher commits whatever it has skipped during this Pop.
+    assert_eq!(cluster.pop("nyc", "b", Vec::new(), 9, 1_000).await.unwrap(), []);
+    release(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
+    cluster
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_is_delivered_if_a_new_filter_excludes_its_replayed_original() {
+    let cluster = with_unfinished_replay().await;
+    change(&cluster, "attributes:missing", Some(1)).await.unwrap();
+    cluster.pops["nyc"].node.process.crash();
+    assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 9, 5_000).await.unwrap()), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_a_replay_has_not_finished_can_be_redriven_again() {
+    let cluster = with_unfinished_replay().await;
+    cluster.seek("nyc", LATEST, "").await.unwrap();
+    assert_eq!(redrive(&cluster, &[1], false).await.redriven, [1]);
+    assert_eq!(drain(&cluster, "nyc").await, [1]);
 }
 
 #[tokio::test(start_paused = true)]

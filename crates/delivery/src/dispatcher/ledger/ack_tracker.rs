@@ -168,6 +168,11 @@ impl AckTracker {
         id < self.start_id || self.acknowledged.contains(id.0)
     }
 
+    /// Returns whether this dispatcher remembers that a client has acknowledged the message, or that it was dead-lettered.
+    pub(crate) fn was_finished_here(&self, id: MessageId) -> bool {
+        self.acked_here.contains(id.0)
+    }
+
     pub(super) fn acknowledge(&mut self, range: Range<MessageId>, now_ms: u64) {
         for new in self.acknowledged.missing(MessageId::raw_range(&range)) {
             self.start_timer(now_ms);

@@ -155,7 +155,7 @@ impl Outstanding {
         self.pending.keys().copied()
     }
 
-    /// Returns the pending IDs below `end`, except reservations whose commit is in flight.
+    /// Returns the pending IDs below `end`, except waiting copies and reservations whose commit is in flight.
     pub(crate) fn pending_below(&self, end: MessageId) -> Vec<MessageId> {
         let committed =
             self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != UNTIL_RESUMED);
@@ -228,6 +228,11 @@ impl Outstanding {
     /// Makes a new message pending instead of delivering it.
     pub(crate) fn defer(&mut self, id: MessageId, key: Option<Key>) {
         self.insert_pending(id, self.initial_history(id, key), 0, false);
+    }
+
+    /// Makes a new message pending until [`Outstanding::resume`]. The later messages of its key wait behind it.
+    pub(crate) fn suspend(&mut self, id: MessageId, key: Option<Key>) {
+        self.insert_pending(id, self.initial_history(id, key), UNTIL_RESUMED, true);
     }
 
     /// Makes a reserved message pending. Until its reservation `is_committed`, it waits for [`Outstanding::resume`].

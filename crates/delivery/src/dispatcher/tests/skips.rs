@@ -28,7 +28,7 @@ fn only_the_recipient_receives_a_message() {
 }
 
 #[test]
-fn replay_skips_a_copy_only_if_it_delivers_the_previous_message() {
+fn replay_delivers_the_earliest_message_that_it_can() {
     // Message 3 is a copy of message 1, and message 4 a copy of message 3.
     for (replayed, filter, expire_time_ms, expected) in [
         (1..5, "", None, &[1, 2][..]),
@@ -54,6 +54,45 @@ fn replay_skips_a_copy_only_if_it_delivers_the_previous_message() {
         let delivered: Vec<u64> =
             ids(&harness.pop(named("a"), &[], 9)).into_iter().map(|(id, _)| id).collect();
         assert_eq!(delivered, expected, "{replayed:?} {filter} {expire_time_ms:?}");
+    }
+}
+
+/// Returns a harness that replays the messages 1 to 5. Message 3 is a copy of message 1, whose TTL ends at `end_ms`, and
+/// message 4 is a copy of message 3.
+fn replay(acknowledged: &[std::ops::Range<u64>], end_ms: Option<u64>) -> Harness {
+    let mut ownership = ownership(1, acknowledged);
+    ownership.policy.ack_mode = AckMode::Explicit;
+    ownership.skip_rules.replayed = MessageId(1)..MessageId(6);
+    let mut harness = Harness::with(ownership, 5);
+    let copy = |id| Redrive { original_id: MessageId(1), previous_id: MessageId(id), ..redriven_to("c") };
+    harness.redrives = [(3, Redrive { previous_expire_time_ms: end_ms, ..copy(1) }), (4, copy(3))].into();
+    harness.expire_times.extend(end_ms.map(|end_ms| (1, end_ms)));
+    harness
+}
+
+#[test]
+fn copies_are_acknowledged_together_with_their_original() {
+    let mut harness = replay(&[], None);
+    let deliveries = harness.pop(named("a"), &[], 9);
+    assert_eq!((ids(&deliveries), skipped(&harness)), (vec![(1, 1), (2, 1), (5, 1)], 0));
+    harness.ack(&tokens(&deliveries[..1]));
+    assert_eq!((harness.commit(), skipped(&harness), harness.pending()), (vec![1..2, 3..5], 2, 0));
+}
+
+#[test]
+fn copy_is_delivered_if_the_ttl_of_its_original_ends_later() {
+    let mut harness = replay(&[], Some(500));
+    harness.dispatcher.set_commit_time(Some(499));
+    let first = harness.pop(named("a"), &[], 9);
+    harness.step(Event::Nack { ack: 0, tokens: vec![(first[0].token.into(), Some(0))], commit_by_ms: None });
+    harness.dispatcher.set_commit_time(Some(500));
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(3, 1)]);
+}
+
+#[test]
+fn successor_delivers_a_copy_whose_original_may_have_been_skipped() {
+    for (end_ms, expected) in [(None, vec![(5, 1)]), (Some(500), vec![(3, 1), (5, 1)])] {
+        assert_eq!(ids(&replay(&[1..3], end_ms).pop(named("a"), &[], 9)), expected, "{end_ms:?}");
     }
 }
 

@@ -104,3 +104,15 @@ fn only_a_filter_that_the_subscription_has_passed_makes_room() {
     change(&mut positions, "z", 99);
     assert_eq!(delivered(&positions, &["f0"]), [5, 6, 7, 8, 9, 10]);
 }
+
+#[test]
+fn change_below_a_restored_position_removes_those_ids_from_the_replay() {
+    let Entry::Create(restored) = create("c", LATEST, 5) else { unreachable!() };
+    let history = History::new(MessageId(1)..MessageId(9));
+    let mut positions = Positions::default();
+    positions.apply(9, Entry::Create(Create { history, ..restored }));
+    for (name, from, start) in [("a", 5, 1), ("b", 1, 5)] {
+        change(&mut positions, name, from);
+        assert_eq!(found(&positions).history.replayed, MessageId(start)..MessageId(9));
+    }
+}
