@@ -1,6 +1,7 @@
 //! A cache of the settings of topics or subscriptions, which saves a lookup for each call on messages.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ const TIME_TO_LIVE: Duration = Duration::from_secs(5);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// An entry takes less than 1 KiB.
 const ENTRIES_MAX: usize = 65_536;
+/// The number of changed names to remember. If a name is forgotten early, its entries last for their time to live.
+const CHANGES_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
 
 /// Values by name. Each principal has its own entries, because a lookup also checks its permissions. A full cache
 /// evicts from the principal that has the most.
@@ -29,8 +32,10 @@ struct State<V> {
     entries: BTreeMap<String, LruCache<String, Entry<V>>>,
     /// The number of entries.
     len: usize,
-    /// Entries of an earlier epoch have expired.
+    /// The number of changes so far.
     epoch: u64,
+    /// The epoch that the latest change of each name has started. Its entries of earlier epochs have expired.
+    changes: LruCache<String, u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -42,7 +47,8 @@ struct Entry<V> {
 
 impl<V: Clone> Cache<V> {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new(State { entries: BTreeMap::new(), len: 0, epoch: 0 }))
+        let changes = LruCache::sparse(CHANGES_MAX);
+        Self(Mutex::new(State { entries: BTreeMap::new(), len: 0, epoch: 0, changes }))
     }
 
     /// Returns the cached value, or the result of `lookup` if there is none or it has expired. An expired value stays in
@@ -54,13 +60,13 @@ impl<V: Clone> Cache<V> {
         lookup: impl Future<Output = Result<V, Status>>,
     ) -> Result<V, Status> {
         let principal = caller.authentication.to_string();
-        let (cached, epoch) = {
+        let (cached, epoch, changed_in) = {
             let mut state = self.state();
             let cached = state.entries.get_mut(&principal).and_then(|own| own.get(name).cloned());
-            (cached, state.epoch)
+            (cached, state.epoch, state.changes.peek(name).copied().unwrap_or(0))
         };
         let result = match cached {
-            Some(entry) if entry.epoch == epoch && entry.expires_at > Instant::now() => {
+            Some(entry) if entry.epoch >= changed_in && entry.expires_at > Instant::now() => {
                 return Ok(entry.value);
             }
             Some(expired) => match timeout(REFRESH_TIMEOUT, lookup).await {
@@ -87,9 +93,13 @@ impl<V: Clone> Cache<V> {
         }
     }
 
-    /// Makes all entries expire, including those whose lookups are in flight.
-    pub(crate) fn expire_all(&self) {
-        self.state().epoch += 1;
+    /// Makes the entries of all principals for `name` expire, including those whose lookups are in flight. Call it only
+    /// after a successful change, so that a caller without permission cannot force lookups on others.
+    pub(crate) fn on_changed(&self, name: &str) {
+        let mut state = self.state();
+        let epoch = state.epoch + 1;
+        state.epoch = epoch;
+        state.changes.put(name.to_owned(), epoch);
     }
 
     fn state(&self) -> MutexGuard<'_, State<V>> {
@@ -135,11 +145,11 @@ mod tests {
         assert_eq!(get(Ok(2)).await.unwrap(), 1);
         tokio::time::advance(TIME_TO_LIVE).await;
         assert_eq!(get(Ok(3)).await.unwrap(), 3);
-        cache.expire_all();
+        cache.on_changed("name");
         assert_eq!(get(Err(Status::unavailable(""))).await.unwrap(), 3);
-        cache.expire_all();
+        cache.on_changed("name");
         assert_eq!(cache.get(&caller, "name", pending()).await.unwrap(), 3);
-        cache.expire_all();
+        cache.on_changed("name");
         assert!(get(Err(Status::not_found(""))).await.is_err());
         assert!(get(Err(Status::unavailable(""))).await.is_err());
     }
@@ -153,6 +163,20 @@ mod tests {
         }
         assert_eq!(cache.get(&Caller::UNRESTRICTED, "name", ready(Ok(2))).await.unwrap(), 1);
         assert_eq!(cache.get(&greedy, "0", ready(Ok(2))).await.unwrap(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn change_expires_only_its_name_even_during_a_lookup() {
+        let (cache, caller) = (Cache::new(), Caller::UNRESTRICTED);
+        cache.get(&caller, "other", ready(Ok(1))).await.unwrap();
+        let overtaken = async {
+            cache.on_changed("name");
+            Ok(1)
+        };
+        cache.get(&caller, "name", overtaken).await.unwrap();
+        for (name, found, expected) in [("other", 2, 1), ("name", 2, 2), ("name", 3, 2)] {
+            assert_eq!(cache.get(&caller, name, ready(Ok(found))).await.unwrap(), expected, "{name}");
+        }
     }
 
     #[tokio::test]

@@ -98,10 +98,9 @@ impl Subscriptions {
             options: Some(self.to_options(&subscription)?),
             require_topic: true,
         };
-        let result = self.native.call(&context, pop_service::SUBSCRIBE, request).await;
-        self.bindings.expire_all();
-        match result {
+        match self.native.call(&context, pop_service::SUBSCRIBE, request).await {
             Ok(response) if response.created => {
+                self.bindings.on_changed(&subscription.name);
                 Ok(self.to_resource(response.subscription.unwrap_or_default()))
             }
             Err(error) if Cause::of(&error) != Cause::OptionsDiffer => Err(error),
@@ -180,9 +179,9 @@ impl Subscriptions {
         let options = Some(self.to_options(&merged)?);
         let update =
             v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, filter_from: None };
-        let result = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await;
-        self.bindings.expire_all();
-        Ok(self.to_resource(result?.subscription.unwrap_or_default()))
+        let response = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await?;
+        self.bindings.on_changed(&new.name);
+        Ok(self.to_resource(response.subscription.unwrap_or_default()))
     }
 
     pub(crate) async fn delete(
@@ -193,9 +192,9 @@ impl Subscriptions {
         let v1::Subscription { topic, consumer, .. } =
             self.find(&context, "subscription", &request.subscription).await?;
         let delete = v1::DeleteSubscriptionRequest { topic, consumer };
-        let result = self.native.call(&context, pop_service::DELETE_SUBSCRIPTION, delete).await;
-        self.bindings.expire_all();
-        if result?.deleted { Ok(pubsub::Empty {}) } else { Err(not_found(&request.subscription)) }
+        let response = self.native.call(&context, pop_service::DELETE_SUBSCRIPTION, delete).await?;
+        self.bindings.on_changed(&request.subscription);
+        if response.deleted { Ok(pubsub::Empty {}) } else { Err(not_found(&request.subscription)) }
     }
 
     pub(crate) async fn seek(

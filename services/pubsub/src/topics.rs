@@ -78,14 +78,13 @@ impl Topics {
         topic: pubsub::Topic,
     ) -> Result<pubsub::Topic, Status> {
         let exists = || status::already_exists(format!("{} already exists", topic.name));
-        let request = v1::CreateTopicRequest {
-            topic: self.names.topic("name", &topic.name)?,
-            options: Some(to_options(&topic)?),
-        };
-        let result = self.native.call(&context, topic_service::CREATE_TOPIC, request).await;
-        self.settings.expire_all();
-        match result {
-            Ok(response) if response.created => Ok(self.to_resource(response.topic.unwrap_or_default())),
+        let name = self.names.topic("name", &topic.name)?;
+        let request = v1::CreateTopicRequest { topic: name.clone(), options: Some(to_options(&topic)?) };
+        match self.native.call(&context, topic_service::CREATE_TOPIC, request).await {
+            Ok(response) if response.created => {
+                self.settings.on_changed(&name);
+                Ok(self.to_resource(response.topic.unwrap_or_default()))
+            }
             Err(error) if error.code() != Code::AlreadyExists => Err(error),
             _ => Err(exists()),
         }
@@ -152,11 +151,11 @@ impl Topics {
             // An empty mask would reset all options.
             return self.get(context, pubsub::GetTopicRequest { topic: new.name }).await;
         }
-        let request =
-            v1::UpdateTopicRequest { topic, options, update_mask: Some(prost_types::FieldMask { paths }) };
-        let result = self.native.call(&context, topic_service::UPDATE_TOPIC, request).await;
-        self.settings.expire_all();
-        Ok(self.to_resource(result?.topic.unwrap_or_default()))
+        let update_mask = Some(prost_types::FieldMask { paths });
+        let request = v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask };
+        let response = self.native.call(&context, topic_service::UPDATE_TOPIC, request).await?;
+        self.settings.on_changed(&topic);
+        Ok(self.to_resource(response.topic.unwrap_or_default()))
     }
 
     pub(crate) async fn delete(
@@ -164,11 +163,12 @@ impl Topics {
         context: CallContext,
         request: pubsub::DeleteTopicRequest,
     ) -> Result<pubsub::Empty, Status> {
-        let delete = v1::DeleteTopicRequest { topic: self.names.topic("topic", &request.topic)? };
+        let topic = self.names.topic("topic", &request.topic)?;
+        let delete = v1::DeleteTopicRequest { topic: topic.clone() };
         if !self.native.call(&context, topic_service::DELETE_TOPIC, delete).await?.deleted {
             return Err(status::not_found(format!("there is no topic {}", request.topic)));
         }
-        self.settings.expire_all();
+        self.settings.on_changed(&topic);
         Ok(pubsub::Empty {})
     }
 
