@@ -92,10 +92,30 @@ pub struct StorageQuotas {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The last measurement, plus the bytes that were admitted after it began.
+    /// The last measurement, plus the admitted bytes that it may lack.
     used: MeasureStorageResponse,
     /// The bytes that were admitted after the latest measurement began.
     admitted: MeasureStorageResponse,
+}
+
+impl State {
+    /// Replaces the counts with a measurement. `earlier` has the bytes that were admitted in the interval before it began.
+    ///
+    /// Those bytes may or may not have reached a store in time. They are added only as far as the count would otherwise
+    /// fall, so that they are neither forgotten nor counted twice.
+    fn adopt(&mut self, mut measured: MeasureStorageResponse, earlier: MeasureStorageResponse) {
+        fn keep<K: Ord>(sums: &mut BTreeMap<K, u64>, before: &BTreeMap<K, u64>, earlier: BTreeMap<K, u64>) {
+            for (key, bytes) in earlier {
+                let before = before.get(&key).copied().unwrap_or(0);
+                let sum = sums.entry(key).or_default();
+                *sum = before.clamp(*sum, sum.saturating_add(bytes));
+            }
+        }
+        add(&mut measured, self.admitted.clone());
+        keep(&mut measured.prefixes, &self.used.prefixes, earlier.prefixes);
+        keep(&mut measured.delay_logs, &self.used.delay_logs, earlier.delay_logs);
+        self.used = measured;
+    }
 }
 
 impl StorageQuotas {
@@ -106,8 +126,8 @@ impl StorageQuotas {
         quotas
     }
 
-    /// Counts `messages` as stored in the topic `name`, whose ID is `topic`. If their push fails, the next measurement
-    /// corrects that.
+    /// Counts `messages` as stored in the topic `name`, whose ID is `topic`. If their push fails, the next two
+    /// measurements correct that.
     ///
     /// # Errors
     /// [`StorageFull`] if a quota is reached, or if the messages would exceed it by more than 5 MiB. Nothing is counted
@@ -172,11 +192,9 @@ impl StorageQuotas {
                 }
                 continue;
             }
-            self.state().admitted = MeasureStorageResponse::default();
-            if let Some(mut used) = measure(&ctx.network, &map, &ctx.identity.datacenter).await {
-                let mut state = self.state();
-                add(&mut used, std::mem::take(&mut state.admitted));
-                state.used = used;
+            let earlier = std::mem::take(&mut self.state().admitted);
+            if let Some(measured) = measure(&ctx.network, &map, &ctx.identity.datacenter).await {
+                self.state().adopt(measured, earlier);
             }
             sleep(MEASURE_INTERVAL).await;
         }
@@ -249,4 +267,28 @@ async fn ask(
     let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
     let options = CallOptions::until(Instant::now() + STORE_TIMEOUT + round_trip);
     network.call(&peer, MEASURE_STORAGE, &request, options).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_on_their_way_to_a_store_count_once() {
+        let sizes = |bytes: u64| MeasureStorageResponse {
+            prefixes: [("a.".to_owned(), bytes)].into(),
+            delay_logs: [(1, bytes)].into(),
+        };
+        // The server counts 100 old bytes, 30 that it admitted just before the measurement, and 5 during it.
+        for (case, measured, expected) in [
+            ("on their way", 100, 135),
+            ("arrived", 130, 135),
+            ("other servers have pushed", 500, 505),
+            ("the old bytes have expired", 0, 35),
+        ] {
+            let mut state = State { used: sizes(135), admitted: sizes(5) };
+            state.adopt(sizes(measured), sizes(30));
+            assert_eq!(state.used, sizes(expected), "{case}");
+        }
+    }
 }
