@@ -28,6 +28,10 @@ pub(crate) fn measure(
         if !store.catalog.is_indexed(bucket) || is_copying(store.catalog.groups().group_of(bucket)) {
             return Err(StoreError::CopyingIndex);
         }
+        // A full store lacks the messages that the other replicas still accept.
+        if store.is_full && !store.layout.is_only_replica(bucket) && !store.is_paused_elsewhere(bucket) {
+            return Err(StoreError::DiskFull);
+        }
     }
     let mut uploads: BTreeMap<TopicId, u64> = BTreeMap::new();
     for (topic, bytes) in blobs.uploading() {

@@ -16,7 +16,7 @@ const SIBLING: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
 
 /// Fills the disk of `store`, and waits until the store has noticed.
-async fn fill_disk(cluster: &Cluster, store: &str) {
+pub(crate) async fn fill_disk(cluster: &Cluster, store: &str) {
     cluster.disk(store).set_has_room(false);
     eventually(LONG, "the pause", async || cluster.poll(store).await.disk_full.then_some(())).await;
 }

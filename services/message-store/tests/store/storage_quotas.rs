@@ -10,6 +10,7 @@ use trunkline_types::TopicId;
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
 
 use crate::cluster::{Cluster, LONG};
+use crate::full_disk::fill_disk;
 
 /// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's coordinator in nyc.
 async fn start() -> (Cluster, TopicId, String) {
@@ -55,6 +56,15 @@ async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
     cluster.cut_off("nyc");
     cluster.pusher(&coordinator).await.push(topic, &vec!["x".repeat(100); 30]).await;
     cluster.crash(&coordinator);
+    wait_for_bytes(&cluster, 3_000).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn sibling_counts_the_records_that_a_full_store_lacks() {
+    let (cluster, topic, coordinator) = start().await;
+    fill_disk(&cluster, &coordinator).await;
+    let sibling = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[1].name.clone();
+    cluster.pusher(&sibling).await.push(topic, &vec!["x".repeat(100); 30]).await;
     wait_for_bytes(&cluster, 3_000).await;
 }
 
