@@ -151,10 +151,9 @@ fn compose(datacenter: &str, services: &[Service]) -> String {
                      mem_limit: {memory_gib}g"
                 );
             }
-            if volume.is_some() {
-                let _ = writeln!(nodes, "    volumes: [\"{name}-{number}:/var/lib/trunkline\"]");
-                let _ = writeln!(volumes, "  {name}-{number}:");
-            }
+            // Push and pop nodes keep only the cluster map there.
+            let _ = writeln!(nodes, "    volumes: [\"{name}-{number}:/var/lib/trunkline\"]");
+            let _ = writeln!(volumes, "  {name}-{number}:");
         }
         nodes.push('\n');
     }

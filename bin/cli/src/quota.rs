@@ -27,7 +27,7 @@ pub enum Command {
     #[command(after_help = "Examples:
   trunkline quota set --default --bytes-per-second 1MiB --streams 100
   trunkline quota set --principal shop --messages-per-second unlimited
-  trunkline quota set --prefix orders. --topics 100 --retention-bytes 10GiB --stored-bytes 100GiB")]
+  trunkline quota set --prefix orders. --topics 100 --stored-bytes 100GiB")]
     Set {
         #[command(flatten)]
         target: Target,

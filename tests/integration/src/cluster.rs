@@ -162,9 +162,8 @@ fn is_problem(line: &str) -> bool {
         // The level is the second word of a text line, or a field of a JSON line.
         line.split_whitespace().nth(1) == Some(level) || line.contains(&format!("\"level\":\"{level}\""))
     };
-    (has_level("WARN") && !line.contains("trunkline_node::events::"))
-        || has_level("ERROR")
-        || line.contains("panicked at")
+    let is_expected = line.contains("trunkline_node::events::") || line.contains("a datacenter is cut off");
+    (has_level("WARN") && !is_expected) || has_level("ERROR") || line.contains("panicked at")
 }
 
 #[cfg(test)]

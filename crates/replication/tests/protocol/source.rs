@@ -185,10 +185,10 @@ fn learner_is_served_after_its_source_has_skipped_records() {
     request(&mut source, &store, SIBLING, THIRD, 1, false);
     assert_eq!(drain(&mut source, &store, SIBLING), []);
     // A skip lengthens the log without a new record in the cache.
-    store.set_end(THIRD, 33);
-    store.cached_from = 33;
+    store.set_end(THIRD, 1_000);
+    store.cached_from = 1_000;
     source.on_durable(&store, THIRD);
-    assert_eq!(drain(&mut source, &store, SIBLING), [Load(THIRD, 1..33)]);
+    assert_eq!(drain(&mut source, &store, SIBLING), [Load(THIRD, 1..1_000)]);
 }
 
 #[test]

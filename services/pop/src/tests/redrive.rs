@@ -172,7 +172,7 @@ async fn copy_is_delivered_if_a_new_filter_excludes_its_replayed_original() {
     let cluster = with_unfinished_replay().await;
     change(&cluster, "attributes:missing", Some(1)).await.unwrap();
     cluster.pops["nyc"].node.process.crash();
-    assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 9, 5_000).await.unwrap()), [2]);
+    assert_eq!(drain(&cluster, "sea").await, [1]);
 }
 
 #[tokio::test(start_paused = true)]

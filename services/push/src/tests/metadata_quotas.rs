@@ -104,7 +104,7 @@ async fn stream_creates_topics_at_the_message_rate() {
 async fn throttled_creation_does_not_fail_another_principal() {
     let cluster = cluster(0, 1).await;
     let (alice, bob) = (cluster.login("alice"), cluster.login("bob"));
-    let mut stream = alice.open().await;
+    let stream = alice.open().await;
     for number in 0..10 {
         stream.0.send(&request(&format!("new-{number}"), AckLevel::Local, &[])).await.expect("sent");
     }
