@@ -52,7 +52,7 @@ fn replace_sections(page: &str, results: &Results) -> Result<String> {
     let (_, after) = rest.split_once(END).with_context(|| format!("{END} is missing"))?;
     let section = match selection.strip_prefix(" CASES=") {
         Some(names) => section(names, results)?,
-        None => summary(results)?,
+        None => summary(results),
     };
     let after = if after.contains(BEGIN) { replace_sections(after, results)? } else { after.to_owned() };
     Ok(format!("{before}{BEGIN}{selection} -->\n{section}{END}{after}"))
@@ -65,15 +65,15 @@ fn section(names: &str, results: &Results) -> Result<String> {
     Ok(if measured.is_empty() { "Not measured.\n".to_owned() } else { table::of_cases(&measured) })
 }
 
-fn summary(results: &Results) -> Result<String> {
+fn summary(results: &Results) -> String {
     let mut lines = vec![vec!["measurement".to_owned(), "result".to_owned()]];
     for (title, case, metric, unit) in SUMMARY {
         let value = results.get(case).and_then(|result| result.median(metric));
-        let value = value.with_context(|| format!("{case} has no result for {metric:?}"))?;
-        lines.push(vec![title.to_owned(), format!("{} {unit}", table::number(value))]);
+        let cell = value.map_or("no result".to_owned(), |value| format!("{} {unit}", table::number(value)));
+        lines.push(vec![title.to_owned(), cell]);
     }
-    let conditions = table::conditions(SUMMARY.into_iter().map(|(_, case, ..)| (case, &results[case])));
-    Ok(format!("{}\n{conditions}", table::markdown(&lines)))
+    let measured = SUMMARY.into_iter().filter_map(|(_, case, ..)| Some((case, results.get(case)?)));
+    format!("{}\n{}", table::markdown(&lines), table::conditions(measured))
 }
 
 #[cfg(test)]
