@@ -16,7 +16,8 @@ pub(crate) use detail::Detail;
 
 const UPDATE_EXAMPLES: &str = "Examples:
   trunkline subscriptions update orders billing --ack-deadline 2m
-  trunkline subscriptions update orders billing --filter 'attributes:region' --filter-from 1042";
+  trunkline subscriptions update orders billing --filter-from 1042 \\
+    --filter 'attributes:region'";
 
 /// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
