@@ -52,7 +52,7 @@ fn replace_sections(page: &str, results: &Results) -> Result<String> {
     let (_, after) = rest.split_once(END).with_context(|| format!("{END} is missing"))?;
     let section = match selection.strip_prefix(" CASES=") {
         Some(names) => section(names, results)?,
-        None => summary(results),
+        None => summary(results)?,
     };
     let after = if after.contains(BEGIN) { replace_sections(after, results)? } else { after.to_owned() };
     Ok(format!("{before}{BEGIN}{selection} -->\n{section}{END}{after}"))
@@ -65,15 +65,21 @@ fn section(names: &str, results: &Results) -> Result<String> {
     Ok(if measured.is_empty() { "Not measured.\n".to_owned() } else { table::of_cases(&measured) })
 }
 
-fn summary(results: &Results) -> String {
+fn summary(results: &Results) -> Result<String> {
     let mut lines = vec![vec!["measurement".to_owned(), "result".to_owned()]];
     for (title, case, metric, unit) in SUMMARY {
-        let value = results.get(case).and_then(|result| result.median(metric));
-        let cell = value.map_or("no result".to_owned(), |value| format!("{} {unit}", table::number(value)));
+        let cell = match results.get(case) {
+            Some(result) => {
+                let value =
+                    result.median(metric).with_context(|| format!("{case} has no result for {metric:?}"))?;
+                format!("{} {unit}", table::number(value))
+            }
+            None => "no result".to_owned(),
+        };
         lines.push(vec![title.to_owned(), cell]);
     }
     let measured = SUMMARY.into_iter().filter_map(|(_, case, ..)| Some((case, results.get(case)?)));
-    format!("{}\n{}", table::markdown(&lines), table::conditions(measured))
+    Ok(format!("{}\n{}", table::markdown(&lines), table::conditions(measured)))
 }
 
 #[cfg(test)]
@@ -91,6 +97,16 @@ mod tests {
                 "{file} differs from the results; run `cargo run -p trunkline-bench -- --render`"
             );
         }
+    }
+
+    #[test]
+    fn summary_may_lack_a_case_but_not_a_metric_of_a_measured_one() {
+        let mut results = results::load(Path::new("../..")).unwrap();
+        let without_latencies = results.remove("filter").unwrap();
+        results.remove("full-real");
+        assert!(summary(&results).unwrap().contains("| push latency, p99 | no result |"));
+        results.insert("full-real".to_owned(), without_latencies);
+        assert!(summary(&results).is_err());
     }
 
     #[test]
