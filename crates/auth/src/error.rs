@@ -76,6 +76,9 @@ pub enum TokenError {
         /// The configured audience.
         expected: Quoted,
     },
+    /// A ticket is rejected. The text is the rest of a sentence that starts with "the ticket".
+    #[error("the ticket {0}; get a new one from POST /v1/topics/TOPIC/tickets")]
+    Ticket(&'static str),
     /// The time of the `exp` claim has come.
     #[error("the token expired at {}; get a new token", format_rfc3339_seconds(*.0))]
     Expired(SystemTime),

@@ -79,6 +79,11 @@ impl Key {
         self.is_withdrawn.load(Ordering::Acquire)
     }
 
+    /// Returns a hash of the public key, which is the same on every server.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        trunkline_types::hash64(&serde_json::to_vec(&self.jwk.algorithm).expect("a key is plain data"))
+    }
+
     /// Returns whether both keys accept the same tokens.
     fn is_equivalent(&self, other: &Self) -> bool {
         (&self.jwk.algorithm, &self.jwk.common.key_id, &self.algorithms)

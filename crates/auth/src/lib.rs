@@ -2,6 +2,7 @@
 //!
 //! - [`Options`]: the `[auth]` section of the configuration file.
 //! - [`TokenVerifier`]: turns a JSON Web Token (RFC 7519) into a principal, without a network call.
+//! - [`VerifiedTicket`]: the short-lived credential with which a browser reads one topic.
 //! - [`issue`]: the CA, the token key and the directory behind `trunkline certs` and `trunkline token`.
 
 mod atomic_file;
@@ -16,6 +17,7 @@ mod verifier;
 
 pub use error::{Quoted, TokenError};
 pub use options::{IssuerOptions, Options};
+pub use verifier::ticket::VerifiedTicket;
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 
 /// The subject of the first administrator's token, and the default superuser.

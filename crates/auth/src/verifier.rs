@@ -1,5 +1,7 @@
 //! Verifies JSON Web Tokens (RFC 7519) against keys that are already in memory.
 
+pub(crate) mod ticket;
+
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::Path;

@@ -166,6 +166,12 @@ fn decode<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, String
     X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(malformed)
 }
 
+/// Returns the public key of a certificate, without the identifier of its algorithm.
+pub(crate) fn public_key(der: &CertificateDer<'_>) -> Result<Vec<u8>, String> {
+    let certificate = decode(der)?;
+    Ok(certificate.public_key().subject_public_key.data.to_vec())
+}
+
 fn malformed(error: impl fmt::Display) -> String {
     format!("the certificate is malformed: {error}")
 }

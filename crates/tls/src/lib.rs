@@ -25,7 +25,7 @@ pub use identity::{
     Identity, NodeIdentity, NodeRole, PeerCertificate, check_cluster_name, is_reserved_name,
     node_server_name, role_name,
 };
-pub use node::{NodeFiles, NodeTls, ServerKind};
+pub use node::{NodeFiles, NodeSignature, NodeTls, ServerKind};
 pub use pem::{KeyPairFiles, provider};
 pub use reloading::{File, FileError, RELOAD_INTERVAL, Reloading};
 pub use stream::{ReadAhead, accept};

@@ -3,20 +3,43 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ServerConfig, SignatureScheme};
 use tokio::sync::watch;
 
 use crate::client::{Connector, server_name};
 use crate::explain::certificate_problem;
 use crate::identity::{
-    Identity, NodeIdentity, NodeRole, PeerCertificate, check_cluster_name, node_server_name, role_name,
+    Identity, NodeIdentity, NodeRole, PeerCertificate, check_cluster_name, node_server_name, public_key,
+    role_name,
 };
 use crate::pem::{self, KeyPair, KeyPairFiles, provider};
 use crate::reloading::{File, FileError, RELOAD_INTERVAL, Reloading};
+
+/// Precedes every message of [`NodeTls::sign`], so that no signature of a TLS handshake is valid for one. It is longer
+/// than the two random values with which the signed data of TLS 1.2 starts.
+const SIGNATURE_CONTEXT: &[u8] =
+    b"A Trunkline node has signed the following message, which is not part of a handshake.\0";
+/// One scheme for each type of key.
+const SIGNATURE_SCHEMES: [SignatureScheme; 5] = [
+    SignatureScheme::ECDSA_NISTP256_SHA256,
+    SignatureScheme::ECDSA_NISTP384_SHA384,
+    SignatureScheme::ECDSA_NISTP521_SHA512,
+    SignatureScheme::ED25519,
+    SignatureScheme::RSA_PSS_SHA256,
+];
+
+/// The signature of a message, and the certificate of the node that has made it.
+#[derive(Clone, Debug)]
+pub struct NodeSignature {
+    /// The signature.
+    pub bytes: Vec<u8>,
+    /// The node certificate, followed by any intermediate certificates.
+    pub chain: Vec<CertificateDer<'static>>,
+}
 
 /// The PEM files of a server process.
 #[derive(Clone, Debug)]
@@ -133,6 +156,38 @@ impl NodeTls {
         verify_client(&*self.node.get().client_verifier, chain)
             .map_err(|error| format!("the client certificate {}", certificate_problem(&error)))
     }
+
+    /// Signs `message` with the key of the node certificate.
+    ///
+    /// # Errors
+    /// Fails if the system provides no random numbers.
+    pub fn sign(&self, message: &[u8]) -> Result<NodeSignature, String> {
+        let certified = self.node.get().certified.clone();
+        let signer = certified.key.choose_scheme(&SIGNATURE_SCHEMES).ok_or("the node's key cannot sign")?;
+        let bytes = signer.sign(&[SIGNATURE_CONTEXT, message].concat()).map_err(|error| error.to_string())?;
+        Ok(NodeSignature { bytes, chain: certified.cert.clone() })
+    }
+
+    /// Returns whether a node of this cluster with `role` has signed `message`, and the current CAs accept its certificate.
+    pub fn is_signed_by(&self, role: impl Into<NodeRole>, message: &[u8], signature: &NodeSignature) -> bool {
+        if self.verify_client(&signature.chain).is_err() {
+            return false;
+        }
+        let (Ok(PeerCertificate { identity: Identity::Node(node), .. }), Some(Ok(key))) =
+            (PeerCertificate::parse(&signature.chain), signature.chain.first().map(public_key))
+        else {
+            return false;
+        };
+        let (signed, supported) =
+            ([SIGNATURE_CONTEXT, message].concat(), provider().signature_verification_algorithms.mapping);
+        let mut algorithms = supported
+            .iter()
+            .filter(|(scheme, _)| SIGNATURE_SCHEMES.contains(scheme))
+            .filter_map(|(_, algorithms)| algorithms.first());
+        node.cluster == self.cluster()
+            && node.has(role)
+            && algorithms.any(|algorithm| algorithm.verify_signature(&key, &signed, &signature.bytes).is_ok())
+    }
 }
 
 fn verify_client(
@@ -146,6 +201,7 @@ fn verify_client(
 /// Everything that is derived from one version of the CAs and the node certificate.
 struct Loaded {
     identity: NodeIdentity,
+    certified: Arc<CertifiedKey>,
     not_after: u64,
     ca_not_after: u64,
     connector: Arc<Connector>,
@@ -184,6 +240,7 @@ impl Parser {
         let public = self.public.clone().map_or_else(|| node.clone(), |public| public as _);
         Ok(Loaded {
             identity,
+            certified: pair.certified.clone(),
             not_after: pair.not_after,
             ca_not_after,
             connector,

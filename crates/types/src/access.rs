@@ -175,6 +175,15 @@ impl Principal {
     }
 }
 
+/// The only topic that the holder of a ticket may read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TicketScope {
+    /// The name of the topic.
+    pub topic: String,
+    /// The ID of the topic. A later topic with the same name has another one.
+    pub topic_id: u64,
+}
+
 /// The right to make a group of calls. The first three apply to topics, and none of them implies another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -112,6 +112,8 @@ pub const PUBSUB_DATA_BYTES_MAX: u64 = 10_000_000;
 pub const PUBSUB_FRAME_BYTES_MAX: usize = 10 * MIB;
 /// Maximum size of the JSON body of a REST request. It leaves room for the largest gRPC message in base64.
 pub const REST_BODY_BYTES_MAX: usize = 14 * MIB;
+/// The longest lifetime of a ticket, the credential with which a browser reads one topic.
+pub const TICKET_TTL_MAX: Duration = Duration::from_secs(3_600);
 /// HTTP/2 flow control window of one stream.
 pub const STREAM_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// HTTP/2 flow control window of one connection.
