@@ -5,6 +5,7 @@
 //! - [`router`]: the handlers for incoming calls.
 //! - [`declaration`]: the limits, the permission and the audit record of a method.
 //! - [`transcoder`]: the translation of REST requests to calls.
+//! - [`http_api`]: the interface between a listener and an HTTP API with raw bodies and streams.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
@@ -15,6 +16,7 @@ pub mod backoff;
 pub mod budget;
 pub mod caller;
 pub mod declaration;
+pub mod http_api;
 pub mod network;
 pub mod process;
 mod responder;

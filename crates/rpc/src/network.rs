@@ -128,6 +128,11 @@ impl Network {
         Self(Arc::new(transport))
     }
 
+    /// Returns the transport, for calls whose messages are already encoded.
+    pub fn transport(&self) -> &dyn Transport {
+        &*self.0
+    }
+
     /// Makes a unary call.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //! [`trunkline_rpc`] encodes and decodes.
 //!
 //! - [`Listener`] serves a [`trunkline_rpc::Router`] over gRPC, with health checks. A listener for clients
-//!   adds reflection, REST, limits and load shedding, and one for operators adds HTTP pages and a web site, which
+//!   adds reflection, HTTP APIs, limits and load shedding, and one for operators adds HTTP pages and a web site, which
 //!   makes its calls through a [`Visitor`].
 //! - [`admission`] has the authentication, authorization, limits and audit log of a listener, for gRPC and for other
 //!   protocols. [`roles`] lists the nodes that may call and serve each internal method.

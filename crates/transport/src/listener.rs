@@ -27,6 +27,7 @@ mod headers;
 mod health;
 mod kind;
 mod layers;
+mod plain_http;
 mod preface_timeout;
 mod read_ahead;
 mod request;

@@ -4,6 +4,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
+use trunkline_rpc::http_api::HttpApi;
 use trunkline_rpc::{Route, Router, Transcoder};
 
 /// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
@@ -12,6 +13,7 @@ use trunkline_rpc::{Route, Router, Transcoder};
 pub struct Routes {
     table: Arc<RwLock<RouteTable>>,
     pub(crate) transcoders: Vec<Arc<dyn Transcoder>>,
+    pub(crate) http_api: Option<Arc<dyn HttpApi>>,
     pub(crate) descriptors: Vec<&'static [u8]>,
 }
 
@@ -35,6 +37,13 @@ impl Routes {
     #[must_use]
     pub fn with_rest(mut self, transcoder: impl Transcoder + 'static) -> Self {
         self.transcoders.push(Arc::new(transcoder));
+        self
+    }
+
+    /// Also serves `api` on a listener for clients, and applies CORS to all requests other than gRPC calls.
+    #[must_use]
+    pub fn with_http_api(mut self, api: impl HttpApi + 'static) -> Self {
+        self.http_api = Some(Arc::new(api));
         self
     }
 

@@ -1,4 +1,4 @@
-//! The verified token or certificate of a caller, which can become invalid while it is in use.
+//! The verified token, ticket or certificate of a caller, which can become invalid while it is in use.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
-use trunkline_auth::VerifiedToken;
+use trunkline_auth::{VerifiedTicket, VerifiedToken};
 use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
+use trunkline_types::access::TicketScope;
 
 use super::protection::Security;
 
@@ -32,6 +33,7 @@ pub(super) enum Proof {
     /// The caller makes a health check on a connection whose other calls need a credential.
     Anonymous,
     Token(VerifiedToken),
+    Ticket(Arc<VerifiedTicket>),
     Certificate(Arc<Certificate>),
 }
 
@@ -42,6 +44,7 @@ impl Credential {
             Proof::NotRequired => Authentication::Disabled,
             Proof::Anonymous => Authentication::Anonymous,
             Proof::Token(token) => Authentication::Principal(token.principal.clone()),
+            Proof::Ticket(ticket) => Authentication::Principal(ticket.token.principal.clone()),
             Proof::Certificate(certificate) => certificate.authentication.clone(),
         }
     }
@@ -55,7 +58,12 @@ impl Credential {
     }
 
     pub(crate) fn can_expire(&self) -> bool {
-        matches!(self.0, Proof::Token(_) | Proof::Certificate(_))
+        matches!(self.0, Proof::Token(_) | Proof::Ticket(_) | Proof::Certificate(_))
+    }
+
+    /// Returns the only topic that the caller may read, if the credential is a ticket.
+    pub(crate) fn ticket_scope(&self) -> Option<&TicketScope> {
+        if let Proof::Ticket(ticket) = &self.0 { Some(&ticket.scope) } else { None }
     }
 
     /// Returns the roles of a node. A principal has none.
@@ -71,6 +79,7 @@ impl Credential {
         let problem = match &self.0 {
             Proof::NotRequired | Proof::Anonymous => None,
             Proof::Token(token) => token.check().err().map(|error| error.to_string()),
+            Proof::Ticket(ticket) => ticket.check().err().map(|error| error.to_string()),
             Proof::Certificate(certificate) => certificate.problem.get().cloned(),
         };
         problem.map_or(Ok(()), |problem| Err(status::unauthenticated(problem)))

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
@@ -11,7 +12,7 @@ use trunkline_auth::TokenError;
 use trunkline_channel::Socket;
 use trunkline_rpc::{Authentication, Caller, Process};
 use trunkline_tls::{ReadAhead, ServerKind};
-use trunkline_types::access::Permission;
+use trunkline_types::access::{Permission, TicketScope};
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
 use super::audit::CallRecord;
@@ -40,6 +41,8 @@ pub enum Presented<'a> {
     Token(&'a str),
     /// The value of an `authorization` header, `Bearer TOKEN`.
     Header(&'a [u8]),
+    /// A ticket from the URL of a request that only reads.
+    Ticket(&'a str),
 }
 
 /// The caller's end of one connection. The default is a peer that may make every call.
@@ -142,6 +145,14 @@ impl Peer {
             || self.protection.hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
     }
 
+    /// Returns whether a web page with this `Origin` header may make HTTP calls and read their responses.
+    pub(crate) fn is_allowed_origin(&self, origin: &[u8]) -> bool {
+        let matches = |allowed: &String| {
+            allowed.as_bytes().eq_ignore_ascii_case(origin) || (allowed == "*" && self.is_checked())
+        };
+        self.protection.origins.iter().any(matches)
+    }
+
     /// Returns whether `caller` has any use for an admin listener, beyond the metrics without names.
     pub(crate) fn has_grants(&self, caller: &Caller) -> bool {
         match (self.security().map(|security| &security.audience), caller.principal()) {
@@ -203,6 +214,12 @@ impl Peer {
             _ if !self.is_tls => return Err(status::unauthenticated(TLS_REQUIRED)),
             (Presented::Token(token), _) => security.tokens.verify(token),
             (Presented::Header(header), _) => security.tokens.verify_header(header),
+            (Presented::Ticket(ticket), _) => {
+                let ticket = security.tokens.verify_ticket(ticket, &security.tls);
+                return ticket
+                    .map(|ticket| Credential(Proof::Ticket(Arc::new(ticket))))
+                    .map_err(|error| token_status(&error));
+            }
             (Presented::Nothing, Some(Ok(certificate))) => {
                 let credential = Credential(Proof::Certificate(certificate.clone()));
                 return credential.check().map(|()| credential);
@@ -211,6 +228,24 @@ impl Peer {
             (Presented::Nothing, None) => Err(TokenError::Missing),
         };
         token.map(|token| Credential(Proof::Token(token))).map_err(|error| token_status(&error))
+    }
+
+    /// See [`HttpBackend::issue_ticket`](trunkline_rpc::http_api::HttpBackend::issue_ticket).
+    pub(crate) fn issue_ticket(
+        &self,
+        credential: &Credential,
+        scope: TicketScope,
+        ttl: Duration,
+    ) -> Result<Option<(String, SystemTime)>, Status> {
+        match (&credential.0, &self.protection.ticket_signer) {
+            (Proof::NotRequired, _) => Ok(None),
+            (Proof::Token(token), Some(signer)) => {
+                token.issue_ticket(signer, scope, ttl).map(Some).map_err(Status::internal)
+            }
+            _ => Err(status::permission_denied(
+                "only a pop server issues tickets, and only to the holder of a token",
+            )),
+        }
     }
 
     /// Authenticates a caller that signs in once for many calls. The audit log records a denial as `action`.

@@ -21,6 +21,11 @@ pub struct Protection {
     /// The DNS names by which callers that need no credential may request pages and make REST calls. IP addresses and
     /// `localhost` are always allowed.
     pub hosts: Arc<[String]>,
+    /// The origins of the web pages that may make HTTP calls to a listener for clients, such as `https://shop.example`.
+    /// `*` stands for any origin, but only for callers that need a credential.
+    pub origins: Arc<[String]>,
+    /// The certificate of the process's pop node, which signs tickets.
+    pub ticket_signer: Option<NodeTls>,
 }
 
 /// The settings with which a listener accepts TLS, and authenticates and authorizes its callers.

@@ -27,6 +27,7 @@ use crate::listener::headers::{HEALTH_PAGE, check_host, check_page, has_grpc_typ
 use crate::listener::health::{Health, WATCH};
 use crate::listener::kind::{ListenerKind, Page, Pages};
 use crate::listener::layers::{self, Arrival};
+use crate::listener::plain_http::{self, PlainHttp};
 use crate::listener::request::Request;
 use crate::listener::request_body::{Lingering, RequestBody, Responding};
 use crate::listener::rest::{RestCall, json_response};
@@ -76,6 +77,8 @@ pub(super) struct RequestDispatcher {
     reflection: Option<(TonicService, TonicService)>,
     /// Set if the listener is for clients.
     lingering: Option<Lingering>,
+    /// Set if the listener is for clients and has an HTTP API.
+    plain_http: Option<PlainHttp>,
     routes: Routes,
 }
 
@@ -93,7 +96,17 @@ impl RequestDispatcher {
             ListenerKind::Admin(pages) => (Some(pages), None),
         };
         let lingering = reflection.is_some().then(Lingering::new);
-        Self { process, pages, page_slots: Budget::new(PAGES_MAX), health, reflection, lingering, routes }
+        let plain_http = lingering.clone().and_then(|lingering| PlainHttp::new(&routes, lingering));
+        Self {
+            process,
+            pages,
+            page_slots: Budget::new(PAGES_MAX),
+            health,
+            reflection,
+            lingering,
+            plain_http,
+            routes,
+        }
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -109,11 +122,27 @@ impl RequestDispatcher {
     }
 
     pub(super) fn serves_http1(&self) -> bool {
-        self.serves_pages() || !self.routes.transcoders.is_empty()
+        self.serves_pages() || self.plain_http.is_some() || !self.routes.transcoders.is_empty()
     }
 
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
-    pub(super) fn handle(
+    pub(super) fn dispatch(
+        &self,
+        connection: Arc<Connection>,
+        request: http::Request<Incoming>,
+    ) -> impl Future<Output = Response> + Send + use<> {
+        match self.plain_http.as_ref().filter(|_| plain_http::is_plain(&request)) {
+            Some(plain) => {
+                Either::Left(plain.handle(connection, request, |connection, request| {
+                    self.handle(connection, request).boxed()
+                }))
+            }
+            None => Either::Right(self.handle(connection, request)),
+        }
+    }
+
+    /// Handles a request that is not for the HTTP API.
+    fn handle(
         &self,
         connection: Arc<Connection>,
         request: http::Request<Incoming>,

@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 
 use bytes::{BufMut as _, Bytes};
 use flate2::bufread::MultiGzDecoder;
+use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::Frame;
@@ -20,6 +21,7 @@ use tonic::Status;
 use tonic::body::Body;
 use trunkline_api::status;
 use trunkline_rpc::budget::counted;
+use trunkline_rpc::http_api::HttpRequestBody;
 use trunkline_rpc::{Reservation, ResponseMeter as _};
 use trunkline_types::limits::{DEADLINE_MAX, REST_BODY_BYTES_MAX};
 
@@ -83,6 +85,16 @@ impl RequestReader {
         mut self,
         transcode: impl FnOnce(&[u8]) -> Result<Bytes, Status>,
     ) -> Result<(Bytes, Option<Reserved>), Status> {
+        let (body, reservation) = self.whole_body().await?;
+        let message = transcode(&body)?;
+        drop((body, reservation));
+        self.call.check_size(message.len())?;
+        let reservation = self.call.reserve_request(message.len(), false).await?;
+        Ok((self.count_decoded(message, reservation, false).await?, self.latest.take()))
+    }
+
+    /// Reads and decompresses a body without gRPC's framing. The reservation covers the bytes that were sent.
+    async fn whole_body(&mut self) -> Result<(Vec<u8>, Option<Reservation>), Status> {
         let (mut body, mut reservation) = (Vec::new(), None);
         while let Source::Body(frames) = &mut self.source
             && let Some(frame) = frames.frame().await
@@ -106,27 +118,28 @@ impl RequestReader {
         if self.is_gzip && !body.is_empty() {
             body = self.decompress(&body, REST_BODY_BYTES_MAX)?;
         }
-        let message = transcode(&body)?;
-        drop((body, reservation));
-        self.call.check_size(message.len())?;
-        let reservation = self.call.reserve_request(message.len(), false).await?;
-        Ok((self.count_decoded(message, reservation, false).await?, self.latest.take()))
+        Ok((body, reservation))
     }
 
     /// Returns the messages of a streaming call. Errors do not claim that nothing was stored, because the handler has
     /// seen the earlier messages.
     pub(super) fn stream(mut self) -> BoxStream<'static, Result<Bytes, Status>> {
+        self.start_read_ahead();
+        let messages = try_unfold(self, |mut reader| async move {
+            let message = reader.next(true).await.map_err(|error| status::maybe_stored(&error))?;
+            Ok(message.map(|message| (message, reader)))
+        });
+        messages.fuse().boxed()
+    }
+
+    /// Counts the data that a client sends while the handler is not reading, unless that has already started.
+    fn start_read_ahead(&mut self) {
         self.source = match std::mem::replace(&mut self.source, Source::Ended) {
             Source::Body(body) if self.call.is_from_client() => {
                 Source::ReadAhead(read_ahead::start(&self.call, body))
             }
             source => source,
         };
-        let messages = try_unfold(self, |mut reader| async move {
-            let message = reader.next(true).await.map_err(|error| status::maybe_stored(&error))?;
-            Ok(message.map(|message| (message, reader)))
-        });
-        messages.fuse().boxed()
     }
 
     async fn next(&mut self, is_stream: bool) -> Result<Option<Bytes>, Status> {
@@ -251,6 +264,32 @@ impl RequestReader {
         }
         Ok(true)
     }
+}
+
+impl HttpRequestBody for RequestReader {
+    fn read_all(&mut self) -> BoxFuture<'_, Result<Bytes, Status>> {
+        Box::pin(async move {
+            let (body, sent) =
+                timeout(DEADLINE_MAX, self.whole_body()).await.map_err(|_| stalled_body())??;
+            drop(sent);
+            let reservation = self.call.reserve_request(body.capacity(), false).await?;
+            Ok(counted(body.into(), reservation))
+        })
+    }
+
+    fn read_part(&mut self, length: usize) -> BoxFuture<'_, Result<Bytes, Status>> {
+        self.start_read_ahead();
+        Box::pin(async move {
+            let (part, reservation) = timeout(DEADLINE_MAX, self.read_counted(length, true))
+                .await
+                .map_err(|_| stalled_body())??;
+            Ok(counted(part.into(), reservation))
+        })
+    }
+}
+
+fn stalled_body() -> Status {
+    status::invalid("body", format!("stayed incomplete for {} s", DEADLINE_MAX.as_secs()))
 }
 
 /// Appends `message` to `buffer`, uncompressed and with its prefix.

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::HeaderValue;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST, ORIGIN};
 use http::request::Parts;
 use http::uri::Authority;
+use http::{HeaderMap, HeaderValue};
 use trunkline_api::{Status, status};
 use trunkline_rpc::Authentication;
 
@@ -17,8 +17,16 @@ use crate::admission::{Connection, Credential, METRICS_PAGE, Peer, Presented};
 /// The page that needs no credential, and is served by any host name.
 pub(super) const HEALTH_PAGE: &str = "/health";
 
+/// The ticket in the URL of a request, as an extension of its head.
+#[derive(Clone)]
+pub(super) struct Ticket(pub(super) String);
+
 pub(super) fn has_grpc_type(head: &Parts) -> bool {
-    head.headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
+    is_grpc_type(&head.headers)
+}
+
+pub(super) fn is_grpc_type(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
 /// Returns the last address in `x-forwarded-for`.
@@ -28,7 +36,11 @@ pub(super) fn forwarded_for(head: &Parts) -> Option<IpAddr> {
 }
 
 pub(super) fn presented(head: &Parts) -> Presented<'_> {
-    head.headers.get(AUTHORIZATION).map_or(Presented::Nothing, |value| Presented::Header(value.as_bytes()))
+    match (head.headers.get(AUTHORIZATION), head.extensions.get::<Ticket>()) {
+        (Some(value), _) => Presented::Header(value.as_bytes()),
+        (None, Some(Ticket(ticket))) => Presented::Ticket(ticket),
+        (None, None) => Presented::Nothing,
+    }
 }
 
 /// Returns the credential of a gRPC or REST call. See [`Peer::authenticate`].
@@ -37,9 +49,9 @@ pub(super) fn authenticate_call(peer: &Peer, head: &Parts) -> Result<Credential,
         return Ok(peer.health_credential());
     }
     let credential = peer.authenticate(presented(head))?;
-    // A browser presents its certificate also for a request that another site has made. Such a request cannot have
-    // this content type, because the listener grants no CORS preflight.
-    if credential.is_certificate() && !has_grpc_type(head) {
+    // A browser presents its certificate also for a request that another site has made. Such a request can have
+    // this content type only after a CORS preflight, and then names its origin.
+    if credential.is_certificate() && (!has_grpc_type(head) || head.headers.contains_key(ORIGIN)) {
         return Err(status::unauthenticated(
             "a certificate authenticates only calls with the content type application/grpc; send a token instead",
         ));
@@ -67,6 +79,24 @@ pub(super) fn check_host(peer: &Peer, head: &Parts) -> Result<(), Status> {
     Err(status::permission_denied(
         "this host name is not in the setting `console.hosts`; add it there, or use an IP address or localhost",
     ))
+}
+
+/// Rejects an HTTP call that a foreign web page may have made, unless the caller needs a credential. Any page could
+/// otherwise make a browser call a cluster on its network.
+pub(super) fn check_site(peer: &Peer, head: &Parts) -> Result<(), Status> {
+    check_host(peer, head)?;
+    match head.headers.get(ORIGIN) {
+        Some(origin) if !peer.is_checked() && !peer.is_allowed_origin(origin.as_bytes()) => {
+            Err(foreign_origin())
+        }
+        _ => Ok(()),
+    }
+}
+
+pub(super) fn foreign_origin() -> Status {
+    status::permission_denied(
+        "a web page may call this cluster only if the setting `http.cors-origins` or `trunkline dev --cors-origin` names its origin",
+    )
 }
 
 /// Returns the identity of the caller if it may request the page in `head`, and otherwise records a denial.

@@ -56,13 +56,17 @@ async fn forward(call: &Call, body: &mut RequestBody, frames: &Frames) -> Result
         };
         let Some(Ok(frame)) = frame else { return Ok(()) };
         let Ok(data) = frame.into_data() else { continue };
-        let bytes = u32::try_from(data.len()).expect("h2 enforces FRAME_SIZE") + FRAME_OVERHEAD_BYTES;
-        let reservation = call.reserve_unread(bytes as usize)?;
-        if window.is_none() && queue.available_permits() < bytes as usize {
-            window = Some(call.reserve_unread(CLIENT_STREAM_WINDOW_BYTES as usize)?);
+        // A frame of HTTP/1.1 can be larger than the queue.
+        for data in data.chunks(FRAME_SIZE as usize) {
+            let bytes = u32::try_from(data.len()).expect("at most FRAME_SIZE") + FRAME_OVERHEAD_BYTES;
+            let reservation = call.reserve_unread(bytes as usize)?;
+            if window.is_none() && queue.available_permits() < bytes as usize {
+                window = Some(call.reserve_unread(CLIENT_STREAM_WINDOW_BYTES as usize)?);
+            }
+            let permit =
+                queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+            // A slice would keep the connection's whole read buffer allocated.
+            let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(data), (reservation, permit))));
         }
-        let permit = queue.clone().acquire_many_owned(bytes).await.expect("the semaphore is never closed");
-        // A slice would keep the connection's whole read buffer allocated.
-        let _ = frames.try_send(Ok(counted(Bytes::copy_from_slice(&data), (reservation, permit))));
     }
 }

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, ORIGIN, WWW_AUTHENTICATE};
+use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response, StatusCode, Uri, Version};
 use tonic::body::Body;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{RestTarget, Transcoder};
 
-use super::headers::{check_host, has_grpc_type};
+use super::headers::{check_site, has_grpc_type};
 use crate::admission::{Peer, TLS_REQUIRED};
 
 /// The REST form of one call.
@@ -49,13 +49,7 @@ impl RestCall {
 
     /// Replaces the URL in `head` by the path of the unary method.
     pub(super) fn route(&self, peer: &Peer, head: &mut Parts) -> Result<(), Status> {
-        check_host(peer, head)?;
-        // Without authentication, any web page could otherwise make a browser call a cluster on its network.
-        if !peer.is_checked() && head.headers.contains_key(ORIGIN) {
-            return Err(status::permission_denied(
-                "a web page may not call a cluster that has no authentication",
-            ));
-        }
+        check_site(peer, head)?;
         head.uri =
             Uri::from_static(self.transcoder.route(self.target()).map_err(|error| {
                 if peer.lacks_tls() { status::unauthenticated(TLS_REQUIRED) } else { error }

@@ -46,7 +46,7 @@ pub(super) async fn serve(
         move |request: http::Request<Incoming>| {
             let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
             async move {
-                let mut response = dispatcher.handle(accepted.clone(), request).await;
+                let mut response = dispatcher.dispatch(accepted.clone(), request).await;
                 count_head(&mut response, &accepted);
                 Ok::<_, Infallible>(response)
             }
