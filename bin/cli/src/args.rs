@@ -9,7 +9,6 @@ pub(crate) use trunkline_client::StartAt;
 use trunkline_client::api::AckLevel;
 use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
 use trunkline_types::ProducerId;
-use trunkline_types::limits::PRODUCER_ID_BYTES;
 
 use crate::failure::Failure;
 
@@ -233,22 +232,7 @@ pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
 
 /// Parses a producer ID: a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
 pub(crate) fn producer(text: &str) -> Result<ProducerId, String> {
-    let digits: String = text.chars().filter(|character| *character != '-').collect();
-    if digits.len() == 2 * PRODUCER_ID_BYTES
-        && let Ok(id) = u128::from_str_radix(&digits, 16)
-    {
-        return Ok(ProducerId(id.to_be_bytes()));
-    }
-    let mut id = [0; PRODUCER_ID_BYTES];
-    match id.get_mut(..text.len()).filter(|_| !text.is_empty()) {
-        Some(name) => name.copy_from_slice(text.as_bytes()),
-        None => {
-            return Err(format!(
-                "expected a UUID, 32 hexadecimal digits, or a name of 1 to {PRODUCER_ID_BYTES} bytes"
-            ));
-        }
-    }
-    Ok(ProducerId(id))
+    text.parse::<ProducerId>().map_err(String::from)
 }
 
 /// Parses a duration such as `5s`, `200ms` or `1m`; a bare number means seconds. The limit is 100 years, so

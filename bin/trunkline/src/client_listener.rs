@@ -58,7 +58,9 @@ impl ClientListener {
         let bound = BoundSocket::bind(address).await?;
         let policies = Policies::default();
         let protection = env.protection(roles[0], Audience::Principals(policies.clone()));
-        let routes = crate::gateways::starting_routes();
+        let labels = [("datacenter".into(), datacenter.to_owned().into())];
+        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
+        let routes = crate::gateways::starting_routes(&mut registry);
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
             policies,
@@ -69,8 +71,6 @@ impl ClientListener {
         let health_source = client_routes.clone();
         let healthy = Arc::new(move || health_source.is_ready());
         let limits = ClientLimits::new(env.options.clients.listener_options());
-        let labels = [("datacenter".into(), datacenter.to_owned().into())];
-        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
         limits.register(&mut registry);
         env.metrics.put(format!("clients of {datacenter}"), registry);
         let listener = Listener::serve_protected(

@@ -77,6 +77,10 @@ pub struct Dev {
     /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
     probe: bool,
+    /// Let the web pages of this origin, such as http://localhost:8000, call the HTTP APIs on the client ports. Can be
+    /// repeated.
+    #[arg(long, value_name = "ORIGIN")]
+    cors_origin: Vec<String>,
     /// Do not serve the web console at the admin addresses.
     #[arg(long)]
     no_console: bool,
@@ -132,6 +136,8 @@ impl Dev {
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
         let mut options = options(self.small_caches, self.record_cache_bytes);
+        options.http.cors_origins = self.cors_origin;
+        options.http.validate().map_err(StartupError::new)?;
         options.storage.flush_rate_limit = self.flush_rate_limit;
         options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();

@@ -81,7 +81,13 @@ impl Environment {
     /// Returns the protection of a listener that presents the certificate of `role`.
     pub(crate) fn protection(&self, role: Role, audience: Audience) -> Protection {
         let security = self.security.as_ref().map(|security| Arc::new(security.listener(role, audience)));
-        Protection { audit: self.audit.clone(), security, hosts: self.hosts.clone() }
+        Protection {
+            audit: self.audit.clone(),
+            security,
+            hosts: self.hosts.clone(),
+            origins: self.options.http.cors_origins.as_slice().into(),
+            ticket_signer: self.security.as_ref().and_then(|security| security.ticket_signer()),
+        }
     }
 
     /// Returns the network on which a caller in `datacenter` reaches nodes, with the certificate of `role`.

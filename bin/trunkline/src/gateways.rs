@@ -9,9 +9,10 @@ use trunkline_types::Role;
 
 use crate::options::Options;
 
-/// Returns the routes of a client listener whose nodes have not started yet.
-pub(crate) fn starting_routes() -> Routes {
+/// Returns the routes of a client listener whose nodes have not started yet. `registry` is that of the listener.
+pub(crate) fn starting_routes(registry: &mut Registry) -> Routes {
     Routes::starting(Router::new())
+        .with_http_api(trunkline_http::Gateway::new(registry))
         .with_reflection(trunkline_pubsub::DESCRIPTORS)
         .with_rest(trunkline_pubsub::Rest)
 }

@@ -31,6 +31,8 @@ pub struct Options {
     pub storage: trunkline_storage::Options,
     /// The `[consensus]` section.
     pub consensus: trunkline_consensus::Options,
+    /// The `[http]` section.
+    pub http: trunkline_http::Options,
     /// The `[clients]` section.
     pub clients: Clients,
     /// The `[pubsub]` section.
@@ -54,6 +56,7 @@ impl Options {
         self.timeouts.validate().map_err(in_section("timeouts"))?;
         self.batching.validate().map_err(in_section("batching"))?;
         self.storage.validate().map_err(in_section("storage"))?;
+        self.http.validate().map_err(in_section("http"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
         self.pubsub.validate().map_err(in_section("pubsub"))?;
         self.clients.validate().map_err(in_section("clients"))

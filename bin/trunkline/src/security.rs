@@ -150,6 +150,11 @@ impl ProcessSecurity {
         &found.expect("every role of the process has a certificate").1
     }
 
+    /// Returns the certificate of the pop role, if the process has it.
+    pub(crate) fn ticket_signer(&self) -> Option<NodeTls> {
+        self.certificates.iter().find(|(roles, _)| roles.contains(&Role::Pop)).map(|(_, tls)| tls.clone())
+    }
+
     /// Returns the names in the setting `auth.superusers`.
     pub(crate) fn superusers(&self) -> &[String] {
         self.tokens.superusers()

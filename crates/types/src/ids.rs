@@ -436,6 +436,24 @@ impl ProducerId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ProducerOwner(pub(crate) [u8; 4]);
 
+/// Parses a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
+impl std::str::FromStr for ProducerId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (digits, mut id) = (text.replace('-', ""), [0; 16]);
+        if digits.len() == 2 * id.len()
+            && let Ok(number) = u128::from_str_radix(&digits, 16)
+        {
+            return Ok(Self(number.to_be_bytes()));
+        }
+        let name = id.get_mut(..text.len()).filter(|name| !name.is_empty());
+        name.ok_or("must be a UUID, 32 hexadecimal digits, or a name of 1 to 16 bytes")?
+            .copy_from_slice(text.as_bytes());
+        Ok(Self(id))
+    }
+}
+
 impl fmt::Display for ProducerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:032x}", u128::from_be_bytes(self.0))

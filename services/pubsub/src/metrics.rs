@@ -7,9 +7,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use trunkline_api::{Code, Status};
+use trunkline_rest::describe_code;
 use trunkline_rpc::{Handler, Router};
-
-use crate::rest::describe_code;
 
 /// Counts the calls of one method.
 #[derive(Clone)]

@@ -6,13 +6,12 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
-use serde_json::{Map, Value, json};
-use tonic_types::StatusExt as _;
+use serde_json::{Value, json};
 use trunkline_api::pubsub::{self, publisher, subscriber};
 use trunkline_api::status::{self, invalid};
-use trunkline_api::{Code, Message as _, Status};
+use trunkline_api::{Message as _, Status};
+use trunkline_rest::{decode, describe_code, describe_error, parse_body};
 use trunkline_rpc::{RestTarget, Transcoder};
-use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 /// The HTTP method, the URL after `/v1/projects/PROJECT/`, the gRPC method, and the request field that gets the resource
 /// name from the URL.
@@ -36,9 +35,6 @@ const ROUTES: [(&str, &str, &str, &str); 18] = [
     ("POST", "subscriptions/*:seek", subscriber::SEEK.path(), "subscription"),
     ("GET", "snapshots", subscriber::LIST_SNAPSHOTS.path(), "project"),
 ];
-
-/// The most commas and opening brackets in a body. Each can take a hundred bytes of memory once it is parsed.
-const JSON_ITEMS_MAX: usize = 4 * REQUEST_ENTRIES_MAX;
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(pubsub::DESCRIPTORS).expect("the descriptors come from our own build")
@@ -69,7 +65,7 @@ fn find_route(target: RestTarget<'_>) -> Result<Route, Status> {
         ),
         _ => {
             return Err(status::not_found(
-                "this port serves gRPC, and the REST form of the Google Cloud Pub/Sub API under /v1/projects/",
+                "this port serves gRPC, the HTTP API that /openapi.json describes, and the Google Cloud Pub/Sub API under /v1/projects/",
             ));
         }
     };
@@ -85,26 +81,6 @@ fn method(path: &str) -> MethodDescriptor {
         POOL.get_service_by_name(service)?.methods().find(|method| method.name() == name)
     });
     found.expect("the routes name methods of the API")
-}
-
-fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
-    if body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count() > JSON_ITEMS_MAX {
-        return Err(invalid(
-            "body",
-            format!("has more than {JSON_ITEMS_MAX} commas and brackets; split the request"),
-        ));
-    }
-    if body.trim_ascii().is_empty() {
-        return Ok(Map::new());
-    }
-    let object: Result<Option<_>, _> = serde_json::from_slice(body);
-    object.map(Option::unwrap_or_default).map_err(|error| malformed("body", &error))
-}
-
-fn malformed(field: &str, error: &serde_json::Error) -> Status {
-    // The field and the error can quote any part of the body.
-    let shorten = |text: &str| text[..text.floor_char_boundary(300)].to_owned();
-    invalid(shorten(field), format!("is not valid for this method: {}", shorten(&error.to_string())))
 }
 
 /// Empties every object of the type `Opaque`, whose fields are not declared. Other unknown fields are errors.
@@ -154,14 +130,7 @@ impl Transcoder for Rest {
         }
         let mut value = Value::Object(object);
         clear_opaque(&mut value, &input);
-        let mut track = serde_path_to_error::Track::new();
-        match DynamicMessage::deserialize(input, serde_path_to_error::Deserializer::new(value, &mut track)) {
-            Ok(message) => Ok(message.encode_to_vec().into()),
-            Err(error) => {
-                let field = track.path().to_string();
-                Err(malformed(if field == "." { "body" } else { &field }, &error))
-            }
-        }
+        Ok(decode(input, value)?.encode_to_vec().into())
     }
 
     fn response(&self, path: &str, response: Bytes) -> Result<Bytes, Status> {
@@ -173,38 +142,9 @@ impl Transcoder for Rest {
             .map_err(|error| Status::internal(format!("the response has no JSON form: {error}")))
     }
 
-    /// Returns the error in the form of <https://google.aip.dev/193>.
     fn error(&self, error: &Status) -> (u16, Bytes) {
-        let (name, code) = describe_code(error.code());
-        let details = error.get_details_error_info().map(|info| {
-            let (reason, domain, metadata) = (info.reason, info.domain, info.metadata);
-            json!({"@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": reason, "domain": domain, "metadata": metadata})
-        });
-        let body = json!({"error": {"code": code, "message": error.message(), "status": name, "details": Vec::from_iter(details)}});
-        (code, body.to_string().into())
-    }
-}
-
-/// Returns the name of a gRPC code, and the HTTP status code for it.
-pub(crate) fn describe_code(code: Code) -> (&'static str, u16) {
-    match code {
-        Code::Ok => ("OK", 200),
-        Code::Cancelled => ("CANCELLED", 499),
-        Code::Unknown => ("UNKNOWN", 500),
-        Code::InvalidArgument => ("INVALID_ARGUMENT", 400),
-        Code::DeadlineExceeded => ("DEADLINE_EXCEEDED", 504),
-        Code::NotFound => ("NOT_FOUND", 404),
-        Code::AlreadyExists => ("ALREADY_EXISTS", 409),
-        Code::PermissionDenied => ("PERMISSION_DENIED", 403),
-        Code::ResourceExhausted => ("RESOURCE_EXHAUSTED", 429),
-        Code::FailedPrecondition => ("FAILED_PRECONDITION", 400),
-        Code::Aborted => ("ABORTED", 409),
-        Code::OutOfRange => ("OUT_OF_RANGE", 400),
-        Code::Unimplemented => ("UNIMPLEMENTED", 501),
-        Code::Internal => ("INTERNAL", 500),
-        Code::Unavailable => ("UNAVAILABLE", 503),
-        Code::DataLoss => ("DATA_LOSS", 500),
-        Code::Unauthenticated => ("UNAUTHENTICATED", 401),
+        let (_, code) = describe_code(error.code());
+        (code, json!({"error": describe_error(error, code)}).to_string().into())
     }
 }
 

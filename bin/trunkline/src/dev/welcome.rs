@@ -12,7 +12,7 @@ pub(super) fn welcome(layout: &Layout, is_secure: bool, waiting: &[String]) -> S
     let mut table = Table::new();
     table.load_preset(UTF8_HORIZONTAL_ONLY).set_header([
         "datacenter",
-        "clients (gRPC)",
+        "clients (gRPC, HTTP)",
         "admin (HTTP, gRPC)",
     ]);
     for datacenter in layout.datacenters() {

@@ -78,6 +78,8 @@ pub struct Config {
     pub storage: trunkline_storage::Options,
     /// Settings of the Raft groups, for the roles message-id and subscription-position.
     pub consensus: trunkline_consensus::Options,
+    /// HTTP requests to the client listener, for the roles push and pop.
+    pub http: trunkline_http::Options,
     /// Limits of the client listener, for the roles push and pop.
     pub clients: Clients,
     /// The Google Cloud Pub/Sub API on the client listener, for the roles push and pop.
@@ -456,6 +458,7 @@ impl Config {
             batching: self.batching.clone(),
             storage: self.storage.clone(),
             consensus: self.consensus.clone(),
+            http: self.http.clone(),
             clients: self.clients.clone(),
             pubsub: self.pubsub.clone(),
         }

@@ -1,0 +1,149 @@
+//! Serves the HTTP API: raw payloads, JSON, and server-sent events. `docs/reference/http.md` describes it.
+//!
+//! The gateway runs in the client listener of each push and pop server, and has no state. It translates each request to
+//! calls of that server's public methods, with the same caller, so permissions, quotas and the audit log apply as in gRPC.
+//!
+//! - `routes` lists the URLs and their parameters. `request` checks a request against them, and `openapi` describes them.
+//! - `json` converts between JSON and messages, by their descriptors. A new field of the public API needs no change here.
+//! - `unary` serves the routes that make one call. `push`, `read` and `events` serve the others.
+
+mod events;
+mod json;
+mod native;
+mod openapi;
+mod options;
+mod push;
+mod read;
+mod request;
+mod response;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod unary;
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use http::request::Parts;
+use http::{HeaderValue, Method, StatusCode, header};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::registry::Registry;
+use trunkline_api::v1::push_service;
+use trunkline_api::{Code, Status, status};
+use trunkline_rest::describe_code;
+use trunkline_rpc::http_api::{
+    HttpApi, HttpBackend, HttpCall, HttpRequestBody, HttpResponse, HttpRoute, Outcome,
+};
+
+pub use openapi::document;
+pub use options::Options;
+
+use native::Native;
+use request::Request;
+use routes::{Action, ROUTES, Route};
+
+const DOCUMENT_PATH: &str = "/openapi.json";
+
+/// The HTTP API of one listener.
+#[derive(Clone, Debug)]
+pub struct Gateway {
+    calls: Family<[(&'static str, &'static str); 2], Counter>,
+}
+
+impl Gateway {
+    /// Creates the gateway, and adds its metric to the `registry` of the listener.
+    pub fn new(registry: &mut Registry) -> Self {
+        let gateway = Self { calls: Family::default() };
+        for route in ROUTES.iter() {
+            gateway.count(route, Code::Ok, 0);
+        }
+        let help = "Calls of the HTTP API that this server has answered. A stream counts when it starts";
+        registry.register("client_http_calls", help, gateway.calls.clone());
+        gateway
+    }
+
+    fn count(&self, route: &Route, code: Code, count: u64) {
+        self.calls
+            .get_or_create(&[("operation", route.operation), ("code", describe_code(code).0)])
+            .inc_by(count);
+    }
+
+    fn call(&self, route: &'static Route, head: &Parts) -> HttpCall {
+        let ticket = if route.accepts_ticket() { request::ticket(head) } else { None };
+        let is_event_source = route.action == Action::Events && events::is_from_event_source(head);
+        let is_upload = route.action == Action::Push && request::body_bytes(head).is_some_and(push::is_large);
+        let (gateway, head) = (self.clone(), head.clone());
+        HttpCall {
+            method: if is_upload { push_service::PUSH_STREAM.path() } else { route.method },
+            ticket,
+            serve: Box::new(move |body: Box<dyn HttpRequestBody>, backend: Arc<dyn HttpBackend>| {
+                let request = Request::parse(route, &head, backend.ticket_scope());
+                serve(route, request, body, Native(backend)).boxed()
+            }),
+            finish: Box::new(move |outcome: Outcome| {
+                gateway.count(route, outcome.as_ref().map_or_else(Status::code, |_| Code::Ok), 1);
+                match outcome {
+                    Ok(response) => response,
+                    Err(error) if is_event_source && events::is_transient(&error) => {
+                        events::retry_response(&error)
+                    }
+                    Err(error) => response::error(&error),
+                }
+            }),
+        }
+    }
+}
+
+async fn serve(
+    route: &'static Route,
+    request: Result<Request, Status>,
+    body: Box<dyn HttpRequestBody>,
+    native: Native,
+) -> Outcome {
+    let request = request?;
+    // The listener discards a body that is dropped. It would otherwise wait in memory that no budget counts.
+    let body = route.action.has_body().then_some(body);
+    match (route.action, body) {
+        (Action::Push, Some(body)) => push::serve(request, body, native).await,
+        (Action::Download, _) => read::download(request, native).await,
+        (Action::Ticket, _) => read::issue_ticket(request, native).await,
+        (Action::Events, _) => events::serve(request, native).await,
+        (_, body) => unary::serve(route, request, body, native).await,
+    }
+}
+
+impl HttpApi for Gateway {
+    fn route(&self, head: &Parts) -> Option<HttpRoute> {
+        let path = head.uri.path();
+        if path == DOCUMENT_PATH {
+            return Some(HttpRoute::Public(match head.method == Method::GET {
+                true => response::whole(response::JSON, document().as_bytes().into()),
+                false => method_not_allowed("GET"),
+            }));
+        }
+        if !routes::is_own_path(path) {
+            return None;
+        }
+        let candidates: Vec<&'static Route> = ROUTES.iter().filter(|route| route.matches(path)).collect();
+        let verbs: Vec<&str> = candidates.iter().map(|route| route.verb).collect();
+        Some(match candidates.into_iter().find(|route| route.verb == head.method.as_str()) {
+            Some(route) => HttpRoute::Call(self.call(route, head)),
+            None if verbs.is_empty() => HttpRoute::Public(response::error(&status::not_found(format!(
+                "the HTTP API has no such path; see {DOCUMENT_PATH}"
+            )))),
+            None => HttpRoute::Public(method_not_allowed(&verbs.join(", "))),
+        })
+    }
+
+    fn reject(&self, error: &Status) -> HttpResponse {
+        response::error(error)
+    }
+}
+
+fn method_not_allowed(allowed: &str) -> HttpResponse {
+    let error = status::not_stored(&Status::unimplemented(format!("this path allows only {allowed}")));
+    let mut response = response::error_with_status(&error, StatusCode::METHOD_NOT_ALLOWED.as_u16());
+    response.headers_mut().insert(header::ALLOW, HeaderValue::from_str(allowed).expect("methods are ASCII"));
+    response
+}

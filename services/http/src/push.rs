@@ -1,0 +1,141 @@
+//! Pushes the body of a request as one message.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde_json::{Map, Value};
+use tokio::sync::mpsc;
+use trunkline_api::Status;
+use trunkline_api::cause::Cause;
+use trunkline_api::status::{self, invalid};
+use trunkline_api::v1::{
+    LargeMessage, PayloadChunk, PushRequest, PushResult, PushStreamRequest, PushStreamResponse, push_service,
+};
+use trunkline_rest::decode;
+use trunkline_rpc::Receiver;
+use trunkline_rpc::budget::counted;
+use trunkline_rpc::http_api::{HttpRequestBody, Outcome};
+use trunkline_types::ProducerId;
+use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+
+use crate::native::{Native, encode, expect_next, malformed};
+use crate::request::Request;
+use crate::{json, response};
+
+/// Returns whether a payload of `bytes` must be pushed in chunks.
+pub(crate) fn is_large(bytes: u64) -> bool {
+    bytes > PAYLOAD_INLINE_BYTES_MAX as u64
+}
+
+pub(crate) async fn serve(request: Request, body: Box<dyn HttpRequestBody>, native: Native) -> Outcome {
+    let result = push(request, body, &native).await.map_err(rename_field)?;
+    let Some(error) = result.error.as_ref().map(status::from_message).map(rename_field) else {
+        return Ok(response::json(&json::write_typed("trunkline.v1.PushResult", &result)));
+    };
+    Err(if result.receipt.is_empty() {
+        error
+    } else {
+        status::with_metadata(&error, "receipt", result.receipt)
+    })
+}
+
+async fn push(
+    request: Request,
+    mut body: Box<dyn HttpRequestBody>,
+    native: &Native,
+) -> Result<PushResult, Status> {
+    let (announced, mut push) = (request.body_bytes, to_push_request(request.fields)?);
+    if let Some(bytes) = announced.filter(|bytes| is_large(*bytes)) {
+        return upload(push, bytes, body, native).await;
+    }
+    let payload = body.read_all().await?;
+    let bytes = payload.len() as u64;
+    // A client of HTTP/2 can reset its stream without an error.
+    if announced.is_some_and(|announced| announced != bytes) {
+        return Err(invalid("body", "is not as long as its Content-Length"));
+    }
+    if is_large(bytes) {
+        return upload(push, bytes, Box::new(payload), native).await;
+    }
+    push.messages[0].payload = payload;
+    let mut response = native.call(push_service::PUSH, push, Duration::ZERO).await?;
+    response.results.pop().ok_or_else(|| malformed("results is empty"))
+}
+
+/// Returns a request with one message, which has no payload yet.
+fn to_push_request(mut message: Map<String, Value>) -> Result<PushRequest, Status> {
+    if let Some(Value::String(producer)) = message.get_mut("producerId") {
+        let id = producer.parse::<ProducerId>().map_err(|problem| invalid("producerId", problem))?;
+        *producer = STANDARD.encode(id.0);
+    }
+    let mut request: Map<String, Value> = ["topic", "ackLevel", "requireTopic"]
+        .into_iter()
+        .filter_map(|name| message.remove_entry(name))
+        .collect();
+    request.insert("messages".to_owned(), Value::Array(vec![Value::Object(message)]));
+    decode(json::descriptor("trunkline.v1.PushRequest"), Value::Object(request))?
+        .transcode_to()
+        .map_err(malformed)
+}
+
+/// Pushes a payload of `bytes` in chunks, as they arrive. Nothing is stored unless the last one does.
+async fn upload(
+    push: PushRequest,
+    bytes: u64,
+    body: Box<dyn HttpRequestBody>,
+    native: &Native,
+) -> Result<PushResult, Status> {
+    let PushRequest { topic, mut messages, ack_level, require_topic } = push;
+    let large = Some(LargeMessage { message: messages.pop(), payload_bytes: bytes });
+    let header = PushStreamRequest { topic, ack_level, require_topic, large, ..PushStreamRequest::default() };
+    let (sender, receiver) = native.open(push_service::PUSH_STREAM).await?;
+    let _ = sender.send(encode(header)).await;
+    tokio::select! {
+        biased;
+        // A rejection can come before the last chunk.
+        result = first_result(receiver) => result,
+        Err(error) = send_chunks(&sender, body, bytes) => Err(status::not_stored(&error)),
+    }
+}
+
+async fn send_chunks(
+    sender: &mpsc::Sender<Bytes>,
+    mut body: Box<dyn HttpRequestBody>,
+    mut bytes: u64,
+) -> Result<(), Status> {
+    while bytes > 0 {
+        let length = u32::try_from(bytes).unwrap_or(u32::MAX).min(PAYLOAD_CHUNK_BYTES);
+        bytes -= u64::from(length);
+        let data = body.read_part(length as usize).await?;
+        let chunk = Some(PayloadChunk { data: data.clone(), ..PayloadChunk::default() });
+        // The request keeps `data`, so that it counts toward the caller's share of memory.
+        let request = counted(encode(PushStreamRequest { chunk, ..PushStreamRequest::default() }), data);
+        if sender.send(request).await.is_err() {
+            break;
+        }
+    }
+    Ok(())
+}
+
+async fn first_result(mut receiver: Receiver<PushStreamResponse>) -> Result<PushResult, Status> {
+    loop {
+        if let Some(first) = expect_next(&mut receiver).await?.results.pop() {
+            return Ok(first.result.unwrap_or_default());
+        }
+    }
+}
+
+/// Names the parameter or the body in an error about a field of the message.
+fn rename_field(error: Status) -> Status {
+    let Cause::Invalid { field, problem } = Cause::of(&error) else { return error };
+    let name = match field.trim_start_matches("messages[0].").trim_start_matches("large.message.") {
+        "payload" | "large.payload_bytes" => "body",
+        "deliver_at" => "deliverAt",
+        "producer_id" => "producerId",
+        "producer_sequence" => "producerSequence",
+        name => name,
+    };
+    invalid(name, problem)
+}

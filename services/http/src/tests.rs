@@ -1,0 +1,293 @@
+//! The gateway on a scripted backend. tests/api/http_api tests it on real clusters.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::{BoxStream, StreamExt as _, pending};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use trunkline_api::status::reason;
+use trunkline_api::{Message, v1};
+use trunkline_rpc::RawStream;
+use trunkline_rpc::http_api::ResponseBody;
+use trunkline_types::access::TicketScope;
+
+use super::*;
+use crate::json::{RECEIVED_MESSAGE, parse_duration, write_typed};
+use crate::native::encode;
+
+/// Returns prepared responses, and records the requests.
+#[derive(Default)]
+struct Script {
+    responses: Mutex<VecDeque<Result<Bytes, Status>>>,
+    /// The responses of the only stream, which then stays silent.
+    streamed: Vec<Result<Bytes, Status>>,
+    requests: Mutex<Vec<Bytes>>,
+    stream_requests: Mutex<Option<mpsc::Receiver<Bytes>>>,
+    scope: Option<TicketScope>,
+}
+
+impl Script {
+    fn responding(response: Result<Bytes, Status>) -> Self {
+        Self { responses: Mutex::new(VecDeque::from([response])), ..Self::default() }
+    }
+
+    fn request<Q: Message + Default>(&self) -> Q {
+        Q::decode(self.requests.lock().unwrap()[0].clone()).unwrap()
+    }
+
+    fn stream_request<Q: Message + Default>(&self) -> Q {
+        Q::decode(self.stream_requests.lock().unwrap().as_mut().unwrap().try_recv().unwrap()).unwrap()
+    }
+}
+
+impl HttpBackend for Script {
+    fn call(
+        &self,
+        _: &'static str,
+        request: Bytes,
+        _: Duration,
+        _: bool,
+    ) -> BoxFuture<'_, Result<Bytes, Status>> {
+        self.requests.lock().unwrap().push(request);
+        let response = self.responses.lock().unwrap().pop_front().unwrap_or_else(|| Ok(Bytes::new()));
+        Box::pin(std::future::ready(response))
+    }
+
+    fn open(&self, _: &'static str) -> BoxFuture<'_, Result<RawStream, Status>> {
+        let (sender, requests) = mpsc::channel(100);
+        *self.stream_requests.lock().unwrap() = Some(requests);
+        let receiver = futures::stream::iter(self.streamed.clone()).chain(pending()).boxed();
+        Box::pin(std::future::ready(Ok(RawStream { sender, receiver })))
+    }
+
+    fn ticket_scope(&self) -> Option<&TicketScope> {
+        self.scope.as_ref()
+    }
+
+    fn issue_ticket(&self, _: TicketScope, _: Duration) -> Result<Option<(String, SystemTime)>, Status> {
+        Ok(None)
+    }
+}
+
+/// `line` is the method and the URL.
+fn find_route(line: &str, headers: &[(&str, &str)]) -> Option<HttpRoute> {
+    let (method, url) = line.split_once(' ').unwrap();
+    let mut builder = http::Request::builder().method(method).uri(url);
+    for (name, value) in headers {
+        builder = builder.header(*name, *value);
+    }
+    Gateway::new(&mut Registry::default()).route(&builder.body(()).unwrap().into_parts().0)
+}
+
+async fn send(script: &Arc<Script>, line: &str, headers: &[(&str, &str)], body: &str) -> HttpResponse {
+    match find_route(line, headers).unwrap() {
+        HttpRoute::Public(response) => response,
+        HttpRoute::Call(HttpCall { serve, finish, .. }) => {
+            let body: Box<dyn HttpRequestBody> = Box::new(Bytes::copy_from_slice(body.as_bytes()));
+            let backend: Arc<dyn HttpBackend> = script.clone();
+            finish(serve(body, backend).await)
+        }
+    }
+}
+
+fn text_of(response: HttpResponse) -> String {
+    let ResponseBody::Whole(body) = response.into_body() else { panic!("the body is a stream") };
+    String::from_utf8(body.to_vec()).unwrap()
+}
+
+async fn next_text(stream: &mut BoxStream<'static, Result<Bytes, Status>>) -> String {
+    String::from_utf8(stream.next().await.unwrap().unwrap().to_vec()).unwrap()
+}
+
+fn received(message_id: u64, payload: &'static [u8]) -> v1::ReceivedMessage {
+    let message = Some(v1::Message { payload: Bytes::from_static(payload), ..v1::Message::default() });
+    v1::ReceivedMessage { message_id, message, ..v1::ReceivedMessage::default() }
+}
+
+fn topic_end(watermark: u64) -> Result<Bytes, Status> {
+    Ok(encode(v1::ReadResponse { watermark, topic_id: 7, ..v1::ReadResponse::default() }))
+}
+
+#[test]
+fn document_has_every_route_and_schema() {
+    let parsed: Value = serde_json::from_str(document()).unwrap();
+    for route in ROUTES.iter() {
+        let operation = &parsed["paths"][format!("/v1/{}", route.template)][route.verb.to_lowercase()];
+        assert!(
+            operation["description"].as_str().is_some_and(|text| !text.is_empty()),
+            "{}",
+            route.operation
+        );
+    }
+    for reference in document().split("\"$ref\": \"#").skip(1) {
+        let pointer = reference.split('"').next().unwrap();
+        assert!(parsed.pointer(pointer).is_some(), "{pointer}");
+    }
+}
+
+#[test]
+fn only_reads_accept_tickets() {
+    let mut accepting = Vec::new();
+    for route in ROUTES.iter() {
+        let line = format!("{} /v1/{}?ticket=x", route.verb, route.template.replace(['{', '}'], ""));
+        let Some(HttpRoute::Call(call)) = find_route(&line, &[]) else { panic!("{line} is not a call") };
+        accepting.extend(call.ticket.map(|_| route.operation));
+    }
+    assert_eq!(accepting, ["read", "download", "streamEvents"]);
+    assert!(find_route("GET /v1/projects/p/topics", &[]).is_none());
+}
+
+#[tokio::test]
+async fn ticket_reads_only_its_own_topic() {
+    let scope = Some(TicketScope { topic: "a".to_owned(), topic_id: 7 });
+    let script = Arc::new(Script { scope, ..Script::default() });
+    for path in ["messages", "messages/1", "events"] {
+        assert_eq!(send(&script, &format!("GET /v1/topics/ab/{path}"), &[], "").await.status(), 403);
+        assert_eq!(send(&script, &format!("GET /v1/topics/a/{path}?topicId=8"), &[], "").await.status(), 404);
+    }
+    assert!(script.requests.lock().unwrap().is_empty());
+    assert_eq!(send(&script, "GET /v1/topics/a/messages?topicId=0", &[], "").await.status(), 200);
+    assert_eq!(script.request::<v1::ReadRequest>().topic_id, 7);
+}
+
+#[tokio::test]
+async fn invalid_requests_name_the_field_and_make_no_call() {
+    let script = Arc::new(Script::default());
+    for (line, body, expected) in [
+        (
+            "POST /v1/topics/t/messages?tll=1s",
+            "",
+            "tll is not a query parameter of this call, which has key, ttl",
+        ),
+        ("POST /v1/topics/t/messages?key=a&key=b", "", "key must not be repeated"),
+        ("POST /v1/topics/t/messages?key=%FF", "", "query must be percent-encoded UTF-8"),
+        ("POST /v1/topics/t/messages?attribute=a", "", "attribute must have the form NAME=VALUE"),
+        ("POST /v1/topics/t/messages?delay=5", "", "delay must be a duration such as 30s"),
+        ("POST /v1/topics/t/messages?ackLevel=all", "", "ackLevel must be one of unspecified, none, local"),
+        ("POST /v1/topics/t/messages?deliverAt=noon", "", "deliverAt is not valid"),
+        ("POST /v1/topics/t/subscriptions/c/ack", r#"{"topic": "other"}"#, "topic is in the URL"),
+        ("POST /v1/topics/t/subscriptions/c/ack", r#"{"tokens": "AA=="}"#, "tokens must be an array"),
+        (
+            "PUT /v1/topics/t/subscriptions/c",
+            r#"{"deadLetter": {"attempts": "5"}}"#,
+            "deadLetter.attempts must be",
+        ),
+        ("PUT /v1/topics/t", r#"{"retention_age": "1h"}"#, "retention_age is not one of the fields"),
+        ("PUT /v1/topics/t", "null", "body must be an object"),
+        ("PATCH /v1/topics/t?updateMask=,", "{}", "body must have an option to change"),
+        ("GET /v1/topics/t/messages/0", "", "messageId must be a number from 1"),
+        ("GET /v1/topics/t/events?lastEventId=x", "", "lastEventId must be the ID of an event"),
+        ("POST /v1/topics/t/tickets?ttl=2h", "", "ttl must be 1 s to 1 h"),
+    ] {
+        let error: Value = serde_json::from_str(&text_of(send(&script, line, &[], body).await)).unwrap();
+        assert_eq!(error["error"]["code"], 400, "{line}");
+        assert!(error["error"]["message"].as_str().unwrap().starts_with(expected), "{line}: {error}");
+    }
+    assert!(script.requests.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn update_changes_only_the_options_in_the_body() {
+    let script = Arc::new(Script::default());
+    send(&script, "PATCH /v1/topics/t", &[], r#"{"retentionAge": "1.5h", "defaultAckLevel": "ordered"}"#)
+        .await;
+    let request: v1::UpdateTopicRequest = script.request();
+    assert_eq!(request.update_mask.unwrap().paths, ["default_ack_level", "retention_age"]);
+    let options = request.options.unwrap();
+    assert_eq!(
+        (options.default_ack_level(), options.retention_age.unwrap().seconds),
+        (v1::AckLevel::Ordered, 5_400)
+    );
+}
+
+#[tokio::test]
+async fn incomplete_body_is_not_pushed() {
+    let script = Arc::new(Script::default());
+    for length in ["10", "2000000"] {
+        let response =
+            send(&script, "POST /v1/topics/t/messages", &[("content-length", length)], "short").await;
+        assert!(response.status().is_client_error(), "{length}");
+    }
+    assert!(script.requests.lock().unwrap().is_empty());
+    assert!(script.stream_request::<v1::PushStreamRequest>().large.is_some());
+    assert!(script.stream_requests.lock().unwrap().as_ref().unwrap().is_empty());
+}
+
+#[test]
+fn durations_have_one_unit() {
+    for (text, ms) in
+        [("250ms", 250), ("1.5s", 1_500), ("2m", 120_000), ("1h", 3_600_000), ("7d", 604_800_000)]
+    {
+        assert_eq!(parse_duration(text), Some(Duration::from_millis(ms)));
+    }
+    for text in ["", "5", "s", "-0s", "1.s", ".5s", "1h30m", "1 s", "1é", "9223372036854775807d"] {
+        assert_eq!(parse_duration(text), None, "{text}");
+    }
+}
+
+#[test]
+fn payload_is_text_or_base64_or_large() {
+    let write = |message: v1::ReceivedMessage| write_typed(RECEIVED_MESSAGE, &message);
+    assert_eq!(
+        write(received(1, b"a\r\nb")),
+        json!({"messageId": "1", "key": "", "attributes": {}, "payload": "a\r\nb"})
+    );
+    assert_eq!(write(received(1, b"\xff"))["payloadBase64"], "/w==");
+    assert_eq!(write(received(1, b"\0"))["payloadBase64"], "AA==");
+    let large = write(v1::ReceivedMessage {
+        large: Some(v1::LargePayload { bytes: 9, checksum: 1 }),
+        ..received(1, b"")
+    });
+    assert_eq!((large.get("payload"), &large["large"]["bytes"]), (None, &json!("9")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_have_ids_from_the_start_and_heartbeats() {
+    let expired = vec![v1::ExpiredRange { from: 6, to: 9, ..v1::ExpiredRange::default() }];
+    let deliveries =
+        vec![v1::Delivery { message: Some(received(9, b"a\n\nid: 1")), ..v1::Delivery::default() }];
+    let streamed =
+        vec![Ok(encode(v1::ConsumeResponse { expired, deliveries, ..v1::ConsumeResponse::default() }))];
+    let script = Arc::new(Script { streamed, ..Script::responding(topic_end(9)) });
+    let response =
+        send(&script, "GET /v1/topics/t/events?from=1&lastEventId=2", &[("last-event-id", "5")], "").await;
+    let start = script.stream_request::<v1::ConsumeRequest>().start.unwrap();
+    assert_eq!((start.from, start.topic_id), (6, 7));
+
+    let ResponseBody::Stream(mut stream) = response.into_body() else { panic!("the body is not a stream") };
+    assert_eq!(
+        next_text(&mut stream).await,
+        "retry: 1000\nevent: start\nid: 5\ndata: {\"topicId\":\"7\"}\n\n"
+    );
+    let text = next_text(&mut stream).await;
+    let fields: Vec<&str> = text.lines().filter(|line| !line.starts_with("data: ")).collect();
+    assert_eq!(fields, ["event: expired", "id: 8", "", "event: message", "id: 9", ""]);
+    let started = Instant::now();
+    assert!(next_text(&mut stream).await.starts_with("event: heartbeat\n"));
+    assert_eq!(started.elapsed(), Duration::from_secs(10));
+}
+
+#[tokio::test]
+async fn event_source_gets_200_only_if_a_retry_can_help() {
+    let accept = [("accept", "text/event-stream")];
+    for (outcome, with_accept, without) in [
+        (Err(status::unavailable(reason::CUT_OFF, "")), 200_u16, 503_u16),
+        (Err(status::overloaded("", Duration::from_secs(1))), 200, 429),
+        (Err(status::permission_denied("")), 403, 403),
+        (Err(status::not_found("")), 404, 404),
+        // The topic ends before the last event.
+        (topic_end(2), 200, 400),
+    ] {
+        for (headers, expected) in [(&accept[..], with_accept), (&accept[..0], without)] {
+            let script = Arc::new(Script::responding(outcome.clone()));
+            let response = send(&script, "GET /v1/topics/t/events?lastEventId=5", headers, "").await;
+            assert_eq!(response.status(), expected);
+            assert_eq!(text_of(response).contains("event: error\ndata: "), expected == 200);
+        }
+    }
+}
