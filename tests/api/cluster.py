@@ -111,7 +111,7 @@ class Cluster:
     def __exit__(self, *_):
         for channel in self.channels:
             channel.close()
-        if edge := self.processes.get("edge"):
+        for edge in [process for name, process in self.processes.items() if name.startswith("edge")]:
             # SIGKILL would end only the master process of HAProxy, and leave its worker running.
             edge.terminate()
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -195,7 +195,7 @@ class Cluster:
         samples = (line.rsplit(" ", 1) for line in page.splitlines() if not line.startswith("#"))
         return {name: float(value) for name, value in samples}
 
-    def start_edge(self, datacenter="nyc"):
+    def start_edge(self, datacenter="nyc", name="edge"):
         """Starts HAProxy with the shipped configuration, adapted to the addresses of this cluster, which must use TLS."""
         own = {port: self.free_address() for port in ("7101", "7120", "7121")}
         servers = {"7101": self.endpoints[datacenter], "7120": self.admins[datacenter]}
@@ -205,10 +205,10 @@ class Cluster:
         if isinstance(self, Dev):
             # `trunkline dev` serves both APIs on one listener, with the certificate of the push role.
             config = config.replace('verifyhost "pop.', 'verifyhost "push.')
-        (self.directory / "edge.cfg").write_text(config)
+        (self.directory / f"{name}.cfg").write_text(config)
         env = dict.fromkeys(("PUSH", "POP", "MESSAGE_ID"), "127.0.0.1")
         env |= {"CLUSTER": self.certs.cluster, "CERTS": str(self.certs.path / "edge")}
-        self.spawn("edge", [ROOT / "deploy/edge", self.directory / "edge.cfg"], env)
+        self.spawn(name, [ROOT / "deploy/edge", self.directory / f"{name}.cfg"], env)
         wait_until(lambda: is_healthy(own["7121"]))
         self.edge, self.edge_admin = own["7101"], own["7120"]
         return self

@@ -6,9 +6,10 @@ import uuid
 
 import pytest
 
-pytest.register_assert_rewrite("client", "cluster")
+pytest.register_assert_rewrite("client", "cluster", "web")
 
 from cluster import Dev, Processes  # noqa: E402
+from web import ORIGIN  # noqa: E402
 
 
 @pytest.hookimpl(wrapper=True)
@@ -23,13 +24,13 @@ def pytest_runtest_makereport():
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("shared")) as cluster:
-        yield cluster.launch(wan="none")
+        yield cluster.launch("none", "--cors-origin", ORIGIN, "--cors-origin", "*")
 
 
 @pytest.fixture(scope="session")
 def secured_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("secured")) as cluster:
-        yield cluster.launch("none", "--secure").start_edge()
+        yield cluster.launch("none", "--secure", "--cors-origin", ORIGIN).start_edge()
 
 
 def checked(cluster):

@@ -13,6 +13,7 @@ from client import TIMEOUT
 from cluster import BINARY, ROOT, Dev
 
 PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
+PAGES += ["docs/guides/http.md"]
 
 
 def transcript(page):
@@ -38,10 +39,10 @@ def test_commands_print_the_documented_output(page, tmp_path):
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/trunkline").symlink_to(BINARY)
     with Dev(tmp_path) as cluster:
-        env = cluster.launch(wan="real").cli_env() | {"PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}"}
+        env = cluster.launch(wan="real").cli_env() | {"PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}", "no_proxy": "*"}
         for command, expected in commands:
             done = subprocess.run(
-                ["bash", "-o", "pipefail", "-c", command],
+                ["bash", "-o", "pipefail", "-c", command.replace("127.0.0.1:7101", cluster.endpoints["nyc"])],
                 cwd=tmp_path,
                 env=env,
                 stdout=subprocess.PIPE,

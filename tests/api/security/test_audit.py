@@ -8,6 +8,7 @@ from client import api_errors, messages, outcome, tokens, wait_until
 from cluster import Processes, http_get
 from credentials import HOUR, Authority, Credential, TokenKey
 from rpcs import call
+from web import Web
 
 
 class Audited(Processes):
@@ -189,6 +190,28 @@ def test_denials_are_rate_limited(secured, tenant):
     # Nor does it hide the flooder's own attempt to change something.
     outcome(flooder.DeleteTopic)
     wait_until(lambda: secured.records(principal=tenant.name, action="TopicService/DeleteTopic"))
+
+
+def test_http_calls_have_the_records_of_their_methods_and_no_ticket(secured, tenant):
+    name = tenant.principal("consume,manage")
+    web, browser = (Web(secured.endpoints["nyc"], tenant.topic, one) for one in (secured.principal(name), Credential(secured.ca)))
+    web.ok("PUT", "")
+    ticket = web.ok("POST", "tickets")["ticket"]
+    with browser.events(ticket=ticket) as events:
+        next(events)
+    requests = [("GET", "events", ticket[9:]), ("GET", "/v1/topics/other/events", ticket), ("POST", "messages", ticket), ("GET", "none", ticket)]
+    responses = [browser.call(method, path, ticket=sent) for method, path, sent in requests]
+    assert [response.status for response in responses] == [401, 403, 401, 404]
+    web.ok("DELETE", "")
+
+    wait_until(lambda: secured.records(principal=name, action="TopicService/DeleteTopic"))
+    assert [(record["action"], record["resource"], record["outcome"]) for record in secured.records(principal=name)] == [
+        ("TopicService/CreateTopic", f"topic={tenant.topic}", "Ok"),
+        ("PopService/Consume", "", "PermissionDenied"),
+        ("TopicService/DeleteTopic", f"topic={tenant.topic}", "Ok"),
+    ]
+    texts = [path.read_text() for pattern in ("*.log", "*.audit") for path in secured.directory.glob(pattern)]
+    assert not any(ticket.split(".")[1] in text for text in texts + [response.body.decode() for response in responses])
 
 
 def test_no_log_contains_a_secret_or_a_payload(secured, tenant):

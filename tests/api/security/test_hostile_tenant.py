@@ -1,12 +1,14 @@
 """A hostile tenant calls every public method at once. Its neighbor's calls must succeed, and its own bytes stay within its quotas.
 
-The methods come from the proto descriptors of both APIs, so a new one fails these tests until `requests` has a row for it.
+The methods come from the proto descriptors of both gRPC APIs, so a new one fails these tests until `requests` has a row for it.
+The same holds for the operations of the OpenAPI document and `http_requests`.
 """
 
 import base64
 import concurrent.futures
 import contextlib
 import http.client
+import socket
 import threading
 import time
 import uuid
@@ -18,6 +20,7 @@ from cluster import Processes
 from credentials import HOUR
 from rpcs import BACKUP_CALLS, BY_NAME, PUBLIC_METHODS, google_methods
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+from web import Web
 
 METHODS = {method.name: method for method in (*PUBLIC_METHODS, *google_methods())}
 # The server's limits are so low that one test process can reach them.
@@ -115,6 +118,41 @@ def requests(name, token=b"", receipt=""):
     }
 
 
+def http_requests(name, token=b"", receipt=""):
+    """The method, the URL and the body for each operation of the HTTP API, like `requests`."""
+    topic = f"/v1/topics/{name}.jobs"
+    failing, edited, own = (f"{topic}/subscriptions/{consumer}" for consumer in ("failing", f"@{name}-edited", f"@{name}"))
+    labels, long_labels = {"labels": {"a": "x" * 1_900}}, {"labels": {"a": "x" * 16_000}}
+    deliveries = {"tokens": [base64.b64encode(token).decode()]}
+    return {
+        "listTopics": ("GET", "/v1/topics?withStats=true&consistent=true"),
+        "createTopic": ("PUT", f"/v1/topics/{name}.new", long_labels),
+        "getTopic": ("GET", topic),
+        "updateTopic": ("PATCH", topic, long_labels),
+        "deleteTopic": ("DELETE", f"/v1/topics/{name}.new"),
+        "push": ("POST", f"{topic}/messages", PAYLOAD),
+        "getReceipt": ("GET", f"/v1/receipts/{receipt or 'none'}"),
+        "read": ("GET", f"{topic}/messages?from=1&wait=20s"),
+        "download": ("GET", f"/v1/topics/{name}-large/messages/1"),
+        "streamEvents": ("GET", f"{topic}/events?from=1"),
+        "createTicket": ("POST", f"{topic}/tickets"),
+        "listDelayedMessages": ("GET", f"{topic}/delayed"),
+        "cancelDelayedMessages": ("POST", f"{topic}/delayed/cancel", {"delayIds": [1]}),
+        "listSubscriptions": ("GET", "/v1/subscriptions?withStatus=true"),
+        "listTopicSubscriptions": ("GET", f"{topic}/subscriptions?withStatus=true"),
+        "subscribe": ("PUT", f"{topic}/subscriptions/new", labels),
+        "getSubscription": ("GET", edited),
+        "updateSubscription": ("PATCH", edited, labels),
+        "deleteSubscription": ("DELETE", f"{topic}/subscriptions/new"),
+        "pop": ("POST", f"{failing}/pop?maxMessages=1000&wait=20s", {"delivery": {"ackDeadline": "1s"}}),
+        **{operation: ("POST", f"{own}/{operation}", deliveries) for operation in ("ack", "nack", "release")},
+        "extendDeadline": ("POST", f"{own}/extend", deliveries),
+        "seek": ("POST", f"{edited}/seek", {"to": {"earliest": {}}}),
+        "listDeadLetters": ("GET", f"{failing}/dead-letters"),
+        "redriveDeadLetters": ("POST", f"{failing}/redrive", {"ids": list(range(1, 1001)), "force": True}),
+    }
+
+
 class Resources:
     """The topics and subscriptions of a hostile tenant. They have messages of every kind, about 600 KiB below the prefix."""
 
@@ -134,7 +172,8 @@ class Resources:
             admin.using(consumer=f"@{name}{suffix}").subscribe()
         # This topic is outside of the prefix, because it would use up the lowest quota.
         admin.using(topic=f"{name}-large").push_large(bytes(2 * MIB))
-        self.requests = requests(name, admin.pop(consumer=f"@{name}")[0].token, receipt)
+        token = admin.pop(consumer=f"@{name}")[0].token
+        self.requests, self.http_requests = requests(name, token, receipt), http_requests(name, token, receipt)
 
     def stored_bytes(self):
         """By the statistics of the topics, which do not depend on the quota's own count."""
@@ -179,6 +218,8 @@ class Neighbor:
             assert client.Subscribe(consumer="temporary").created and client.DeleteSubscription(consumer="temporary").deleted
             assert client.topic in [one.name for one in client.ListTopics().topics]
             assert subscription in [one.name for one in call("Subscriber/ListSubscriptions", project=PROJECT).subscriptions]
+        web = Web(self.address, client.topic, self.credential)
+        assert web.call("GET", f"messages/{pushed.results[0].message_id}").body == sent[0]
         return True
 
 
@@ -235,6 +276,50 @@ class Caller:
         return max(0, counted - int(BYTES_PER_SECOND * (time.monotonic() - self.started + 1)))
 
 
+class HttpCaller:
+    """Makes one request of the HTTP API again and again, and records the bodies of the responses."""
+
+    def __init__(self, web, request):
+        self.web, self.request, self.socket, self.bodies = web, request, None, []
+
+    def run(self, stopped):
+        while not stopped.is_set():
+            with contextlib.closing(self.web.connect()) as connection, contextlib.suppress(OSError, http.client.HTTPException):
+                connection.connect()
+                self.socket = connection.sock
+                while not stopped.is_set():
+                    response = self.web.send(connection, *self.request)
+                    if response.status == 200:
+                        self.bodies.append(body := bytearray())
+                        while data := response.read1():
+                            body += data
+                    response.read()
+                    stopped.wait(0.5)
+
+    def cancel(self):
+        with contextlib.suppress(OSError, AttributeError):
+            socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
+
+
+@contextlib.contextmanager
+def calling_http(cluster, credential, *requests):
+    """Runs an `HttpCaller` for each request, and yields them."""
+    web, stopped = Web(cluster.endpoints["nyc"], credential=credential), threading.Event()
+    callers = [HttpCaller(web, request) for request in requests]
+    with concurrent.futures.ThreadPoolExecutor(len(callers)) as pool:
+        runs = [pool.submit(caller.run, stopped) for caller in callers]
+        try:
+            wait_until(lambda: all(caller.socket for caller in callers))
+            yield callers
+        finally:
+            stopped.set()
+            while concurrent.futures.wait(runs, timeout=0.05).not_done:
+                for caller in callers:
+                    caller.cancel()
+    for run in runs:
+        run.result()
+
+
 def over_rate(callers):
     return {caller.method.name: excess for caller in callers if (excess := caller.excess_bytes())}
 
@@ -272,16 +357,17 @@ def hoarding(cluster, credential):
     """Takes all request memory and all calls that the server grants, with requests that never end."""
     address, finished = cluster.endpoints["nyc"], threading.Event()
 
-    def upload(connection):
+    def upload(connection, path):
         headers = {"Authorization": f"Bearer {credential.token}", "Content-Length": str(10 * MIB)}
         with contextlib.suppress(OSError):
-            connection.request("POST", f"/v1/{PROJECT}/topics/any:publish", bytes(3 * MIB), headers)
+            connection.request("POST", path, bytes(3 * MIB), headers)
 
     with contextlib.ExitStack() as stack:
         stack.callback(finished.set)
-        connections = [http.client.HTTPSConnection(address, timeout=1, context=credential.ssl_context()) for _ in range(12)]
+        connections = [http.client.HTTPSConnection(address, timeout=1, context=credential.ssl_context()) for _ in range(24)]
         with concurrent.futures.ThreadPoolExecutor(len(connections)) as pool:
-            list(pool.map(upload, [stack.enter_context(contextlib.closing(one)) for one in connections]))
+            urls = [f"/v1/{PROJECT}/topics/any:publish"] * 12 + ["/v1/topics/any/subscriptions/any/ack"] * 12
+            list(pool.map(upload, [stack.enter_context(contextlib.closing(one)) for one in connections], urls))
         channels = [stack.enter_context(credential.channel(address, OWN_CONNECTION)) for _ in range(4)]
         # Each of these methods counts toward another limit.
         paths = [METHODS[name].path for name in ("PushService/Push", "PushService/PushStream", "PopService/Pop", "TopicService/ListTopics")]
@@ -302,8 +388,10 @@ def limited(secured):
     return resources
 
 
-def test_every_public_method_has_a_request():
+def test_every_public_method_has_a_request(secured):
     assert requests("any").keys() == METHODS.keys()
+    paths = Web(secured.endpoints["nyc"], credential=secured.admin()).ok("GET", "/openapi.json")["paths"]
+    assert http_requests("any").keys() == {operation["operationId"] for path in paths.values() for operation in path.values()}
 
 
 # Without a rate quota, no debt stops the calls before they reach the quotas of the prefix.
@@ -325,6 +413,25 @@ def test_hostile_tenant_hurts_no_neighbor(secured, limited, permissions, has_rat
     assert not [caller.method.name for caller in callers if any(neighbor.name.encode() in one for one in caller.responses)]
     if has_rate:
         assert not over_rate(callers)
+    assert limited.stored_bytes() <= STORED_BYTES_MAX and limited.names() <= names
+
+
+@pytest.mark.parametrize("has_rate", [True, False])
+def test_hostile_tenant_hurts_no_neighbor_in_http(secured, limited, has_rate):
+    principal, neighbor, names = unique("hostile"), Neighbor(secured, secured.principal("neighbor")), limited.names()
+    commands = [] if has_rate else [f"quota set --principal {principal} --bytes-per-second unlimited --messages-per-second unlimited"]
+    secured.change_policy(f"acl grant {principal} push,consume,manage --prefix {limited.name}", *commands)
+    upload = ("POST", f"/v1/topics/{limited.name}.jobs/messages", bytes(MIB + 1))
+    own, foreign = limited.http_requests, http_requests(neighbor.name)
+
+    with calling_http(secured, secured.principal(principal), *own.values(), upload, *foreign.values()) as callers:
+        stays(neighbor.work, 1)
+
+    served = [(caller.request[1], body) for caller in callers for body in caller.bodies]
+    assert served and not [url for url, body in served if neighbor.name in url or neighbor.name.encode() in body]
+    if has_rate:
+        # The payload has 2 MiB, and its first chunk is a debt of four minutes.
+        assert sum(len(body) for url, body in served if url == own["download"][1]) < MIB
     assert limited.stored_bytes() <= STORED_BYTES_MAX and limited.names() <= names
 
 

@@ -1,10 +1,11 @@
-//! Fuzz targets for every RPC and for the decoders of stored bytes. docs/internals/testing.md describes how to run them.
+//! Fuzz targets for every RPC, for the HTTP API and for the decoders of stored bytes. docs/internals/testing.md describes how to run them.
 //!
 //! Starting a cluster takes as long as hundreds of calls, so the cases of a [`Batch`] share one. A fault can therefore
 //! depend on earlier cases, and is reproduced by [`replay`]ing its batch.
 
 mod decoders;
 mod disk;
+mod http_api;
 mod input;
 mod samples;
 mod schema;
@@ -36,6 +37,7 @@ pub struct Target(Kind);
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Public,
+    Http,
     Internal,
     Traffic,
     WithoutCluster(fn(&mut Input<'_>)),
@@ -46,6 +48,7 @@ impl Target {
     pub fn named(name: &str) -> Option<Self> {
         Some(Self(match name {
             "public" => Kind::Public,
+            "http" => Kind::Http,
             "internal" => Kind::Internal,
             "traffic" => Kind::Traffic,
             "disk" => Kind::WithoutCluster(disk::run),
@@ -99,6 +102,7 @@ impl Batch {
             match kind {
                 Kind::WithoutCluster(run) => run(input),
                 Kind::Public => self.with_cluster(async |session| session.call(true, input).await),
+                Kind::Http => self.with_cluster(async |session| session.request(input).await),
                 Kind::Internal => self.with_cluster(async |session| session.call(false, input).await),
                 Kind::Traffic => self.with_cluster(async |session| session.tamper(input).await),
             }
@@ -118,7 +122,7 @@ impl Batch {
     }
 
     fn peers_lie(&self) -> bool {
-        !matches!(self.kind, Kind::Public)
+        !matches!(self.kind, Kind::Public | Kind::Http)
     }
 
     fn with_cluster(&mut self, work: impl AsyncFnOnce(&mut Session)) {

@@ -24,7 +24,7 @@ use crate::input::Input;
 use crate::samples::{Call, Samples};
 use crate::schema::{Method, Tree};
 use crate::tap::{Direction, Tap};
-use crate::workload;
+use crate::{http_api, workload};
 
 /// The simulated time that a case waits for a call. A slower call continues during the next cases.
 const WAIT: Duration = Duration::from_millis(15);
@@ -183,6 +183,15 @@ impl Session {
                 accepted.lock().unwrap_or_else(PoisonError::into_inner).insert(&method.path);
             }
         });
+        let _ = timeout(WAIT, task.join()).await;
+    }
+
+    /// Makes one request of the HTTP API.
+    pub(crate) async fn request(&self, input: &mut Input<'_>) {
+        let Some(request) = http_api::request(input) else { return };
+        let clients = self.cluster.clients();
+        let task =
+            clients.process().spawn("case", http_api::send(self.world.network.network(clients), request));
         let _ = timeout(WAIT, task.join()).await;
     }
 

@@ -12,5 +12,6 @@ mod configuration;
 mod errors;
 mod markdown;
 mod metrics;
+mod openapi;
 mod page;
 mod source;

@@ -1,0 +1,123 @@
+"""The unary calls and the raw payloads of the HTTP API. test_docs.py also runs its guide."""
+
+import base64
+import contextlib
+import gzip
+import os
+
+import pytest
+from client import MIB, payloads, stays, wait_until
+from web import ORIGIN, Web
+
+BINARY = bytes(range(256))
+SUBSCRIPTION = "subscriptions/c"
+
+
+def test_push_keeps_the_body_and_the_parameters(web, client):
+    pushed = web.push(BINARY, key="ä &=", attribute=["a=b=c", "empty="], ttl="1h")
+    assert wait_until(lambda: web.ok("GET", f"/v1/receipts/{pushed['receipt']}")["state"] == "ordered")
+    web.push(b"")
+    assert web.ok("POST", "messages", gzip.compress(b"packed"), {"Content-Encoding": "gzip"}, ackLevel="ordered")["messageId"] == "3"
+    first, *_ = received = client.read(3)
+    assert payloads(received) == [BINARY, b"", b"packed"] and first.HasField("expire_time")
+    assert (first.message.key, dict(first.message.attributes)) == ("ä &=", {"a": "b=c", "empty": ""})
+    assert base64.b64decode(web.ok("GET", "messages", maxMessages=1)["messages"][0]["payloadBase64"]) == BINARY
+    assert (web.call("GET", "messages/1").body, web.call("GET", "messages/4").status) == (BINARY, 404)
+
+    assert web.push(b"later", delay="1h")["messageId"] == "0"
+    [waiting] = web.ok("GET", "delayed")["messages"]
+    assert web.ok("POST", "delayed/cancel", {"delayIds": [waiting["delayId"]]})["cancelled"] == "1"
+
+
+@pytest.mark.parametrize("size, is_chunked", [(MIB, False), (MIB + 1, True), (15 * MIB + 1, False)])
+def test_large_payload_round_trips(web, size, is_chunked):
+    payload = os.urandom(size)
+    assert web.push(iter([payload]) if is_chunked else payload, key="k")["messageId"] == "1"
+    downloaded = web.call("GET", "messages/1", wait="20s")
+    assert downloaded.body == payload and downloaded.headers["Content-Length"] == str(size)
+    [message] = web.ok("GET", "messages")["messages"]
+    assert (message["key"], "large" in message) == ("k", size > MIB)
+
+
+def test_oversized_and_interrupted_pushes_store_nothing(plain, nyc):
+    nyc.CreateTopic()
+    response = plain.call("POST", "messages", b"x", {"Content-Length": "100000001"})
+    assert response.error == (400, "INVALID", {"stored": "no"}) and "body is 100000001" in response.json()["error"]["message"]
+    for announced in (1_000, 2 * MIB):
+        with contextlib.closing(plain.connect()) as connection:
+            connection.request("POST", f"/v1/topics/{nyc.topic}/messages", bytes(announced - 1), {"Content-Length": str(announced)})
+    assert plain.push(b"whole")["messageId"] == "1"
+    stays(lambda: nyc.GetTopic().watermark <= 1, 0.3)
+
+
+def test_retry_in_another_datacenter_and_the_cli_is_a_duplicate(shared, plain):
+    producer = {"producerId": "checkout-1", "producerSequence": 7}
+    shared.cli("push", plain.topic, "x", "--producer", "checkout-1", "--sequence", "7", "--ack", "ordered")
+    retried = Web(shared.endpoints["sea"], plain.topic).push(b"x", **producer)
+    assert (retried["messageId"], retried["duplicate"]) == ("1", True)
+
+
+def test_only_a_token_acknowledges(web, client):
+    def pop():
+        [delivery] = wait_until(lambda: web.ok("POST", f"{SUBSCRIPTION}/pop", wait="5s")["deliveries"])
+        return delivery["message"]["payload"], delivery["attempt"], {"tokens": [delivery["token"]]}
+
+    assert web.call("POST", f"{SUBSCRIPTION}/pop").error[:2] == (404, "NOT_SUBSCRIBED")
+    web.ok("PUT", SUBSCRIPTION)
+    client.push(b"a", b"b")
+    (*first, first_tokens), (*second, second_tokens) = pop(), pop()
+    assert (first, second) == (["a", 1], ["b", 1])
+    web.ok("POST", f"{SUBSCRIPTION}/extend", first_tokens | {"deadline": "10m"})
+    web.ok("POST", f"{SUBSCRIPTION}/ack", second_tokens)
+    web.ok("POST", f"{SUBSCRIPTION}/nack", first_tokens)
+    *again, tokens = pop()
+    assert again == ["a", 2]
+    web.ok("POST", f"{SUBSCRIPTION}/ack", tokens)
+    wait_until(lambda: web.ok("GET", SUBSCRIPTION)["subscription"]["position"] == "2")
+    web.ok("POST", f"{SUBSCRIPTION}/seek", {"to": {"earliest": {}}})
+    assert web.call("POST", f"{SUBSCRIPTION}/ack", tokens).error[:2] == (409, "DELIVERY_EXPIRED")
+
+
+def test_patch_changes_only_what_it_names(web):
+    web.ok("PUT", "", {"retentionAge": "2d", "labels": {"a": "b"}})
+    assert web.call("PUT", "", {"retentionAge": "3d"}).error[:2] == (409, "OPTIONS_DIFFER")
+    options = web.ok("PATCH", "", {"defaultAckLevel": "ordered"})["topic"]["options"]
+    assert (options["defaultAckLevel"], options["retentionAge"], options["labels"]) == ("ordered", "172800s", {"a": "b"})
+    assert web.call("PATCH", "", {}).status == 400
+
+    web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit", "retry": {"min": "500ms"}})
+    options = web.ok("PATCH", SUBSCRIPTION, updateMask="retry")["subscription"]["options"]
+    assert options["ackMode"] == "explicit" and "retry" not in options
+    assert web.ok("GET", "subscriptions")["subscriptions"] == web.ok("GET", "/v1/subscriptions", topic=web.topic)["subscriptions"] != []
+    assert [one["name"] for one in web.ok("GET", "/v1/topics", prefix=web.topic)["topics"]] == [web.topic]
+    assert web.ok("DELETE", SUBSCRIPTION) == web.ok("DELETE", "") == {"deleted": True}
+
+
+def test_unknown_paths_and_methods_get_json(web):
+    response = web.call("DELETE", "messages")
+    assert (response.error[0], response.headers["Allow"]) == (405, "POST, GET")
+    assert all("/openapi.json" in web.call("GET", path).json()["error"]["message"] for path in ("pop", "/v1/other"))
+
+
+@pytest.mark.parametrize("path", ["/v1/topics", "/v1/projects/trunkline/topics"])
+def test_only_configured_origins_pass_cors(web, path):
+    def allowed(method, origin):
+        asks = {"Access-Control-Request-Method": "GET", "Access-Control-Request-Headers": "authorization"} if method == "OPTIONS" else {}
+        response = (anonymous if asks else web).call(method, path, None, {"Origin": origin} | asks)
+        assert response.headers["Vary"] == "origin" and "Access-Control-Allow-Credentials" not in response.headers
+        return response.status, response.headers["Access-Control-Allow-Origin"], response.headers["Access-Control-Allow-Headers"]
+
+    anonymous = Web(web.address, credential=web.credential.but(token=None))
+    assert (allowed("OPTIONS", ORIGIN), allowed("GET", ORIGIN)) == ((204, ORIGIN, "authorization"), (200, ORIGIN, None))
+    # The plaintext cluster also lists "*", which must have no effect there.
+    for origin in (f"{ORIGIN}.evil.example", "null"):
+        assert (allowed("OPTIONS", origin), allowed("GET", origin)) == ((403, None, None), (200 if web.context else 403, None, None))
+
+
+def test_other_pages_cannot_use_an_open_cluster(plain):
+    assert plain.call("POST", "messages", b"x", {"Origin": "https://evil.example", "Content-Type": "text/plain"}).status == 403
+    assert plain.call("GET", "").status == 404
+    plain.push(b"x")
+    # After DNS rebinding, a page's GET requests have its own host name and no Origin.
+    assert [plain.call("GET", path, None, {"Host": "evil.example:7101"}).status for path in ("messages/1", "events")] == [403, 403]
+    assert plain.call("GET", "messages/1", wait="20s").headers["Cross-Origin-Resource-Policy"] == "same-origin"
