@@ -15,6 +15,7 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
+use trunkline_auth::IssuerOptions;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::{Guard, RELOAD_TARGET};
@@ -84,6 +85,10 @@ pub struct Dev {
     /// token `admin.token` and the audit log `audit.log` to the data directory.
     #[arg(long)]
     secure: bool,
+    /// Also accept the tokens of the OpenID Connect provider at URL, if they have the audience `trunkline`. Its subject
+    /// `alice` is the principal `NAME:alice`. Can be repeated.
+    #[arg(long, value_name = "NAME=URL", requires = "secure", value_parser = secure::parse_issuer)]
+    issuer: Vec<IssuerOptions>,
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
@@ -119,7 +124,7 @@ impl Dev {
             ))
             .into());
         }
-        let certs = self.secure.then(|| DevCerts::prepare(&layout)).transpose()?;
+        let certs = self.secure.then(|| DevCerts::prepare(&layout, self.issuer)).transpose()?;
         let telemetry = trunkline_telemetry::Options {
             log_filter: format!("{},{INFO_TARGETS}", trunkline_telemetry::options::WARNINGS_FILTER),
             otlp_endpoint: self.otlp_endpoint,

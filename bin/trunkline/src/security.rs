@@ -120,6 +120,10 @@ impl ProcessSecurity {
         key_cache: Option<&Path>,
     ) -> Result<Self, StartupError> {
         let tokens = TokenVerifier::new(auth, cluster, key_cache).map_err(StartupError::new)?;
+        // The certificates of all roles name the same hosts.
+        if let Some((_, tls)) = certificates.first() {
+            tokens.set_certificate(tls);
+        }
         Ok(Self {
             certificates,
             tokens,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use trunkline_auth::issue::{Directory, Phase, Step};
+use trunkline_client::Endpoints;
 use trunkline_types::access::PrincipalName;
 
 use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl, report_no_rotation};
@@ -37,6 +38,10 @@ enum Command {
         /// Print a service account key file for Google's Pub/Sub client libraries instead of a token
         #[arg(long)]
         google_key_file: bool,
+        /// The address at which the application reaches the cluster, for the `token_uri` of a key file. Of a list, the
+        /// first is used [default: that of `trunkline dev`]
+        #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "HOST:PORT", default_value_t = Endpoints::dev(), hide_default_value = true)]
+        endpoints: Endpoints,
     },
     /// Replace the signing key in three steps, without downtime. Distribute the files after each step
     RotateKey {
@@ -49,9 +54,10 @@ impl Token {
     pub(crate) fn run(self) -> Result<()> {
         let directory = self.location.open()?;
         match self.command {
-            Command::Create { subject, ttl, google_key_file } => {
+            Command::Create { subject, ttl, google_key_file, endpoints } => {
                 let token = if google_key_file {
-                    directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, ttl)?
+                    let address = &endpoints.iter().next().expect("a list of endpoints is not empty").address;
+                    directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, address, ttl)?
                 } else {
                     directory.create_token(&subject, ttl)?
                 };

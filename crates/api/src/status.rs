@@ -79,7 +79,7 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
     /// `UNAUTHENTICATED`, `UNAVAILABLE`: The call has no token or client certificate, or its credential is invalid or has expired.
-    /// The message says which. `UNAVAILABLE` only ends a `StreamingPull` of the Google Cloud Pub/Sub API.
+    /// The message says which. `UNAVAILABLE` only ends a call of the Google Cloud Pub/Sub API that had a valid token at its start.
     pub const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
     /// `PERMISSION_DENIED`: The caller does not have the permission that the message names.
     pub const PERMISSION_DENIED: &str = "PERMISSION_DENIED";

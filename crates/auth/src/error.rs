@@ -58,6 +58,14 @@ pub enum TokenError {
         /// The `iss` claim.
         issuer: Quoted,
     },
+    /// No known key verifies the token, and the server has not obtained the issuer's keys since it first saw the token.
+    #[error(
+        "the token is signed with an unknown key, and the server is still getting the current keys of the issuer {issuer}; retry later"
+    )]
+    KeysOutdated {
+        /// The `iss` claim.
+        issuer: Quoted,
+    },
     /// The issuer has no key with the token's key ID and algorithm.
     #[error(
         "the token is signed with an unknown key (ID {0}); the key has been withdrawn, has not reached this server \
@@ -76,6 +84,12 @@ pub enum TokenError {
         /// The configured audience.
         expected: Quoted,
     },
+    /// A client has signed the token with its key file, but for another service.
+    #[error(
+        "the token is for another service: its audience must be https://pubsub.googleapis.com/ or a URL whose host is in \
+         the server's certificate, and any scopes must include https://www.googleapis.com/auth/pubsub"
+    )]
+    OtherService,
     /// The time of the `exp` claim has come.
     #[error("the token expired at {}; get a new token", format_rfc3339_seconds(*.0))]
     Expired(SystemTime),
@@ -97,8 +111,8 @@ pub enum TokenError {
 }
 
 impl TokenError {
-    /// Returns whether the server is at fault, so that a retry with the same token can succeed.
+    /// Returns whether the token may be valid, so that a retry with it can succeed.
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::KeysUnavailable { .. })
+        matches!(self, Self::KeysUnavailable { .. } | Self::KeysOutdated { .. })
     }
 }

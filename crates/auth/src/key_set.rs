@@ -1,16 +1,21 @@
 //! The current public keys of one issuer.
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Header};
+use lru::LruCache;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Notify;
 
 /// The most keys of one issuer. A token without a key ID is tried against all of them.
 const KEYS_MAX: usize = 100;
+/// The number of remembered tokens that no key has verified. A forgotten one only waits for another fetch.
+const UNVERIFIED_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 
 /// A public key that verifies signatures.
 #[derive(Debug)]
@@ -91,20 +96,30 @@ impl Key {
 pub(crate) struct KeySet {
     pub(crate) name: String,
     /// Signaled when a token suggests that the issuer has a new key.
-    pub(crate) refresh_wanted: Notify,
+    fetch_wanted: Notify,
     state: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct State {
     /// `None` until keys have been obtained for the first time.
     keys: Option<Arc<[Arc<Key>]>>,
     refresh_failures: u64,
+    /// The number of the last fetch that has started. The first has number 1.
+    started_fetch: u64,
+    /// The number of the last fetch that has succeeded.
+    completed_fetch: u64,
+    /// The hashes of tokens that no key has verified, each with the value of `started_fetch` when it was first seen. They
+    /// are not listed by key ID, because a forged token could then use up the ID of a provider's next key.
+    unverified: LruCache<u64, u64>,
 }
 
 impl KeySet {
     pub(crate) fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), refresh_wanted: Notify::new(), state: Mutex::default() }
+        let unverified = LruCache::sparse(UNVERIFIED_MAX);
+        let state =
+            State { keys: None, refresh_failures: 0, started_fetch: 0, completed_fetch: 0, unverified };
+        Self { name: name.to_owned(), fetch_wanted: Notify::new(), state: Mutex::new(state) }
     }
 
     pub(crate) fn keys(&self) -> Option<Arc<[Arc<Key>]>> {
@@ -138,6 +153,34 @@ impl KeySet {
         if is_changed {
             tracing::info!(issuer = self.name, keys = count, "loaded token keys");
         }
+    }
+
+    /// Requests a fetch, because no key verifies `token`. Returns whether a fetch has started and succeeded since the
+    /// first request for this token.
+    pub(crate) fn request_fetch(&self, token: &str) -> bool {
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(token);
+        let mut state = self.state();
+        let started_fetch = state.started_fetch;
+        let first_seen = *state.unverified.get_or_insert(hash, || started_fetch);
+        self.fetch_wanted.notify_one();
+        state.completed_fetch > first_seen
+    }
+
+    /// Waits for a call of [`Self::request_fetch`], unless there has been one since the last wait.
+    pub(crate) async fn fetch_requested(&self) {
+        self.fetch_wanted.notified().await;
+    }
+
+    /// Returns the number of a fetch that starts now.
+    pub(crate) fn start_fetch(&self) -> u64 {
+        let mut state = self.state();
+        state.started_fetch += 1;
+        state.started_fetch
+    }
+
+    /// Records that the keys have been replaced by those of the fetch with `number`.
+    pub(crate) fn complete_fetch(&self, number: u64) {
+        self.state().completed_fetch = number;
     }
 
     pub(crate) fn record_failure(&self) {

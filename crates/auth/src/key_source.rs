@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 use std::{fs, iter};
 
@@ -35,7 +36,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The origin of one issuer's keys.
 #[derive(Debug)]
 pub(crate) enum KeySource {
-    File(Reloading<Vec<Jwk>>),
+    /// The lock makes a reload and the replacement of the keys one step.
+    File(Mutex<Reloading<Vec<Jwk>>>),
     Provider(Provider),
 }
 
@@ -52,7 +54,7 @@ impl KeySource {
             });
             let file = file.map_err(|error| format!("jwks-file: {error}"))?;
             keys.replace(&file.get());
-            return Ok(Self::File(file));
+            return Ok(Self::File(Mutex::new(file)));
         }
         if options.ca.is_some() {
             ClientTls::load(options.ca.clone(), None).map_err(|error| format!("ca: {error}"))?;
@@ -65,17 +67,23 @@ impl KeySource {
         Ok(Self::Provider(provider))
     }
 
+    /// Updates `keys`, none of which verifies `token`. A file is read at once, and a provider is asked in the background.
+    ///
+    /// Returns whether `keys` are newer than the token. Only then do they prove that it is invalid.
+    pub(crate) fn refresh_for(&self, token: &str, keys: &KeySet) -> bool {
+        match self {
+            Self::File(file) => reload(file, keys),
+            Self::Provider(_) => keys.request_fetch(token),
+        }
+    }
+
     /// Updates `keys` forever. A failure leaves them unchanged.
     pub(crate) async fn run(&self, keys: &KeySet) {
         loop {
             match self {
                 Self::File(file) => {
                     sleep(RELOAD_INTERVAL).await;
-                    let failures = file.failures();
-                    if file.reload() {
-                        keys.replace(&file.get());
-                    }
-                    if file.failures() != failures {
+                    if !reload(file, keys) {
                         keys.record_failure();
                     }
                 }
@@ -84,13 +92,22 @@ impl KeySource {
                     sleep(REFRESH_INTERVAL_MIN).await;
                     if is_refreshed {
                         let _ =
-                            timeout(REFRESH_INTERVAL - REFRESH_INTERVAL_MIN, keys.refresh_wanted.notified())
-                                .await;
+                            timeout(REFRESH_INTERVAL - REFRESH_INTERVAL_MIN, keys.fetch_requested()).await;
                     }
                 }
             }
         }
     }
+}
+
+/// Updates `keys` from `file`, and returns whether the file is valid.
+fn reload(file: &Mutex<Reloading<Vec<Jwk>>>, keys: &KeySet) -> bool {
+    let file = file.lock().expect("a panic stops the process");
+    let failures = file.failures();
+    if file.reload() {
+        keys.replace(&file.get());
+    }
+    file.failures() == failures
 }
 
 /// An identity provider that serves its keys over HTTP.
@@ -119,10 +136,12 @@ struct Discovery {
 impl Provider {
     /// Fetches the keys once, and returns whether that succeeded.
     async fn refresh(&self, keys: &KeySet) -> bool {
+        let number = keys.start_fetch();
         let fetched = timeout(FETCH_TIMEOUT, self.fetch()).await;
         match fetched.unwrap_or_else(|_| Err(format!("no response within {FETCH_TIMEOUT:?}"))) {
             Ok(fetched) => {
                 keys.replace(&fetched);
+                keys.complete_fetch(number);
                 self.write_cache(fetched);
                 true
             }

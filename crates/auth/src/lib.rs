@@ -15,6 +15,7 @@ mod options;
 mod verifier;
 
 pub use error::{Quoted, TokenError};
+pub use key_file::TOKEN_PATH;
 pub use options::{IssuerOptions, Options};
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 

@@ -54,7 +54,7 @@ pub struct IssuerOptions {
     pub subject_claim: String,
 }
 
-pub(crate) fn default_subject_claim() -> String {
+fn default_subject_claim() -> String {
     "sub".into()
 }
 
@@ -89,6 +89,19 @@ impl Options {
 }
 
 impl IssuerOptions {
+    /// Returns the options of a provider whose keys are found through OpenID Connect discovery at the URL `issuer`.
+    pub fn new(name: &str, issuer: &str, audience: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            issuer: issuer.to_owned(),
+            audience: audience.to_owned(),
+            jwks_file: None,
+            jwks_url: None,
+            ca: None,
+            subject_claim: default_subject_claim(),
+        }
+    }
+
     fn validate(&self, earlier: &[Self]) -> Result<(), String> {
         let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if !self.name.bytes().all(is_allowed) || !(1..=ISSUER_NAME_BYTES_MAX).contains(&self.name.len()) {

@@ -3,18 +3,19 @@
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use jsonwebtoken::{AlgorithmFamily, Header};
 use lru::LruCache;
 use serde_json::{Map, Value};
+use trunkline_tls::NodeTls;
 use trunkline_types::access::{Principal, PrincipalName};
 
 use crate::error::{Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
 use crate::key_source::KeySource;
-use crate::options::{IssuerOptions, Options, default_subject_claim};
+use crate::options::{IssuerOptions, Options};
 use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
 
 /// The size of the largest token that is accepted.
@@ -61,7 +62,10 @@ impl VerifiedToken {
 
 /// Verifies the tokens of the cluster's own issuer and of external identity providers. Clones share their state.
 ///
-/// Verification never waits for a file or the network: [`Self::run`] keeps the keys current in the background.
+/// Verification never waits for the network: [`Self::run`] keeps the keys current in the background.
+///
+/// **A valid token never gets a permanent error,** because many clients stop for good after one. If no key verifies a
+/// token, the error is [transient](TokenError::is_transient) until the verifier has keys that are newer than the token.
 #[derive(Clone)]
 pub struct TokenVerifier(Arc<Shared>);
 
@@ -69,6 +73,8 @@ struct Shared {
     own_issuer: String,
     superusers: Vec<String>,
     issuers: Vec<Issuer>,
+    /// See [`TokenVerifier::set_certificate`].
+    certificate: OnceLock<NodeTls>,
     /// Valid tokens, so that a client's later calls cost a lookup instead of a signature verification.
     cache: Mutex<LruCache<Box<str>, VerifiedToken>>,
 }
@@ -103,13 +109,8 @@ impl TokenVerifier {
             ));
         }
         let own = options.jwks_file.clone().map(|file| IssuerOptions {
-            name: OWN_ISSUER_NAME.into(),
-            issuer: own_issuer.clone(),
-            audience: own_issuer.clone(),
             jwks_file: Some(file),
-            jwks_url: None,
-            ca: None,
-            subject_claim: default_subject_claim(),
+            ..IssuerOptions::new(OWN_ISSUER_NAME, &own_issuer, &own_issuer)
         });
         let external = options.issuers.iter().enumerate();
         let external = external.map(|(index, issuer)| (format!("auth.issuers[{index}]"), issuer.clone()));
@@ -124,7 +125,13 @@ impl TokenVerifier {
             });
         }
         let (superusers, cache) = (options.superusers.clone(), Mutex::new(LruCache::new(CACHED_TOKENS_MAX)));
-        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, cache })))
+        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, certificate: OnceLock::new(), cache })))
+    }
+
+    /// Sets the server's certificate. A client with a key file may then use one of its hosts in the audience of a token.
+    /// Only the first call has an effect.
+    pub fn set_certificate(&self, tls: &NodeTls) {
+        self.0.certificate.get_or_init(|| tls.clone());
     }
 
     /// Returns the names of the principals that need no grants.
@@ -170,6 +177,23 @@ impl TokenVerifier {
         Ok(verified)
     }
 
+    /// Verifies an assertion (RFC 7523, section 3), which is a token with an audience that is signed with a key file.
+    ///
+    /// # Errors
+    /// Those of [`Self::verify`], and [`TokenError::Malformed`] for any other kind of token.
+    pub fn verify_assertion(&self, assertion: &str) -> Result<VerifiedToken, TokenError> {
+        let (header, claims) = parse(assertion)?;
+        if key_file::inner_token(&header, &claims).is_none() {
+            return Err(TokenError::Malformed(
+                "it is not signed with a key file of `trunkline token create`",
+            ));
+        }
+        if key_file::audiences(&claims).is_empty() {
+            return Err(TokenError::Malformed("it has no audience (claim \"aud\")"));
+        }
+        self.verify(assertion)
+    }
+
     /// Returns the principal of a verified client certificate with `common_name`.
     ///
     /// # Errors
@@ -185,7 +209,7 @@ impl TokenVerifier {
 
     fn verify_uncached(&self, token: &str) -> Result<VerifiedToken, TokenError> {
         let (header, claims) = parse(token)?;
-        match header.kid.as_deref().and_then(|id| id.strip_prefix(key_file::KEY_ID_PREFIX)) {
+        match key_file::inner_token(&header, &claims) {
             Some(inner) => self.verify_self_signed(token, &header, &claims, inner),
             None => self.verify_issued(self.issuer_of(&claims)?, token, &header, &claims, None),
         }
@@ -200,10 +224,14 @@ impl TokenVerifier {
         claims: &Claims,
         audience: Option<&str>,
     ) -> Result<VerifiedToken, TokenError> {
-        let key =
-            issuer.signing_key(token, header).inspect_err(|_| issuer.keys.refresh_wanted.notify_one())?;
-        check_audience(claims, audience.unwrap_or(&issuer.options.audience))?;
-        let expires_at = check_times(claims)?;
+        let audience = audience.unwrap_or(&issuer.options.audience);
+        let expiry = check_audience(claims, audience).and_then(|()| check_times(claims));
+        let key = match issuer.signing_key(token, header) {
+            // A new key would not help a token whose claims are invalid.
+            Err(_) if expiry.is_ok() => issuer.new_signing_key(token, header)?,
+            found => found?,
+        };
+        let expires_at = expiry?;
         Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, key })
     }
 
@@ -229,8 +257,9 @@ impl TokenVerifier {
         if !key.fits(header) || !key.verifies(message, signature, header.alg) {
             return Err(TokenError::BadSignature);
         }
-        if !key_file::is_for_pubsub(claims) {
-            return Err(TokenError::Audience { expected: Quoted::new(key_file::PUBSUB_AUDIENCE) });
+        let is_own_host = |host: &str| self.0.certificate.get().is_some_and(|tls| tls.is_valid_for(host));
+        if !key_file::is_for_cluster(claims, is_own_host) {
+            return Err(TokenError::OtherService);
         }
         Ok(VerifiedToken { expires_at: verified.expires_at.min(check_times(claims)?), ..verified })
     }
@@ -295,6 +324,17 @@ impl Issuer {
             .find(|key| key.verifies(message, signature, header.alg))
             .cloned()
             .ok_or(TokenError::BadSignature)
+    }
+
+    /// Like [`Self::signing_key`], after that has failed. The issuer may have a new key, even under a known key ID.
+    fn new_signing_key(&self, token: &str, header: &Header) -> Result<Arc<Key>, TokenError> {
+        let are_keys_current = self.source.refresh_for(token, &self.keys);
+        match self.signing_key(token, header) {
+            Err(error) if !are_keys_current && !error.is_transient() => {
+                Err(TokenError::KeysOutdated { issuer: Quoted::new(&self.options.issuer) })
+            }
+            found => found,
+        }
     }
 }
 

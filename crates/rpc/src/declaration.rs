@@ -73,7 +73,7 @@ pub struct Limits {
     /// Checks a client's encoded request of the method at `path`, and returns the bytes that decoding will allocate.
     /// See [`entries::check`].
     pub check_entries: fn(path: &str, request: &[u8]) -> Result<usize, Status>,
-    /// Converts the `UNAUTHENTICATED` that ends a stream whose credential has become invalid.
+    /// Converts the `UNAUTHENTICATED` that ends a call or stream whose credential has become invalid since its start.
     pub on_expiry: fn(Status) -> Status,
 }
 

@@ -4,9 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
+};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::sync::watch;
 
@@ -101,6 +104,17 @@ impl NodeTls {
         self.node.get().identity.clone()
     }
 
+    /// Returns whether the node certificate or the public one is valid for `host`, a DNS name or an IP address.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let Ok(name) = server_name(host) else { return false };
+        let has_name = |certified: &CertifiedKey| {
+            ParsedCertificate::try_from(&certified.cert[0])
+                .is_ok_and(|leaf| verify_server_name(&leaf, &name).is_ok())
+        };
+        has_name(&self.node.get().certified)
+            || self.public.as_ref().is_some_and(|public| has_name(&public.get().certified))
+    }
+
     /// Returns the expiry times of `node`, `ca` and, if there is one, `public`, in seconds since the Unix epoch. Each is
     /// the earliest one in its file.
     pub fn expiries(&self) -> Vec<(&'static str, u64)> {
@@ -146,6 +160,7 @@ fn verify_client(
 /// Everything that is derived from one version of the CAs and the node certificate.
 struct Loaded {
     identity: NodeIdentity,
+    certified: Arc<CertifiedKey>,
     not_after: u64,
     ca_not_after: u64,
     connector: Arc<Connector>,
@@ -184,6 +199,7 @@ impl Parser {
         let public = self.public.clone().map_or_else(|| node.clone(), |public| public as _);
         Ok(Loaded {
             identity,
+            certified: pair.certified.clone(),
             not_after: pair.not_after,
             ca_not_after,
             connector,

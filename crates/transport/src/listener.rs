@@ -21,6 +21,7 @@ use crate::admission::{ClientLimits, Connection, Connections, Peer, Protection};
 use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 
+mod anonymous;
 mod dispatch;
 mod framing;
 mod headers;

@@ -31,6 +31,11 @@ def run_python(program, *arguments, env):
     return done.stdout
 
 
+def key_file(cluster, subject, *flags):
+    """Returns the text of a new key file."""
+    return cluster.cli("token", "create", "--subject", subject, "--google-key-file", "--dir", cluster.certs.path, *flags).stdout
+
+
 class PubSub:
     """A publisher and a subscriber client, configured as for Google's emulator."""
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use trunkline_auth::IssuerOptions;
 use trunkline_auth::issue::Directory;
 use trunkline_types::Role;
 
@@ -9,35 +10,48 @@ use super::layout::{CLUSTER, Layout};
 use crate::security::{ProcessSecurity, Tls, TlsMode};
 use crate::startup_error::StartupError;
 
-/// The directory `certs` in the data directory, which has the layout of `trunkline certs init`.
+/// The audience that the tokens of an identity provider must have.
+const AUDIENCE: &str = "trunkline";
+
+/// Parses the value of `--issuer`.
+pub(super) fn parse_issuer(text: &str) -> Result<IssuerOptions, &'static str> {
+    let (name, url) = text.split_once('=').ok_or("must have the form NAME=URL")?;
+    Ok(IssuerOptions::new(name, url, AUDIENCE))
+}
+
+/// The credentials that the development cluster presents and trusts.
 #[derive(Clone, Debug)]
-pub(super) struct DevCerts(PathBuf);
+pub(super) struct DevCerts {
+    /// The directory `certs` in the data directory, which has the layout of `trunkline certs init`.
+    path: PathBuf,
+    issuers: Vec<IssuerOptions>,
+}
 
 impl DevCerts {
     /// Creates the directory and the links `ca.pem` and `admin.token`, or reuses those of an earlier run.
-    pub(super) fn prepare(layout: &Layout) -> Result<Self, StartupError> {
+    pub(super) fn prepare(layout: &Layout, issuers: Vec<IssuerOptions>) -> Result<Self, StartupError> {
         let directory = Directory::prepare_dev(&layout.data, CLUSTER, &[]).map_err(StartupError::new)?;
-        Ok(Self(directory.path().to_owned()))
+        Ok(Self { path: directory.path().to_owned(), issuers })
     }
 
     /// Loads a separate certificate for each role.
     pub(super) fn load(&self) -> Result<ProcessSecurity, StartupError> {
         let mut certificates = Vec::new();
         for role in Role::ALL {
-            let tls = Tls::in_directory(&self.0.join(role.as_str())).load(CLUSTER, &[role.into()])?;
+            let tls = Tls::in_directory(&self.path.join(role.as_str())).load(CLUSTER, &[role.into()])?;
             certificates.extend(tls.map(|tls| (vec![role], tls)));
         }
-        let auth =
-            trunkline_auth::Options { jwks_file: Some(self.0.join("jwks.json")), ..Default::default() };
+        let (jwks_file, issuers) = (Some(self.path.join("jwks.json")), self.issuers.clone());
+        let auth = trunkline_auth::Options { jwks_file, issuers, ..Default::default() };
         ProcessSecurity::new(certificates, TlsMode::Require, &auth, CLUSTER, None)
     }
 
     pub(super) fn operator(&self) -> Tls {
-        Tls::in_directory(&self.0.join("operator"))
+        Tls::in_directory(&self.path.join("operator"))
     }
 
     /// Returns the path of a file in the probe's directory.
     pub(super) fn probe_file(&self, name: &str) -> PathBuf {
-        self.0.join(Role::Probe.as_str()).join(name)
+        self.path.join(Role::Probe.as_str()).join(name)
     }
 }

@@ -221,8 +221,20 @@ impl Directory {
     }
 
     /// Returns a key file for `subject` that is valid for `ttl`. See [`TokenKey::key_file`].
-    pub fn create_key_file(&self, subject: &PrincipalName, project: &str, ttl: Duration) -> Result<String> {
-        self.token_key()?.key_file(&self.cluster, subject.as_str(), project, Validity::starting_now(ttl))
+    pub fn create_key_file(
+        &self,
+        subject: &PrincipalName,
+        project: &str,
+        address: &str,
+        ttl: Duration,
+    ) -> Result<String> {
+        self.token_key()?.key_file(
+            &self.cluster,
+            subject.as_str(),
+            project,
+            address,
+            Validity::starting_now(ttl),
+        )
     }
 
     /// Writes a client certificate for `subject` to `out`, as `ca.pem`, `tls.crt` and `tls.key`.

@@ -11,6 +11,9 @@ use super::{Result, Validity, generate_key};
 use crate::clock::{self, unix_seconds};
 use crate::{key_file, own_issuer};
 
+/// The domain `invalid` never resolves (RFC 6761).
+const UNUSED_URI: &str = "https://trunkline.invalid/";
+
 /// A private key that signs tokens with ES256. Its key ID is its thumbprint (RFC 7638).
 pub struct TokenKey {
     pem: String,
@@ -63,7 +66,7 @@ impl TokenKey {
     }
 
     /// Returns a key file for `subject`, in the JSON format of a Google service account. `project` is only the default
-    /// project of the clients that use it.
+    /// project of the clients that use it. `address` is the `HOST:PORT` at which they reach the token endpoint.
     ///
     /// # Errors
     /// Fails if the system provides no random numbers.
@@ -72,6 +75,7 @@ impl TokenKey {
         cluster: &str,
         subject: &str,
         project: &str,
+        address: &str,
         validity: Validity,
     ) -> Result<String> {
         let private_key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256)?.serialize_pem();
@@ -80,14 +84,19 @@ impl TokenKey {
         let mut claims = claims(cluster, subject, validity);
         claims["aud"] = key_file::audience(&own_issuer(cluster)).into();
         claims["cnf"] = json!({ "jwk": public_key });
-        // Clients require the last two fields. The domain `invalid` never resolves, so no credential is sent there.
+        let key_id = key_file::key_id(&self.sign(&claims)?);
         let file = json!({
             "type": "service_account",
             "project_id": project,
-            "private_key_id": format!("{}{}", key_file::KEY_ID_PREFIX, self.sign(&claims)?),
+            "private_key_id": key_id,
             "private_key": private_key,
+            "token_uri": key_file::token_uri(address, &key_id),
+            // Clients reject a file without these fields, but their values have no effect.
             "client_email": format!("{subject}@trunkline.invalid"),
-            "token_uri": "https://trunkline.invalid/token",
+            "client_id": subject,
+            "auth_uri": UNUSED_URI,
+            "auth_provider_x509_cert_url": UNUSED_URI,
+            "client_x509_cert_url": UNUSED_URI,
         });
         Ok(format!("{file:#}"))
     }

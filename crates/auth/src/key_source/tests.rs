@@ -103,7 +103,7 @@ async fn unknown_key_causes_one_early_fetch() {
         let verified = accepted(&old).await;
         assert_eq!(verified.principal.name().as_str(), "corp:alice");
         for _ in 0..100 {
-            assert!(matches!(verifier.verify(&server.token(&new)), Err(TokenError::UnknownKey(_))));
+            assert!(matches!(verifier.verify(&server.token(&new)), Err(TokenError::KeysOutdated { .. })));
             tokio::task::yield_now().await;
         }
         server.set("/keys", new.jwks());
@@ -115,6 +115,22 @@ async fn unknown_key_causes_one_early_fetch() {
         () = server.during(rotate) => {}
     }
     assert_eq!(server.key_requests.load(Ordering::Relaxed), 2);
+}
+
+#[tokio::test]
+async fn only_a_later_successful_fetch_proves_a_token_invalid() {
+    let server = Server::start(&TokenKey::generate().unwrap(), None).await;
+    let (provider, keys) = (Provider { options: server.options(), cache: None }, key_set());
+    let earlier = keys.start_fetch();
+    assert!(!keys.request_fetch("first"));
+    keys.complete_fetch(earlier);
+    assert!(!keys.request_fetch("first"), "that fetch had started before the token arrived");
+
+    assert!(server.during(provider.refresh(&keys)).await);
+    assert_eq!([keys.request_fetch("first"), keys.request_fetch("second")], [true, false]);
+    server.set("/keys", "<html>");
+    assert!(!server.during(provider.refresh(&keys)).await);
+    assert_eq!([keys.request_fetch("first"), keys.request_fetch("second")], [true, false]);
 }
 
 #[tokio::test]

@@ -270,6 +270,45 @@ async fn damaged_file_keeps_the_previous_keys() {
 }
 
 #[test]
+fn first_token_of_a_new_key_is_not_rejected() {
+    let (fixture, next) = (Fixture::new(), TokenKey::generate().unwrap());
+    let (file, token) = (fixture.directory.path().join("own"), token(&next, "alice"));
+    // The file is being copied.
+    fs::write(&file, "").unwrap();
+    assert!(fixture.verifier.verify(&token).unwrap_err().is_transient());
+    fs::write(&file, next.jwks()).unwrap();
+    fixture.verifier.verify(&token).unwrap();
+}
+
+#[test]
+fn assertion_carries_its_key_in_the_header_or_in_the_audience() {
+    let fixture = Fixture::new();
+    let key_file = |subject: &str| -> Value {
+        let validity = Validity::starting_now(Duration::from_mins(10));
+        serde_json::from_str(&fixture.own.key_file("test", subject, "p", "edge:443", validity).unwrap())
+            .unwrap()
+    };
+    let (file, admin) = (key_file("alice"), key_file("admin"));
+    let key = EncodingKey::from_rsa_pem(file["private_key"].as_str().unwrap().as_bytes()).unwrap();
+    let verify = |key_id: &Value, audience: &Value| {
+        let header = Header { kid: key_id.as_str().map(String::from), ..Header::new(Algorithm::RS256) };
+        let scope = "https://www.googleapis.com/auth/pubsub";
+        let claims = json!({"aud": audience, "scope": scope, "exp": now() + 3_600});
+        fixture.verifier.verify_assertion(&jsonwebtoken::encode(&header, &claims, &key).unwrap())
+    };
+    let (google, none) = (json!("https://oauth2.googleapis.com/token"), Value::Null);
+    for verified in [verify(&file["private_key_id"], &google), verify(&none, &file["token_uri"])] {
+        let verified = verified.unwrap();
+        assert_eq!(identity(&verified.principal), ("alice", false));
+        assert!(verified.time_left() < Duration::from_mins(11), "a token cannot outlast its key file");
+    }
+    assert_eq!(verify(&none, &admin["token_uri"]).unwrap_err(), TokenError::BadSignature);
+    assert!(matches!(verify(&file["private_key_id"], &none), Err(TokenError::Malformed(_))));
+    let ordinary = token(&fixture.own, "alice");
+    assert!(matches!(fixture.verifier.verify_assertion(&ordinary), Err(TokenError::Malformed(_))));
+}
+
+#[test]
 fn invalid_configurations_fail_at_start() {
     let error =
         |options| TokenVerifier::new(&serde_json::from_value(options).unwrap(), "test", None).unwrap_err();

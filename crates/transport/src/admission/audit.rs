@@ -123,6 +123,13 @@ impl AuditLog {
         }
     }
 
+    /// Records a successful action that a caller can repeat at no cost. Its records have the rate limit of denials.
+    pub(super) fn allowed(&self, caller: &Caller, action: &str) {
+        if self.admits(source(caller, false), caller) {
+            write(caller, action, "", Ok(()));
+        }
+    }
+
     fn count_denial(&self, error: &Status) {
         let labels = if error.code() == Code::Unauthenticated { UNAUTHENTICATED } else { PERMISSION_DENIED };
         self.0.calls.get_or_create(&labels).inc();

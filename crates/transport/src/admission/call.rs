@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
-use trunkline_api::{Status, status};
+use trunkline_api::{Code, Status, status};
 use trunkline_rpc::{
     AuditRecord, Backpressure, CallClass, CallContext, Caller, Limits, Reservation, ResponseMeter,
 };
@@ -126,13 +126,16 @@ impl InFlight {
     /// Runs the handler of a unary call. A stream uses [`Credential::while_valid`] instead.
     ///
     /// # Errors
-    /// The handler's error, or `UNAUTHENTICATED` if the credential has become invalid.
+    /// The handler's error, or the result of [`Limits::on_expiry`] if the credential has become invalid.
     pub async fn run<T>(&self, handler: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         // The caller may have sent the request long after the call was admitted.
-        self.credential.check()?;
+        self.credential.check().map_err(|error| self.call.convert_expiry(error))?;
         // A client's other calls end soon, so they are not worth a timer.
         let may_wait = self.call.limits.class == CallClass::Poll || !self.call.is_from_client();
-        if may_wait { self.credential.while_valid(handler).await } else { handler.await }
+        if !may_wait {
+            return handler.await;
+        }
+        self.credential.while_valid(handler).await.map_err(|error| self.call.convert_expiry(error))
     }
 }
 
@@ -160,6 +163,18 @@ impl Call {
         }
         let slot = connection.limits().map(|limits| limits.slot(self.limits.class, self.owner()));
         Ok([slot.transpose()?, None])
+    }
+
+    /// Records the `UNAUTHENTICATED` of a call that was admitted, and returns its form for the caller. Returns any other
+    /// error unchanged.
+    fn convert_expiry(&self, error: Status) -> Status {
+        if error.code() != Code::Unauthenticated {
+            return error;
+        }
+        if let Some(record) = &self.record {
+            record.finish(Err(&error));
+        }
+        (self.limits.on_expiry)(error)
     }
 
     fn owner(&self) -> u64 {

@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::{self, reason};
@@ -27,6 +28,8 @@ const TLS_FIRST_BYTE: u8 = 0x16;
 pub(crate) const METRICS_PAGE: &str = "/metrics";
 /// The action of using the web site of an admin listener, which every principal with a grant may do.
 pub(crate) const CONSOLE_SIGN_IN: &str = "console sign-in";
+/// The action of exchanging an assertion for an access token.
+const TOKEN_REQUEST: &str = "token request";
 
 pub(crate) const TLS_REQUIRED: &str = "this port requires TLS; connect with https or with the cluster's CA (--ca), and present a token or a certificate";
 
@@ -191,7 +194,7 @@ impl Peer {
     /// peer that is not [checked](Self::is_checked).
     ///
     /// # Errors
-    /// `UNAUTHENTICATED`, or `UNAVAILABLE` if the keys of the token's issuer have not been fetched yet.
+    /// `UNAUTHENTICATED`, or `UNAVAILABLE` if only newer keys of the token's issuer can show whether it is valid.
     pub fn authenticate(&self, presented: Presented<'_>) -> Result<Credential, Status> {
         let Some(security) = self.security() else {
             if let Some(security) = &self.protection.security {
@@ -220,6 +223,31 @@ impl Peer {
     pub fn sign_in(&self, action: &str, presented: Presented<'_>) -> Result<Credential, Status> {
         self.authenticate(presented)
             .inspect_err(|error| self.record_denial(&self.caller(None, None), action, error))
+    }
+
+    /// Verifies the assertion of a token request, and returns the time until it expires. The audit log records the outcome.
+    ///
+    /// # Errors
+    /// Like [`Self::authenticate`], and `FAILED_PRECONDITION` on a connection without TLS.
+    pub(crate) fn verify_assertion(
+        &self,
+        assertion: &str,
+        forwarded_for: Option<IpAddr>,
+    ) -> Result<Duration, Status> {
+        let Some(security) = self.security().filter(|_| self.is_tls) else {
+            return Err(Status::failed_precondition(
+                "a connection without TLS needs no token, and gets none",
+            ));
+        };
+        let token = security.tokens.verify_assertion(assertion).map_err(|error| token_status(&error));
+        let token = token.inspect_err(|error| {
+            self.record_denial(&self.caller(None, forwarded_for), TOKEN_REQUEST, error)
+        })?;
+        let time_left = token.time_left();
+        if let Some(log) = &self.protection.audit {
+            log.allowed(&self.caller(Some(&Credential(Proof::Token(token))), forwarded_for), TOKEN_REQUEST);
+        }
+        Ok(time_left)
     }
 
     /// Checks that the holder of `credential` may use the method or page at `path` on this listener. See

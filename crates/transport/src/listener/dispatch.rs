@@ -22,6 +22,7 @@ use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::admission::{Connection, Credential, InFlight, Peer, TLS_REQUIRED};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
+use crate::listener::anonymous::AnonymousEndpoints;
 use crate::listener::framing::{self, RequestReader};
 use crate::listener::headers::{HEALTH_PAGE, check_host, check_page, has_grpc_type};
 use crate::listener::health::{Health, WATCH};
@@ -76,6 +77,7 @@ pub(super) struct RequestDispatcher {
     reflection: Option<(TonicService, TonicService)>,
     /// Set if the listener is for clients.
     lingering: Option<Lingering>,
+    anonymous: AnonymousEndpoints,
     routes: Routes,
 }
 
@@ -86,6 +88,7 @@ impl RequestDispatcher {
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: Process,
     ) -> Self {
+        let anonymous = AnonymousEndpoints::new(healthy.clone());
         let health = BoxCloneSyncService::new(Health::new(routes.clone(), healthy).into_service());
         let (pages, reflection) = match kind {
             ListenerKind::Internal => (None, None),
@@ -93,7 +96,16 @@ impl RequestDispatcher {
             ListenerKind::Admin(pages) => (Some(pages), None),
         };
         let lingering = reflection.is_some().then(Lingering::new);
-        Self { process, pages, page_slots: Budget::new(PAGES_MAX), health, reflection, lingering, routes }
+        Self {
+            process,
+            pages,
+            page_slots: Budget::new(PAGES_MAX),
+            health,
+            reflection,
+            lingering,
+            anonymous,
+            routes,
+        }
     }
 
     pub(super) fn process(&self) -> &Process {
@@ -110,6 +122,15 @@ impl RequestDispatcher {
 
     pub(super) fn serves_http1(&self) -> bool {
         self.serves_pages() || !self.routes.transcoders.is_empty()
+    }
+
+    /// Returns the endpoints that answer `request` in place of [`Self::handle`], if it needs no credential.
+    pub(super) fn anonymous_for(
+        &self,
+        peer: &Peer,
+        request: &http::Request<Incoming>,
+    ) -> Option<&AnonymousEndpoints> {
+        (self.is_for_clients() && AnonymousEndpoints::serves(peer, request)).then_some(&self.anonymous)
     }
 
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.

@@ -34,7 +34,7 @@ impl RestCall {
         };
         Some(Arc::new(Self {
             transcoder: transcoder.clone(),
-            method: head.method.clone(),
+            method: intended_method(head),
             uri: head.uri.clone(),
         }))
     }
@@ -84,6 +84,12 @@ impl RestCall {
         }
         response
     }
+}
+
+/// Returns the method of a request. Java's HTTP client cannot send PATCH, so it sends POST and names the method in a header.
+fn intended_method(head: &Parts) -> Method {
+    let named = head.headers.get("x-http-method-override").filter(|_| head.method == Method::POST);
+    named.and_then(|name| Method::from_bytes(name.as_bytes()).ok()).unwrap_or_else(|| head.method.clone())
 }
 
 pub(super) fn json_response(body: Bytes) -> Response<Body> {

@@ -46,7 +46,11 @@ pub(super) async fn serve(
         move |request: http::Request<Incoming>| {
             let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
             async move {
-                let mut response = dispatcher.handle(accepted.clone(), request).await;
+                let anonymous = dispatcher.anonymous_for(accepted.peer(), &request);
+                let mut response = match anonymous {
+                    Some(endpoints) => Box::pin(endpoints.handle(&accepted, request)).await,
+                    None => dispatcher.handle(accepted.clone(), request).await,
+                };
                 count_head(&mut response, &accepted);
                 Ok::<_, Infallible>(response)
             }

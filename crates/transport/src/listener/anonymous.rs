@@ -1,0 +1,191 @@
+//! The plain HTTP requests that a listener for clients answers without a credential.
+//!
+//! - `GET /` is a health check, for load balancers and containers.
+//! - `POST /token` exchanges an assertion for an access token (RFC 7523). Some of Google's clients do this with their key
+//!   file. No server can sign a token, so the access token is the assertion itself, which every server can verify.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use http::header::{CACHE_CONTROL, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderValue, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+use tonic::body::Body;
+use trunkline_api::Code;
+use trunkline_auth::{TOKEN_BYTES_MAX, TOKEN_PATH};
+use trunkline_rpc::ResponseMeter as _;
+
+use super::headers::forwarded_for;
+use crate::admission::{Connection, Peer};
+
+const GRANT_TYPE: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
+const BODY_BYTES_MAX: usize = 2 * TOKEN_BYTES_MAX;
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The token requests of one listener whose bodies are incomplete. They take at most 16 MiB.
+const READERS_MAX: usize = 1_024;
+
+/// Answers the anonymous requests of one listener.
+pub(super) struct AnonymousEndpoints {
+    healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+    readers: Readers,
+}
+
+/// An error of the token endpoint (RFC 6749, section 5.2).
+enum Rejection {
+    InvalidRequest(String),
+    UnsupportedGrantType,
+    InvalidGrant(String),
+    /// Clients retry this one.
+    Unavailable(String),
+}
+
+impl AnonymousEndpoints {
+    pub(super) fn new(healthy: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
+        Self { healthy, readers: Readers::default() }
+    }
+
+    /// Returns whether `request` is for one of these endpoints.
+    pub(super) fn serves(peer: &Peer, request: &Request<Incoming>) -> bool {
+        let target = (request.method().as_str(), request.uri().path());
+        matches!(target, ("GET" | "HEAD", "/") | ("POST", TOKEN_PATH)) && !peer.lacks_tls()
+    }
+
+    pub(super) async fn handle(
+        &self,
+        connection: &Arc<Connection>,
+        request: Request<Incoming>,
+    ) -> Response<Body> {
+        let (_activity, (head, body)) = (connection.start_call(), request.into_parts());
+        let (status, content) = if head.uri.path() == TOKEN_PATH {
+            match self.exchange(connection.peer(), &head, body).await {
+                Ok(token) => (StatusCode::OK, token),
+                Err(rejection) => rejection.describe(),
+            }
+        } else if (self.healthy)() {
+            (StatusCode::OK, json!({"status": "SERVING"}))
+        } else {
+            (StatusCode::SERVICE_UNAVAILABLE, json!({"status": "NOT_SERVING"}))
+        };
+        // HTTP/2 does not drop the body of a response to HEAD.
+        let content = if head.method == http::Method::HEAD { String::new() } else { content.to_string() };
+        let mut response = Response::new(Body::new(Full::new(connection.count(content.into()))));
+        *response.status_mut() = status;
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        response
+    }
+
+    /// Returns the response to a valid token request (RFC 6749, section 5.1).
+    async fn exchange(&self, peer: &Peer, head: &Parts, body: Incoming) -> Result<Value, Rejection> {
+        let displaced = self.readers.register();
+        let too_slow = || Rejection::Unavailable("the body has not arrived in time; retry".to_owned());
+        let form = tokio::select! {
+            biased;
+            form = read_body(body) => form?,
+            _ = displaced => return Err(too_slow()),
+            () = sleep(BODY_TIMEOUT) => return Err(too_slow()),
+        };
+        let parameter = |wanted: &str| {
+            let found = form_urlencoded::parse(&form).find(|(name, _)| name == wanted);
+            let missing =
+                || Rejection::InvalidRequest(format!("the form in the body has no parameter {wanted}"));
+            found.map(|(_, value)| value.into_owned()).ok_or_else(missing)
+        };
+        if parameter("grant_type")? != GRANT_TYPE {
+            return Err(Rejection::UnsupportedGrantType);
+        }
+        let assertion = parameter("assertion")?;
+        match peer.verify_assertion(&assertion, forwarded_for(head)) {
+            Ok(time_left) => {
+                // Some clients take 0 to mean that the token never expires.
+                let seconds = time_left.as_secs().max(1);
+                Ok(json!({"access_token": assertion, "token_type": "Bearer", "expires_in": seconds}))
+            }
+            Err(error) if error.code() == Code::Unavailable => {
+                Err(Rejection::Unavailable(error.message().to_owned()))
+            }
+            Err(error) => Err(Rejection::InvalidGrant(error.message().to_owned())),
+        }
+    }
+}
+
+impl Rejection {
+    fn describe(self) -> (StatusCode, Value) {
+        let (status, error, description) = match self {
+            Self::InvalidRequest(problem) => (StatusCode::BAD_REQUEST, "invalid_request", problem),
+            Self::UnsupportedGrantType => (
+                StatusCode::BAD_REQUEST,
+                "unsupported_grant_type",
+                format!("grant_type must be {GRANT_TYPE}"),
+            ),
+            Self::InvalidGrant(problem) => (StatusCode::BAD_REQUEST, "invalid_grant", problem),
+            Self::Unavailable(problem) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable", problem)
+            }
+        };
+        (status, json!({"error": error, "error_description": description}))
+    }
+}
+
+/// Reads a body. It copies the frames, because each can keep a whole read buffer of the connection allocated.
+async fn read_body(mut body: Incoming) -> Result<Vec<u8>, Rejection> {
+    let mut bytes = Vec::with_capacity(BODY_BYTES_MAX);
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| Rejection::InvalidRequest("the body is incomplete".to_owned()))?;
+        let data = frame.into_data().unwrap_or_default();
+        if bytes.len() + data.len() > BODY_BYTES_MAX {
+            return Err(Rejection::InvalidRequest(format!(
+                "the body must have at most {BODY_BYTES_MAX} bytes"
+            )));
+        }
+        bytes.extend_from_slice(&data);
+    }
+    Ok(bytes)
+}
+
+/// The requests whose bodies are being read, oldest first.
+///
+/// At the limit, a new request displaces the oldest. If it were rejected instead, anyone could block the endpoint with
+/// bodies that never end.
+#[derive(Default)]
+struct Readers(Mutex<VecDeque<oneshot::Sender<()>>>);
+
+impl Readers {
+    /// Adds a request until the result is dropped. The result resolves if the request is displaced.
+    fn register(&self) -> oneshot::Receiver<()> {
+        let (sender, displaced) = oneshot::channel();
+        let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        readers.retain(|reader| !reader.is_closed());
+        if readers.len() == READERS_MAX {
+            readers.pop_front();
+        }
+        readers.push_back(sender);
+        displaced
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn only_incomplete_requests_displace_the_oldest() {
+        let readers = Readers::default();
+        let mut oldest = readers.register();
+        (0..2 * READERS_MAX).for_each(|_| drop(readers.register()));
+        let mut stalled: Vec<_> = (1..READERS_MAX).map(|_| readers.register()).collect();
+        assert_eq!(oldest.try_recv(), Err(TryRecvError::Empty));
+
+        stalled.push(readers.register());
+        assert_eq!(oldest.try_recv(), Err(TryRecvError::Closed));
+        assert!(stalled.iter_mut().all(|reader| reader.try_recv() == Err(TryRecvError::Empty)));
+    }
+}
