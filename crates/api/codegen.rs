@@ -150,10 +150,13 @@ pub(crate) fn constant_name(camel: &str) -> String {
     snake_case(camel).to_uppercase()
 }
 
+/// Converts `PushService` to `push_service`, and `IAMPolicy` to `iam_policy`.
 pub(crate) fn snake_case(camel: &str) -> String {
     let mut snake = String::new();
     for (index, c) in camel.char_indices() {
-        if c.is_ascii_uppercase() && index > 0 {
+        let is_in_acronym = camel[..index].ends_with(char::is_uppercase)
+            && !camel[index + c.len_utf8()..].starts_with(char::is_lowercase);
+        if c.is_ascii_uppercase() && index > 0 && !is_in_acronym {
             snake.push('_');
         }
         snake.push(c.to_ascii_lowercase());

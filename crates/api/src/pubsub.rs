@@ -6,5 +6,11 @@
 include!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.rs"));
 include!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.methods.rs"));
 
+/// The part of this API that is in the package `google.iam.v1`.
+pub mod iam {
+    include!(concat!(env!("OUT_DIR"), "/google.iam.v1.rs"));
+    include!(concat!(env!("OUT_DIR"), "/google.iam.v1.methods.rs"));
+}
+
 /// The encoded `FileDescriptorSet` of this API and its imports.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/google.pubsub.v1.bin"));

@@ -508,6 +508,7 @@ fn provenance(kind: v1::ProvenanceKind, topic_id: u64, instance: u64) -> Box<v1:
         replaced_attributes: [("a".to_owned(), "b".to_owned())].into(),
         previous_id: 1,
         previous_expire_time: Some(prost_types::Timestamp { seconds: 60, nanos: 0 }),
+        previous_publish_time: Some(prost_types::Timestamp { seconds: 30, nanos: 0 }),
     })
 }
 

@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, status};
+use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
 use crate::budget::{Reservation, ResponseMeter};
@@ -334,6 +335,11 @@ impl Router {
     /// Returns the handler of the method at `path`.
     pub fn handler(&self, path: &str) -> Option<&Handler> {
         self.route(path).map(|route| &route.handler)
+    }
+
+    /// Returns whether `caller` has `permission` on `topic`, without making a call. A router without a guard allows all.
+    pub fn allows(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> bool {
+        self.guard.as_ref().is_none_or(|guard| guard.check_topic(caller, permission, topic).is_ok())
     }
 
     /// Returns the paths of all registered methods.

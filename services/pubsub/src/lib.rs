@@ -4,7 +4,7 @@
 //! the same caller, so permissions and quotas apply as they do there. It has no state except two caches.
 //! `docs/reference/google-pubsub.md` describes the mapping, and ADR 25 the reasons for it.
 //!
-//! - `topics` and `publish` run in push servers. `subscriptions`, `pull` and `acks` run in pop servers.
+//! - `topics` and `publish` run in push servers. `subscriptions`, `pull`, `acks` and `permissions` run in pop servers.
 //! - `names` converts resource names, and `native` calls the public API.
 //! - `rest` translates REST requests to the gRPC calls.
 
@@ -13,6 +13,7 @@ mod cache;
 mod metrics;
 mod names;
 mod native;
+mod permissions;
 mod publish;
 mod pull;
 mod rest;
@@ -24,7 +25,8 @@ use std::sync::{Arc, LazyLock};
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
 use trunkline_api::entries::Schema;
-use trunkline_api::pubsub::{Empty, publisher, subscriber};
+use trunkline_api::pubsub::iam::iam_policy;
+use trunkline_api::pubsub::{Empty, publisher, schema_service, subscriber};
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
@@ -36,6 +38,7 @@ pub use trunkline_api::pubsub::DESCRIPTORS;
 use acks::Acks;
 use names::Names;
 use native::Native;
+use permissions::Permissions;
 use publish::Publisher;
 use pull::Puller;
 use subscriptions::Subscriptions;
@@ -78,7 +81,7 @@ fn declare<Q>(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Declaration<Q
     let limits = Limits {
         message_bytes_max: PUBSUB_FRAME_BYTES_MAX,
         check_entries: |path, request| SCHEMA.check(path, request),
-        // Google's clients never reopen a stream after UNAUTHENTICATED, although they have a new token.
+        // Google's clients never retry UNAUTHENTICATED, although their next call would have a new token.
         on_expiry: |error| status::unavailable(reason::UNAUTHENTICATED, error.message()),
         ..limits
     };
@@ -114,11 +117,18 @@ pub fn push_methods(options: &Options, public: Router, process: Process, registr
         publisher::PUBLISH => publisher.publish, Limits::new(CallClass::Push, Backpressure::None), Needs::PUSH,
             Audit::Denials;
     };
-    let empty = declare(Limits::SHORT, Needs::Handler, Audit::Denials);
-    metrics::count_calls(
-        router.declare_unary(publisher::LIST_TOPIC_SNAPSHOTS, empty, async |_, _| Ok(Empty {})),
-        registry,
-    )
+    let router = router
+        .declare_unary(
+            publisher::LIST_TOPIC_SNAPSHOTS,
+            declare(Limits::SHORT, Needs::Handler, Audit::Denials),
+            async |_, _| Ok(Empty {}),
+        )
+        .declare_unary(
+            schema_service::LIST_SCHEMAS,
+            declare(Limits::SHORT, Needs::Handler, Audit::Denials),
+            async |_, _| Ok(Empty {}),
+        );
+    metrics::count_calls(router, registry)
 }
 
 /// Like [`push_methods`], for a pop server.
@@ -127,7 +137,9 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
         Arc::new(Subscriptions::new(Names::new(&options.project), Native::new(public, process)));
     let acks = Arc::new(Acks::new(subscriptions.clone(), registry));
     let puller = Arc::new(Puller::new(subscriptions.clone(), acks.clone(), registry));
+    let permissions = Arc::new(Permissions::new(subscriptions.clone()));
     let router = unary_methods! {
+        iam_policy::TEST_IAM_PERMISSIONS => permissions.test, Limits::SHORT, Needs::Handler, Audit::Denials;
         publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Needs::Handler,
             Audit::Denials;
         subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials;

@@ -5,6 +5,7 @@
 //! | `projects/trunkline/topics/orders`, in the configured project | `orders` |
 //! | `projects/acme/topics/orders` | `_acme.orders` |
 //! | `projects/trunkline/topics/a+b` | `_trunkline.a_2Bb` |
+//! | `projects/example.com:shop/topics/orders` | `_example_2Ecom_3Ashop.orders` |
 //! | `projects/trunkline/subscriptions/billing` | the global consumer name `@billing` |
 //!
 //! A Google ID cannot start with `_`, so the qualified names cannot collide with the plain ones.
@@ -14,8 +15,11 @@ use trunkline_api::status::invalid;
 use trunkline_types::ConsumerName;
 use trunkline_types::limits::NAME_BYTES_MAX;
 
-/// The characters of an ID that a qualified name replaces. `_` is replaced only where it would begin one of these codes.
-const ESCAPES: [(char, &str); 4] = [('~', "_7E"), ('+', "_2B"), ('%', "_25"), ('_', "_5F")];
+/// The characters that a qualified name replaces, with their codes. `_` is replaced only where it would begin one of them.
+type Escapes = &'static [(char, &'static str)];
+
+const ID_ESCAPES: Escapes = &[('~', "_7E"), ('+', "_2B"), ('%', "_25"), ('_', "_5F")];
+const PROJECT_ESCAPES: Escapes = &[('.', "_2E"), (':', "_3A"), ('_', "_5F")];
 const PROJECT_BYTES_MAX: usize = 63;
 
 /// The conversions for one configured project.
@@ -53,15 +57,17 @@ impl Names {
 
     /// Returns a prefix that the names of all topics of `project` have.
     pub(crate) fn topic_prefix(&self, project: &str) -> String {
-        if project == self.project { String::new() } else { format!("_{project}.") }
+        if project == self.project { String::new() } else { qualifier(project) }
     }
 
     /// Returns the project and the ID that a native name stands for.
-    pub(crate) fn split<'a>(&'a self, name: &'a str) -> Option<(&'a str, String)> {
-        let Some(qualified) = name.strip_prefix('_') else { return Some((&self.project, name.to_owned())) };
-        let (project, escaped) = qualified.split_once('.')?;
-        let id = unescape(escaped);
-        (self.join(project, &id).ok()? == name).then_some((project, id))
+    pub(crate) fn split(&self, name: &str) -> Option<(String, String)> {
+        let Some(qualified) = name.strip_prefix('_') else {
+            return Some((self.project.clone(), name.to_owned()));
+        };
+        let (project, id) = qualified.split_once('.')?;
+        let (project, id) = (unescape(project, PROJECT_ESCAPES), unescape(id, ID_ESCAPES));
+        (self.join(&project, &id).ok()? == name).then_some((project, id))
     }
 
     fn to_native(&self, resource: &str, collection: &str, marker: String) -> Result<String, String> {
@@ -89,7 +95,7 @@ impl Names {
                 .to_owned());
         }
         let is_plain = project == self.project && !id.contains(['~', '+', '%']);
-        Ok(if is_plain { id.to_owned() } else { format!("_{project}.{}", escape(id)) })
+        Ok(if is_plain { id.to_owned() } else { format!("{}{}", qualifier(project), escape(id, ID_ESCAPES)) })
     }
 }
 
@@ -101,38 +107,45 @@ pub(crate) fn project(resource: &str) -> Result<&str, Status> {
 }
 
 pub(crate) fn check_project(project: &str) -> Result<(), String> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
     if (1..=PROJECT_BYTES_MAX).contains(&project.len()) && project.chars().all(is_allowed) {
         return Ok(());
     }
-    Err(format!("must consist of 1 to {PROJECT_BYTES_MAX} of the characters A-Z a-z 0-9 - _"))
+    Err(format!("must consist of 1 to {PROJECT_BYTES_MAX} of the characters A-Z a-z 0-9 - _ . :"))
+}
+
+/// Returns the start of the qualified names of `project`.
+fn qualifier(project: &str) -> String {
+    format!("_{}.", escape(project, PROJECT_ESCAPES))
 }
 
 /// Returns the escape whose code `text` starts with.
-fn leading_escape(text: &str) -> Option<(char, &'static str)> {
-    ESCAPES.into_iter().find(|(_, code)| text.starts_with(code))
+fn leading_escape(text: &str, escapes: Escapes) -> Option<(char, &'static str)> {
+    escapes.iter().copied().find(|(_, code)| text.starts_with(code))
 }
 
-fn escape(id: &str) -> String {
+fn escape(text: &str, escapes: Escapes) -> String {
     let mut escaped = String::new();
-    for (at, c) in id.char_indices() {
-        match ESCAPES.iter().find(|(special, _)| *special == c) {
-            Some((_, code)) if c != '_' || leading_escape(&id[at..]).is_some() => escaped.push_str(code),
+    for (at, c) in text.char_indices() {
+        match escapes.iter().find(|(special, _)| *special == c) {
+            Some((_, code)) if c != '_' || leading_escape(&text[at..], escapes).is_some() => {
+                escaped.push_str(code)
+            }
             _ => escaped.push(c),
         }
     }
     escaped
 }
 
-fn unescape(mut escaped: &str) -> String {
-    let mut id = String::new();
+fn unescape(mut escaped: &str, escapes: Escapes) -> String {
+    let mut text = String::new();
     while let Some(first) = escaped.chars().next() {
         let (c, length) =
-            leading_escape(escaped).map_or((first, first.len_utf8()), |(c, code)| (c, code.len()));
-        id.push(c);
+            leading_escape(escaped, escapes).map_or((first, first.len_utf8()), |(c, code)| (c, code.len()));
+        text.push(c);
         escaped = &escaped[length..];
     }
-    id
+    text
 }
 
 #[cfg(test)]
@@ -149,6 +162,8 @@ mod tests {
             ("projects/acme/topics/a_b.c", "_acme.a_b.c"),
             ("projects/main/topics/a+b~%", "_main.a_2Bb_7E_25"),
             ("projects/acme/topics/a_2B_+_5F", "_acme.a_5F2B__2B_5F5F"),
+            ("projects/example.com:shop/topics/a.b", "_example_2Ecom_3Ashop.a.b"),
+            ("projects/example_2Ecom/topics/a_2E", "_example_5F2Ecom.a_2E"),
         ] {
             assert_eq!(names.topic("topic", resource).unwrap(), topic);
             assert_eq!(names.topic_resource(topic).unwrap(), resource);
@@ -161,7 +176,7 @@ mod tests {
     #[test]
     fn no_topic_has_two_resource_names() {
         let names = Names::new("main");
-        for topic in ["_x", "_main.plain", "_acme.a_5Fb", "_acme._x", "_.x", "_acme."] {
+        for topic in ["_x", "_main.plain", "_acme.a_5Fb", "_acme._x", "_.x", "_acme.", "_a_5Fb.x"] {
             assert_eq!(names.topic_resource(topic), None, "{topic}");
         }
         assert!(names.topic("topic", "projects/main/topics/_acme.x").is_err());
@@ -175,7 +190,7 @@ mod tests {
             "",
             "t",
             "projects//topics/t",
-            "projects/a.b/topics/t",
+            "projects/a+b/topics/t",
             "projects/p/topics/a/b",
             "projects/p/subscriptions/t",
             &long,

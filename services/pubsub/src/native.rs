@@ -1,5 +1,6 @@
 //! Calls the public API of the server in which the gateway runs, and translates its errors.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -9,10 +10,15 @@ use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{Backoff, CallContext, Caller, Process, Receiver, Router};
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
 use trunkline_types::limits::PAGE_SIZE_MAX;
 
 /// Added to the retry delay of a quota. Its jitter gives each of the calls that wait a chance to be first.
 const QUOTA_JITTER: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(25));
+
+/// The start of the labels that store fields without a native option. Google does not allow it in the name of a label.
+pub(crate) const LABEL_PREFIX: &str = "pubsub/";
 
 /// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.
 const FIELDS: [(&str, &str); 13] = [
@@ -81,6 +87,11 @@ impl Native {
         self.router.call(method, context, request).await.map_err(translate)
     }
 
+    /// Returns whether `caller` has `permission` on `topic`.
+    pub(crate) fn allows(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> bool {
+        self.router.allows(caller, permission, topic)
+    }
+
     /// Opens a stream as the caller of `context`. Dropping the receiver cancels it. Its errors are not [translated](translate).
     pub(crate) fn open<Q: Send + 'static, A: Message + 'static>(
         &self,
@@ -136,6 +147,17 @@ pub(crate) fn is_permanent(error: &Status) -> bool {
 pub(crate) fn reject_unsupported(fields: &[(&str, bool)]) -> Result<(), Status> {
     let Some((field, _)) = fields.iter().find(|(_, is_set)| *is_set) else { return Ok(()) };
     Err(status::not_stored(&Status::unimplemented(format!("{field} is not supported by Trunkline"))))
+}
+
+/// Fails if one of a client's `labels` starts with [`LABEL_PREFIX`].
+pub(crate) fn check_labels(labels: &BTreeMap<String, String>) -> Result<(), Status> {
+    if labels.keys().any(|name| name.starts_with(LABEL_PREFIX)) {
+        return Err(status::invalid(
+            "labels",
+            format!("must not have a name that starts with {LABEL_PREFIX}"),
+        ));
+    }
+    Ok(())
 }
 
 /// Converts the field `page_size`. Google lowers a size above its limit instead of rejecting it.

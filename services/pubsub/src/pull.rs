@@ -295,7 +295,7 @@ impl Puller {
         if let Some(source) =
             received.provenance.filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
         {
-            self.add_dead_letter_source(&source.consumer, &mut attributes);
+            self.add_dead_letter_source(&source, &mut attributes);
         }
         let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
         pubsub::ReceivedMessage {
@@ -311,13 +311,16 @@ impl Puller {
         }
     }
 
-    /// Adds the attributes with which Google describes a message that has failed in the subscription of `consumer`.
-    fn add_dead_letter_source(&self, consumer: &str, attributes: &mut BTreeMap<String, String>) {
-        let name = consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(consumer);
+    /// Adds the attributes with which Google describes a message that has failed in a subscription.
+    fn add_dead_letter_source(&self, failed: &v1::Provenance, attributes: &mut BTreeMap<String, String>) {
+        let name = failed.consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(&failed.consumer);
         let Some((project, id)) = self.subscriptions.names.split(name) else { return };
         let attempts = attributes.get("trunkline-dead-letter-attempts").cloned().unwrap_or_default();
-        let source =
-            [("DeliveryCount", attempts), ("Subscription", id), ("SubscriptionProject", project.to_owned())];
+        let time = failed
+            .previous_publish_time
+            .map(|time| ("TopicPublishTime", time.to_string().replace('Z', "+00:00")));
+        let source = [("DeliveryCount", attempts), ("Subscription", id), ("SubscriptionProject", project)];
+        let source = source.into_iter().chain(time);
         attributes.extend(source.map(|(name, value)| (format!("CloudPubSubDeadLetterSource{name}"), value)));
     }
 }

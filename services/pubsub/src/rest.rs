@@ -8,7 +8,8 @@ use percent_encoding::percent_decode_str;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use serde_json::{Map, Value, json};
 use tonic_types::StatusExt as _;
-use trunkline_api::pubsub::{self, publisher, subscriber};
+use trunkline_api::pubsub::iam::iam_policy;
+use trunkline_api::pubsub::{self, publisher, schema_service, subscriber};
 use trunkline_api::status::{self, invalid};
 use trunkline_api::{Code, Message as _, Status};
 use trunkline_rpc::{RestTarget, Transcoder};
@@ -16,13 +17,14 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 /// The HTTP method, the URL after `/v1/projects/PROJECT/`, the gRPC method, and the request field that gets the resource
 /// name from the URL.
-const ROUTES: [(&str, &str, &str, &str); 18] = [
+const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("GET", "topics", publisher::LIST_TOPICS.path(), "project"),
     ("PUT", "topics/*", publisher::CREATE_TOPIC.path(), "name"),
     ("GET", "topics/*", publisher::GET_TOPIC.path(), "topic"),
     ("PATCH", "topics/*", publisher::UPDATE_TOPIC.path(), "topic.name"),
     ("DELETE", "topics/*", publisher::DELETE_TOPIC.path(), "topic"),
     ("POST", "topics/*:publish", publisher::PUBLISH.path(), "topic"),
+    ("POST", "topics/*:testIamPermissions", iam_policy::TEST_IAM_PERMISSIONS.path(), "resource"),
     ("GET", "topics/*/subscriptions", publisher::LIST_TOPIC_SUBSCRIPTIONS.path(), "topic"),
     ("GET", "topics/*/snapshots", publisher::LIST_TOPIC_SNAPSHOTS.path(), "topic"),
     ("GET", "subscriptions", subscriber::LIST_SUBSCRIPTIONS.path(), "project"),
@@ -34,7 +36,9 @@ const ROUTES: [(&str, &str, &str, &str); 18] = [
     ("POST", "subscriptions/*:acknowledge", subscriber::ACKNOWLEDGE.path(), "subscription"),
     ("POST", "subscriptions/*:modifyAckDeadline", subscriber::MODIFY_ACK_DEADLINE.path(), "subscription"),
     ("POST", "subscriptions/*:seek", subscriber::SEEK.path(), "subscription"),
+    ("POST", "subscriptions/*:testIamPermissions", iam_policy::TEST_IAM_PERMISSIONS.path(), "resource"),
     ("GET", "snapshots", subscriber::LIST_SNAPSHOTS.path(), "project"),
+    ("GET", "schemas", schema_service::LIST_SCHEMAS.path(), "parent"),
 ];
 
 /// The most commas and opening brackets in a body. Each can take a hundred bytes of memory once it is parsed.
@@ -126,6 +130,18 @@ fn clear_opaque(value: &mut Value, message: &MessageDescriptor) {
     }
 }
 
+/// Converts the paths of an update mask to camel case. JSON requires that, but Google also accepts snake case.
+fn to_camel_case(mask: &str) -> String {
+    let mut words = mask.split('_');
+    let mut camel = words.next().unwrap_or_default().to_owned();
+    for word in words {
+        let mut letters = word.chars();
+        camel.extend(letters.next().map(|first| first.to_ascii_uppercase()));
+        camel.push_str(letters.as_str());
+    }
+    camel
+}
+
 impl Transcoder for Rest {
     fn prefix(&self) -> &'static str {
         "/v1/"
@@ -142,6 +158,11 @@ impl Transcoder for Rest {
         for (name, value) in form_urlencoded::parse(target.query.as_bytes()) {
             if input.get_field_by_json_name(&name).or_else(|| input.get_field_by_name(&name)).is_some() {
                 object.insert(name.into_owned(), value.into());
+            }
+        }
+        for name in ["updateMask", "update_mask"] {
+            if let Some(Value::String(mask)) = object.get_mut(name) {
+                *mask = to_camel_case(mask);
             }
         }
         // The name in the URL replaces one in the body, so the handler and the audit log see only the former.
@@ -218,7 +239,7 @@ mod tests {
             let route = ROUTES.iter().find(|(_, _, path, _)| super::method(path) == method);
             assert_eq!(route.is_none(), method.is_server_streaming(), "{}", method.name());
         }
-        for (method, pattern, ..) in ROUTES {
+        for &(method, pattern, ..) in ROUTES {
             let path = &format!("/v1/projects/p/{}", pattern.replace('*', "id"));
             let request = Rest.request(RestTarget { method, path, query: "" }, b"").unwrap();
             assert!(request.escape_ascii().to_string().contains("projects/p"), "{method} {path}");

@@ -18,10 +18,10 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, PEER_NUMBER_MAX};
 use crate::cache::Cache;
 use crate::names::{self, Names};
 use crate::native::{
-    Native, admitted, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within,
+    LABEL_PREFIX, Native, admitted, check_labels, mask_paths, not_updatable, page_size, reject_unsupported,
+    seconds, within,
 };
 
-const LABEL_PREFIX: &str = "pubsub/";
 const EXACTLY_ONCE_LABEL: &str = "pubsub/enable-exactly-once-delivery";
 const RETAIN_ACKED_LABEL: &str = "pubsub/retain-acked-messages";
 const RETENTION_LABEL: &str = "pubsub/message-retention-duration";
@@ -78,7 +78,12 @@ impl Subscriptions {
     }
 
     /// Looks up the subscription with the resource name `name`, which is the value of `field`.
-    async fn find(&self, context: &CallContext, field: &str, name: &str) -> Result<v1::Subscription, Status> {
+    pub(crate) async fn find(
+        &self,
+        context: &CallContext,
+        field: &str,
+        name: &str,
+    ) -> Result<v1::Subscription, Status> {
         let consumer = self.names.consumer(field, name)?;
         let request = v1::GetSubscriptionRequest { consumer, without_status: true, ..Default::default() };
         match self.native.call(context, pop_service::GET_SUBSCRIPTION, request).await {
@@ -145,10 +150,7 @@ impl Subscriptions {
         };
         let page = self.native.call(&context, pop_service::LIST_SUBSCRIPTIONS, list).await?;
         if page.subscriptions.is_empty() {
-            // A pop server has no `GetTopic`, so a read beyond the last message checks that the topic exists.
-            let read = v1::ReadRequest { topic, from: PEER_NUMBER_MAX, ..Default::default() };
-            let error = self.native.call(&admitted(&context), pop_service::READ, read).await.err();
-            error.filter(|error| error.code() == Code::NotFound).map_or(Ok(()), Err)?;
+            self.check_topic_exists(&context, topic).await?;
         }
         let names =
             page.subscriptions.iter().filter_map(|found| self.names.subscription_resource(&found.consumer));
@@ -156,6 +158,18 @@ impl Subscriptions {
             subscriptions: names.collect(),
             next_page_token: page.next_page_token,
         })
+    }
+
+    /// Fails with `NOT_FOUND` if `topic` is known not to exist. A pop server has no `GetTopic`, so this reads beyond the
+    /// last message.
+    pub(crate) async fn check_topic_exists(
+        &self,
+        context: &CallContext,
+        topic: String,
+    ) -> Result<(), Status> {
+        let read = v1::ReadRequest { topic, from: PEER_NUMBER_MAX, ..Default::default() };
+        let error = self.native.call(&admitted(context), pop_service::READ, read).await.err();
+        error.filter(|error| error.code() == Code::NotFound).map_or(Ok(()), Err)
     }
 
     pub(crate) async fn update(
@@ -332,9 +346,7 @@ fn is_retention(time: &prost_types::Duration) -> bool {
 
 /// Returns the subscription's own labels, and those that store its fields.
 fn to_labels(subscription: &pubsub::Subscription) -> Result<BTreeMap<String, String>, Status> {
-    if subscription.labels.keys().any(|name| name.starts_with(LABEL_PREFIX)) {
-        return Err(invalid("labels", format!("must not have a name that starts with {LABEL_PREFIX}")));
-    }
+    check_labels(&subscription.labels)?;
     let retention = subscription.message_retention_duration.filter(|time| *time != RETENTION_DEFAULT);
     if retention.is_some_and(|time| !is_retention(&time)) {
         return Err(invalid("message_retention_duration", "must be from 0 to 31 days"));

@@ -12,11 +12,14 @@ use trunkline_types::limits::{
 use crate::cache::Cache;
 use crate::names::{self, Names};
 use crate::native::{
-    Native, admitted, is_permanent, mask_paths, not_updatable, page_size, reject_unsupported, seconds,
+    LABEL_PREFIX, Native, admitted, check_labels, is_permanent, mask_paths, not_updatable, page_size,
+    reject_unsupported, seconds,
 };
 
 /// The label that selects the ack level of `Publish`.
 const ACK_LEVEL_LABEL: &str = "trunkline-ack-level";
+/// The label that stores `message_storage_policy`, as a JSON array of its two fields.
+const STORAGE_POLICY_LABEL: &str = "pubsub/message-storage-policy";
 /// The longest time for which a subscription at Google keeps an unacknowledged message: 31 days.
 const BACKLOG_SECONDS_MAX: i64 = 31 * 86_400;
 
@@ -57,19 +60,33 @@ impl Topics {
         context: &CallContext,
         topic: &str,
     ) -> Result<PublishSettings, Status> {
-        // Unlike `GetTopic`, a listing does not wait for the stores.
         let lookup = async {
-            let request =
-                v1::ListTopicsRequest { prefix: topic.to_owned(), page_size: 1, ..Default::default() };
-            let first =
-                self.native.call(&admitted(context), topic_service::LIST_TOPICS, request).await?.topics.pop();
-            let found = first.filter(|first| first.name == topic).ok_or_else(|| status::not_found(topic))?;
+            let found =
+                self.find(&admitted(context), topic, false).await?.ok_or_else(|| status::not_found(topic))?;
             Ok(PublishSettings::new(&found.options.unwrap_or_default()))
         };
         match self.settings.get(&context.caller, topic, lookup).await {
             Err(error) if is_permanent(&error) => Ok(PublishSettings::new(&v1::TopicOptions::default())),
             found => found,
         }
+    }
+
+    /// Returns `topic`, or `None` if the caller cannot see it. Unlike `GetTopic`, this does not wait for the stores. See
+    /// [`v1::ListTopicsRequest::consistent`].
+    async fn find(
+        &self,
+        context: &CallContext,
+        topic: &str,
+        consistent: bool,
+    ) -> Result<Option<v1::Topic>, Status> {
+        let request = v1::ListTopicsRequest {
+            prefix: topic.to_owned(),
+            page_size: 1,
+            consistent,
+            ..Default::default()
+        };
+        let first = self.native.call(context, topic_service::LIST_TOPICS, request).await?.topics.pop();
+        Ok(first.filter(|first| first.name == topic))
     }
 
     pub(crate) async fn create(
@@ -125,12 +142,19 @@ impl Topics {
     ) -> Result<pubsub::Topic, Status> {
         let (new, mut changes) = (request.topic.unwrap_or_default(), pubsub::Topic::default());
         let topic = self.names.topic("topic.name", &new.name)?;
-        let mut paths = Vec::new();
-        for path in mask_paths(request.update_mask)? {
+        let (mask, mut paths) = (mask_paths(request.update_mask)?, Vec::new());
+        // The native option `labels` holds both of these fields, so an update of one must keep the other.
+        if mask.iter().any(|path| path == "labels" || path == "message_storage_policy") {
+            let current = self.to_resource(self.find(&context, &topic, true).await?.unwrap_or_default());
+            (changes.labels, changes.message_storage_policy) =
+                (current.labels, current.message_storage_policy);
+            paths.push("labels".to_owned());
+        }
+        for path in mask {
             match path.split_once('.').map_or(path.as_str(), |(field, _)| field) {
-                "labels" if path == "labels" => {
-                    changes.labels.clone_from(&new.labels);
-                    paths.push(path);
+                "labels" if path == "labels" => changes.labels.clone_from(&new.labels),
+                "message_storage_policy" if path == "message_storage_policy" => {
+                    changes.message_storage_policy.clone_from(&new.message_storage_policy);
                 }
                 "message_retention_duration" => {
                     changes.message_retention_duration = new.message_retention_duration;
@@ -142,7 +166,7 @@ impl Topics {
                     changes.ingestion_data_source_settings = new.ingestion_data_source_settings;
                 }
                 "message_transforms" => changes.message_transforms.clone_from(&new.message_transforms),
-                "message_storage_policy" | "tags" => {}
+                "tags" => {}
                 _ => return Err(not_updatable(&path)),
             }
         }
@@ -173,10 +197,17 @@ impl Topics {
     }
 
     fn to_resource(&self, topic: v1::Topic) -> pubsub::Topic {
-        let options = topic.options.unwrap_or_default();
+        let mut options = topic.options.unwrap_or_default();
+        // The native API can store any text in this label.
+        let policy: Option<(Vec<String>, bool)> =
+            options.labels.get(STORAGE_POLICY_LABEL).and_then(|text| serde_json::from_str(text).ok());
+        options.labels.retain(|name, _| !name.starts_with(LABEL_PREFIX));
         pubsub::Topic {
             name: self.names.topic_resource(&topic.name).unwrap_or(topic.name),
             labels: options.labels,
+            message_storage_policy: policy.map(|(allowed_persistence_regions, enforce_in_transit)| {
+                pubsub::MessageStoragePolicy { allowed_persistence_regions, enforce_in_transit }
+            }),
             message_retention_duration: options
                 .retention_age
                 .filter(|age| to_std(*age) != Some(RETENTION_AGE_DEFAULT)),
@@ -195,6 +226,14 @@ fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
     if topic.labels.get(ACK_LEVEL_LABEL).is_some_and(|value| ack_level(value).is_none()) {
         return Err(invalid(format!("labels[{ACK_LEVEL_LABEL}]"), "must be local, ordered or everywhere"));
     }
+    check_labels(&topic.labels)?;
+    let mut labels = topic.labels.clone();
+    if let Some(policy) = &topic.message_storage_policy
+        && *policy != pubsub::MessageStoragePolicy::default()
+    {
+        let fields = serde_json::json!([policy.allowed_persistence_regions, policy.enforce_in_transit]);
+        labels.insert(STORAGE_POLICY_LABEL.to_owned(), fields.to_string());
+    }
     // At Google, the retention of a topic does not limit the backlog of its subscriptions.
     let short_age = topic.message_retention_duration.filter(|age| age.seconds < BACKLOG_SECONDS_MAX);
     let backlog = |age: prost_types::Duration| {
@@ -203,7 +242,7 @@ fn to_options(topic: &pubsub::Topic) -> Result<v1::TopicOptions, Status> {
         )
     };
     Ok(v1::TopicOptions {
-        labels: topic.labels.clone(),
+        labels,
         message_bytes_max: PUBSUB_DATA_BYTES_MAX,
         retention_age: topic.message_retention_duration,
         retain_until_acknowledged: short_age.map(backlog),

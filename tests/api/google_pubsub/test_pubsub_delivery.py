@@ -199,9 +199,11 @@ def test_dead_letters_have_attempts_and_source(pubsub):
     dead, dead_subscription = pubsub.pair()
     topic, subscription = pubsub.pair(dead_letter_policy={"dead_letter_topic": dead})
     pubsub.publish(topic, {"data": b"poison", "attributes": {"a": "b"}})
-    attempts = []
-    with pubsub.subscribed(subscription, lambda message: (attempts.append(message.delivery_attempt), message.nack())):
+    failed = []
+    with pubsub.subscribed(subscription, lambda message: (failed.append(message), message.nack())):
         [letter] = pubsub.pull(dead_subscription)
+    published, attempts = letter.message.attributes["CloudPubSubDeadLetterSourceTopicPublishTime"], [one.delivery_attempt for one in failed]
+    assert abs(datetime.datetime.fromisoformat(published) - failed[0].publish_time) < datetime.timedelta(milliseconds=1)
     assert (attempts, letter.message.data, letter.delivery_attempt) == ([1, 2, 3, 4, 5], b"poison", 0)
     source = {"DeliveryCount": "5", "Subscription": subscription.rsplit("/", 1)[1], "SubscriptionProject": "trunkline"}
     expected = {f"CloudPubSubDeadLetterSource{name}": value for name, value in source.items()} | {"a": "b"}

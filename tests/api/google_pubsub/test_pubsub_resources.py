@@ -154,6 +154,17 @@ def test_topic_retention_does_not_limit_the_backlog(pubsub, nyc):
     assert pubsub.publisher.update_topic(topic={"name": topic}, update_mask={"paths": ["message_storage_policy"]}) == updated
 
 
+def test_storage_policy_and_labels_change_separately(pubsub, remote):
+    wanted = types.Topic(name=pubsub.topic_path(), labels={"a": "b"}, message_storage_policy={"allowed_persistence_regions": ["us-east1"]})
+    assert pubsub.publisher.create_topic(wanted) == wanted
+    changes = [("labels", {"c": "d"}), ("message_storage_policy", {"enforce_in_transit": True}), ("message_storage_policy", None)]
+    for client, (field, value) in zip((remote, pubsub, remote), changes):
+        setattr(wanted, field, value)
+        assert client.publisher.update_topic(topic={"name": wanted.name, field: value}, update_mask={"paths": [field]}) == wanted
+    with pytest.raises(exceptions.InvalidArgument, match="^400 labels "):
+        pubsub.topic(labels={"pubsub/message-storage-policy": "x"})
+
+
 @pytest.mark.parametrize(
     ("field", "fields"),
     [

@@ -9,6 +9,7 @@ import urllib.parse
 import aiohttp
 import pytest
 from client import MIB, TIMEOUT, fails
+from cluster import http_get
 from gcloud.aio import pubsub as aio
 from pubsub import Rest, unique
 
@@ -35,6 +36,8 @@ def test_every_method(rest):
     assert rest.ok("GET", f"{topic}/subscriptions") == {"subscriptions": [f"projects/trunkline/{subscription}"]}
     assert "nextPageToken" in (rest.ok("PUT", f"topics/{unique('t')}") and rest.ok("GET", "topics?pageSize=1&$alt=json;enum-encoding=int"))
     assert rest.ok("GET", "subscriptions")["subscriptions"] and rest.ok("GET", "snapshots") == rest.ok("GET", f"{topic}/snapshots") == {}
+    for resource, permission in [(topic, "pubsub.topics.publish"), (subscription, "pubsub.subscriptions.consume")]:
+        assert rest.ok("POST", f"{resource}:testIamPermissions", {"permissions": [permission]}) == {"permissions": [permission]}
 
     encodings = [base64.b64encode(BINARY).decode(), base64.urlsafe_b64encode(BINARY).decode().rstrip("=")]
     assert rest.ok("POST", f"{topic}:publish", {"messages": [{"data": text} for text in encodings]}) == {"messageIds": ["1", "2"]}
@@ -46,6 +49,32 @@ def test_every_method(rest):
     rest.ok("POST", f"{subscription}:seek", {"time": "2999-01-01T00:00:00+02:00"})
     assert rest.ok("POST", f"{subscription}:pull", {"maxMessages": 9, "returnImmediately": True}) == {}
     assert rest.ok("DELETE", subscription) == rest.ok("DELETE", topic) == {}
+
+
+def test_update_accepts_a_method_override_and_snake_case(rest):
+    subscription, override = f"subscriptions/{unique('s')}", {"X-HTTP-Method-Override": "PATCH"}
+    rest.ok("PUT", subscription, {"topic": rest.ok("PUT", f"topics/{unique('t')}")["name"]})
+    changes = {"subscription": {"ackDeadlineSeconds": 30, "retryPolicy": {"minimumBackoff": "1s"}}}
+    updated = rest.ok("POST", subscription, changes | {"update_mask": "ack_deadline_seconds,retry_policy.minimum_backoff"}, override)
+    assert (updated["ackDeadlineSeconds"], updated["retryPolicy"]["minimumBackoff"]) == (30, "1s")
+    assert rest.ok("PATCH", subscription + "?updateMask=ack_deadline_seconds")["ackDeadlineSeconds"] == 10
+    # Only POST can stand for another method.
+    assert rest.ok("GET", subscription, None, {"X-HTTP-Method-Override": "DELETE"})["name"]
+
+
+def test_health_checks_of_containers_pass(rest, cluster_of_client):
+    address = cluster_of_client.edge or cluster_of_client.endpoints["nyc"]
+    assert http_get(address, "/", cluster_of_client.admin().but(token=None))[0] == 200
+    assert rest.ok("GET", "schemas") == {}
+
+
+def test_project_can_have_a_domain(rest, topic):
+    rest.url = rest.url.replace("/trunkline/", f"/example.com:{topic}/")
+    name = rest.ok("PUT", "topics/orders")["name"]
+    assert name == f"projects/example.com:{topic}/topics/orders" == rest.ok("PUT", "subscriptions/billing", {"topic": name})["topic"]
+    assert [found["name"] for found in rest.ok("GET", "topics")["topics"]] == [name]
+    rest.ok("POST", "topics/orders:publish", {"messages": [{"data": "bQ=="}]})
+    assert rest.ok("POST", "subscriptions/billing:pull", {"maxMessages": 1})["receivedMessages"]
 
 
 def test_name_in_the_url_replaces_the_one_in_the_body(rest):

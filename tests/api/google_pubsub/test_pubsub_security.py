@@ -2,6 +2,7 @@
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import jwt
@@ -11,7 +12,7 @@ from credentials import PLAINTEXT, Credential, TokenKey
 from google.api_core import exceptions
 from google.pubsub_v1.services.publisher.transports import PublisherGrpcTransport
 from google.pubsub_v1.services.subscriber.transports import SubscriberGrpcTransport
-from pubsub import PubSub, Rest, run_python, unique
+from pubsub import PubSub, Rest, key_file, run_python, unique
 
 # A program that knows nothing about Trunkline except its address.
 APPLICATION = """
@@ -28,10 +29,6 @@ publisher.publish(topic, content).result()
 assert received.get().data == content
 future.cancel()
 """
-
-
-def key_file(cluster, subject, *flags):
-    return cluster.cli("token", "create", "--subject", subject, "--google-key-file", "--dir", cluster.certs.path, *flags).stdout
 
 
 def connect(cluster, credential):
@@ -80,10 +77,13 @@ def test_key_file_proves_only_its_own_principal(secured, topic):
         return outcome(secured.client(credential=Credential(secured.ca, token)).ListTopics)
 
     assert status() == status(aud="", scope="https://www.googleapis.com/auth/cloud-platform") == "PERMISSION_DENIED"
+    assert status(aud="https://127.0.0.1/") == status(aud=f"https://localhost:{secured.base_port + 1}/") == "PERMISSION_DENIED"
     prefix, inner = file["private_key_id"].split(".", 1)
     assert {
         status(key=TokenKey.rsa().key),
         status(aud="https://storage.googleapis.com/"),
+        status(aud="https://example.com/"),
+        status(aud="", scope="https://www.googleapis.com/auth/devstorage.read_only"),
         status(exp=time.time() - 1),
         status(key_id=f"{prefix}.{secured.admin().token}"),
         code(inner),
@@ -131,6 +131,32 @@ def test_permissions_apply_to_every_method(secured, topic):
             else:
                 with pytest.raises(exceptions.PermissionDenied):
                     call(client)
+
+
+def test_iam_permissions_follow_the_grants(secured, topic):
+    roles = ("push", "consume", "manage")
+    secured.change_policy(*[f"acl grant {topic}-{role} {role} --prefix {topic}" for role in roles], f"acl grant {topic}-other push,consume,manage --prefix other")
+    admin = connect(secured, secured.admin())
+    name = admin.topic(topic)
+    subscription = admin.subscription(name)
+
+    def granted(client, resource):
+        kind = resource.split("/")[2]
+        verbs = ["get", "publish", "attachSubscription", "consume", "update", "delete", "setIamPolicy"]
+        response = client.publisher.test_iam_permissions({"resource": resource, "permissions": [f"pubsub.{kind}.{verb}" for verb in verbs]})
+        return " ".join(permission.rsplit(".", 1)[1] for permission in response.permissions)
+
+    clients = {role: connect(secured, secured.principal(f"{topic}-{role}")) for role in (*roles, "other")}
+    assert {role: (granted(client, name), granted(client, subscription)) for role, client in clients.items()} == {
+        "push": ("get publish", ""),
+        "consume": ("get attachSubscription", "get consume"),
+        "manage": ("get update delete", "get update delete"),
+        "other": ("", ""),
+    }
+    assert granted(clients["other"], f"{name}-missing") == ""
+    for role, missing in [("push", f"{name}-missing"), ("consume", f"{subscription}-missing")]:
+        with pytest.raises(exceptions.NotFound):
+            granted(clients[role], missing)
 
 
 def test_other_principals_learn_no_topic_names(secured, topic):
@@ -218,11 +244,14 @@ def test_large_message_arrives_under_low_quotas(secured, topic, method):
     assert not limited.poll(subscription)
 
 
-def test_expired_token_ends_a_stream_with_unavailable(secured):
+def test_expired_token_ends_open_calls_with_unavailable(secured):
     admin = connect(secured, secured.admin())
     _, subscription = admin.pair()
     expiring = connect(secured, secured.principal("admin", ttl=4))
-    with expiring.stream(subscription) as stream:
+    with expiring.stream(subscription) as stream, ThreadPoolExecutor() as pool:
+        pull = pool.submit(expiring.subscriber.pull, subscription=subscription, max_messages=1, retry=None, timeout=30)
         assert stream.final_code() == "UNAVAILABLE" and "expired" in stream.call.details()
+        with pytest.raises(exceptions.ServiceUnavailable, match="expired"):
+            pull.result()
     with expiring.stream(subscription) as stream:
         assert stream.final_code() == "UNAUTHENTICATED"

@@ -69,13 +69,14 @@ def modules_of(package):
 
 def google_methods():
     """The served methods of Google's API. They need a descriptor pool of their own, because Google's client defines the same names."""
-    source, pool = "google/pubsub/v1/pubsub.proto", DescriptorPool()
+    sources, pool = ["google/pubsub/v1/pubsub.proto", "google/iam/v1/iam_policy.proto"], DescriptorPool()
     with tempfile.NamedTemporaryFile() as output:
         flags = ["-I.", "--include_imports", f"--descriptor_set_out={output.name}"]
-        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *flags, source], cwd=ROOT / "proto", check=True)
+        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *flags, *sources], cwd=ROOT / "proto", check=True)
         for file in FileDescriptorSet.FromString(output.read()).file:
             pool.Add(file)
-    return [Method(method) for service in pool.FindFileByName(source).services_by_name.values() for method in service.methods]
+    services = [service for source in sources for service in pool.FindFileByName(source).services_by_name.values()]
+    return [Method(method) for service in services for method in service.methods]
 
 
 PUBLIC_METHODS = methods_of(*modules_of(trunkline.v1))

@@ -112,6 +112,8 @@ def requests(name, token=b"", receipt=""):
         "Subscriber/ModifyAckDeadline": ack_ids,
         "Subscriber/Seek": {"subscription": f"{subscriptions}-edited", "time": {"seconds": 1}},
         "Subscriber/ListSnapshots": {"project": PROJECT},
+        "SchemaService/ListSchemas": {"parent": PROJECT},
+        "IAMPolicy/TestIamPermissions": {"resource": f"{topics}.jobs", "permissions": ["pubsub.topics.get"] * 1000},
     }
 
 

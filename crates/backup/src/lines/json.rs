@@ -157,6 +157,8 @@ struct Provenance {
     previous_id: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     previous_expire_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_publish_time: Option<String>,
 }
 
 impl MessageLine {
@@ -186,6 +188,7 @@ impl MessageLine {
                 replaced_attributes: provenance.replaced_attributes,
                 previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
                 previous_expire_time: provenance.previous_expire_time.map(|time| time.to_string()),
+                previous_publish_time: provenance.previous_publish_time.map(|time| time.to_string()),
             }),
             payload_base64: (!saved.lost).then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
         }
@@ -243,6 +246,7 @@ impl Provenance {
             replaced_attributes: self.replaced_attributes,
             previous_id: self.previous_id.unwrap_or(0),
             previous_expire_time: parse("provenance.previous_expire_time", self.previous_expire_time)?,
+            previous_publish_time: parse("provenance.previous_publish_time", self.previous_publish_time)?,
         })
     }
 }

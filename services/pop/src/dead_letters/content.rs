@@ -54,6 +54,8 @@ impl FailedSubscription {
         let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
         let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
         let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
+        let provenance =
+            Provenance { previous_publish_time: failed.due_time.or(failed.push_time), ..provenance };
         RecordBody { provenance: Some(Box::new(provenance)), ..body }
     }
 
