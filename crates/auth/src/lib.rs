@@ -16,6 +16,7 @@ mod options;
 mod verifier;
 
 pub use error::{Quoted, TokenError};
+pub use key_file::TOKEN_PATH;
 pub use options::{IssuerOptions, Options};
 pub use verifier::ticket::VerifiedTicket;
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};

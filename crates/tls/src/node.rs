@@ -3,9 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
+};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ServerConfig, SignatureScheme};
 use tokio::sync::watch;
@@ -122,6 +125,17 @@ impl NodeTls {
     /// Returns the cluster and the roles in the node certificate.
     pub fn identity(&self) -> NodeIdentity {
         self.node.get().identity.clone()
+    }
+
+    /// Returns whether the node certificate or the public one is valid for `host`, a DNS name or an IP address.
+    pub fn is_valid_for(&self, host: &str) -> bool {
+        let Ok(name) = server_name(host) else { return false };
+        let has_name = |certified: &CertifiedKey| {
+            ParsedCertificate::try_from(&certified.cert[0])
+                .is_ok_and(|leaf| verify_server_name(&leaf, &name).is_ok())
+        };
+        has_name(&self.node.get().certified)
+            || self.public.as_ref().is_some_and(|public| has_name(&public.get().certified))
     }
 
     /// Returns the expiry times of `node`, `ca` and, if there is one, `public`, in seconds since the Unix epoch. Each is
