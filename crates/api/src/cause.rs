@@ -17,6 +17,8 @@ pub enum Cause {
     },
     /// The subscription does not exist.
     NotSubscribed,
+    /// The subscription's messages go to a webhook.
+    HasWebhook,
     /// The tokens at these indexes of the request have expired, and the others were applied. With `None`, the call has
     /// had no effect.
     DeliveryExpired(Option<Vec<usize>>),
@@ -49,6 +51,7 @@ impl Cause {
                 Self::Invalid { field: violation.field.clone(), problem: violation.description.clone() }
             }
             (reason::NOT_SUBSCRIBED, _) => Self::NotSubscribed,
+            (reason::HAS_WEBHOOK, _) => Self::HasWebhook,
             (reason::DELIVERY_EXPIRED, _) => Self::DeliveryExpired(expired),
             (reason::PROCESSING_TIME_EXCEEDED, _) => {
                 Self::ProcessingTimeExceeded(expired.unwrap_or_default())

@@ -20,6 +20,8 @@ impl StallReason {
             Self::ReadsFailing => "reads failing",
             Self::CommitsFailing => "commits failing",
             Self::DispatcherUnreachable => "dispatcher unreachable",
+            Self::WebhookFailing => "webhook failing",
+            Self::WebhookBlocked => "webhook blocked",
         }
     }
 }

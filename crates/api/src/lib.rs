@@ -9,6 +9,7 @@
 //! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
+//! - [`webhook`]: the same for the option `webhook`, and the parts of its URL.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
 
@@ -26,6 +27,7 @@ pub mod retry;
 pub mod status;
 pub mod subscription_options;
 pub mod v1;
+pub mod webhook;
 
 pub use descriptors::DESCRIPTORS;
 pub use prost::Message;

@@ -28,6 +28,8 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: `Pop`, `Consume`, `Ack` or another call on deliveries names a subscription that
     /// does not exist. Call `Subscribe` first.
     pub const NOT_SUBSCRIBED: &str = "NOT_SUBSCRIBED";
+    /// `FAILED_PRECONDITION`: `Pop` or `Consume` names a subscription whose messages go to a webhook.
+    pub const HAS_WEBHOOK: &str = "HAS_WEBHOOK";
     /// `FAILED_PRECONDITION`: A delivery token is no longer valid, for example because the message was
     /// redelivered to another client.
     pub const DELIVERY_EXPIRED: &str = "DELIVERY_EXPIRED";

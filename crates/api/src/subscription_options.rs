@@ -8,12 +8,14 @@ mod stored;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use prost::Message as _;
 use tonic::Status;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, DEAD_LETTER_ATTEMPTS_DEFAULT,
     DEAD_LETTER_ATTEMPTS_MAX, DELETE_AFTER_IDLE_MAX, DELETE_AFTER_IDLE_MIN, FILTER_BYTES_MAX, LABELS_MAX,
     PROCESSING_TIME_DEFAULT, PROCESSING_TIME_MAX, RETRY_DELAY_MAX, SUBSCRIPTION_LABELS_BYTES_MAX,
+    SUBSCRIPTION_OPTIONS_BYTES_MAX,
 };
 
 pub use stored::StoredOptions;
@@ -23,7 +25,7 @@ use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::start_position::At;
 use crate::v1::{
-    AckMode, DeadLetterPolicy, KeyDelivery, Latest, RetryPolicy, StartPosition, SubscriptionOptions,
+    AckMode, DeadLetterPolicy, KeyDelivery, Latest, RetryPolicy, StartPosition, SubscriptionOptions, Webhook,
 };
 
 /// The options that an update may state only with their current values. It may not state `start` at all.
@@ -55,6 +57,9 @@ impl SubscriptionOptions {
         if ack_mode == AckMode::Immediate && self.dead_letter.is_some() {
             return Err(invalid("options.dead_letter", "has no meaning in IMMEDIATE, which delivers once"));
         }
+        if ack_mode == AckMode::Immediate && self.webhook.is_some() {
+            return Err(invalid("options.webhook", "needs acknowledgements, which IMMEDIATE does not have"));
+        }
         let key_delivery = match KeyDelivery::try_from(self.key_delivery) {
             Ok(KeyDelivery::Unspecified) => KeyDelivery::InOrder,
             Ok(key_delivery) => key_delivery,
@@ -73,7 +78,7 @@ impl SubscriptionOptions {
         }
         let idle =
             |time| within("options.delete_after_idle", time, DELETE_AFTER_IDLE_MIN..=DELETE_AFTER_IDLE_MAX);
-        Ok(Self {
+        let options = Self {
             start: Some(StartPosition { at: start.or(Some(At::Latest(Latest {}))) }),
             ack_deadline: whole_ms(ack_deadline),
             ack_mode: ack_mode.into(),
@@ -84,7 +89,17 @@ impl SubscriptionOptions {
             filter: self.filter,
             key_delivery: key_delivery.into(),
             labels: self.labels,
-        })
+            webhook: self.webhook.map(Webhook::normalize).transpose()?,
+        };
+        if options.encoded_len() > SUBSCRIPTION_OPTIONS_BYTES_MAX {
+            let problem = format!(
+                "take {} bytes together, at most {SUBSCRIPTION_OPTIONS_BYTES_MAX} are allowed; shorten the labels or the \
+                 webhook's URL",
+                options.encoded_len()
+            );
+            return Err(invalid("options", problem));
+        }
+        Ok(options)
     }
 
     /// Returns the name and the value of each option, such as `("retry", "1s..5m")`, for the CLI, the console and
@@ -104,6 +119,7 @@ impl SubscriptionOptions {
             delete_after_idle,
             key_delivery: _,
             labels: _,
+            webhook,
         } = self;
         let time =
             |time: Option<prost_types::Duration>| format(time.and_then(duration::to_std).unwrap_or_default());
@@ -131,6 +147,7 @@ impl SubscriptionOptions {
             ("processing time", processing_time_max.map(|max| format!("at most {}", time(Some(max))))),
             ("deleted", delete_after_idle.map(|idle| format!("after {} without use", time(Some(idle))))),
             ("keys", keys.map(str::to_owned)),
+            ("webhook", webhook.as_ref().map(Webhook::describe)),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
     }
@@ -138,6 +155,12 @@ impl SubscriptionOptions {
     /// Returns [`Self::describe`] as one line, such as "ack deadline 30s, ack mode explicit".
     pub fn summary(&self, format: impl Fn(Duration) -> String) -> String {
         Vec::from_iter(self.describe(format).iter().map(|(name, value)| format!("{name} {value}"))).join(", ")
+    }
+
+    /// Returns the time without use after which the subscription is deleted, or `None` if it is kept. A subscription with a
+    /// webhook is always in use.
+    pub fn idle_limit(&self) -> Option<Duration> {
+        duration::to_std(self.delete_after_idle.filter(|_| self.webhook.is_none())?)
     }
 
     /// Returns the dead-letter topic, if the options have a dead-letter policy with a valid topic name.
@@ -223,8 +246,6 @@ fn whole_ms(time: Duration) -> Option<prost_types::Duration> {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
-
     use super::*;
 
     fn time(seconds: i64, nanos: i32) -> Option<prost_types::Duration> {

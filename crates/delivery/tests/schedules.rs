@@ -127,7 +127,7 @@ fn client(number: usize) -> Client {
 impl World {
     fn new(mode: AckMode) -> Self {
         let mut positions = Positions::default();
-        let options = Options { values: Default::default(), dead_letter_owner: None };
+        let options = Options { values: Default::default(), dead_letter_owner: None, webhook_owner: None };
         let topic = TopicName::new("t").unwrap();
         let create = Create {
             topic_id: TOPIC,

@@ -8,7 +8,7 @@ use std::fmt::Debug;
 
 use futures::future::BoxFuture;
 use tokio::time::Instant;
-use trunkline_api::v1::SubscriptionOptions;
+use trunkline_api::v1::{SubscriptionOptions, Webhook};
 use trunkline_api::{Status, entries};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -236,13 +236,19 @@ pub fn subscription_target(topic: &str, consumer: &str) -> String {
     format!("{} {}", target("topic", topic), target("consumer", consumer))
 }
 
-/// Like [`subscription_target`], and adds the dead-letter topic in `options`, if there is one.
+/// Like [`subscription_target`], and adds the dead-letter topic and the webhook in `options`, if they are set.
 pub fn new_subscription_target(topic: &str, consumer: &str, options: Option<&SubscriptionOptions>) -> String {
-    let subscription = subscription_target(topic, consumer);
-    match options.and_then(|options| options.dead_letter.as_ref()) {
-        Some(policy) => format!("{subscription} {}", dead_letter_target(&policy.topic)),
-        None => subscription,
+    let mut fields = vec![subscription_target(topic, consumer)];
+    if let Some(options) = options {
+        fields.extend(options.dead_letter.as_ref().map(|policy| dead_letter_target(&policy.topic)));
+        fields.extend(options.webhook.as_ref().map(webhook_target));
     }
+    fields.join(" ")
+}
+
+/// Returns the part of a target that names the [destination](Webhook::destination) of a webhook.
+pub fn webhook_target(webhook: &Webhook) -> String {
+    target("webhook", &webhook.destination())
 }
 
 /// Returns the part of a target that names a dead-letter topic.

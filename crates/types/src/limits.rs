@@ -551,6 +551,12 @@ pub const DEAD_LETTER_BYTES_MAX: u64 = 16 << 20;
 /// Like [`DEAD_LETTER_BYTES_MAX`], for all subscriptions of one pop server. The subscriptions of a principal
 /// that holds more of it than is free move one message at a time.
 pub const DEAD_LETTER_BYTES_PER_SERVER_MAX: u64 = 128 << 20;
+/// Maximum length of a webhook's URL, and of the audience of its tokens.
+pub const WEBHOOK_URL_BYTES_MAX: usize = KIB;
+/// The default number of concurrent requests of one webhook.
+pub const WEBHOOK_CONCURRENCY_DEFAULT: u32 = 16;
+/// The highest configurable number of concurrent requests of one webhook.
+pub const WEBHOOK_CONCURRENCY_MAX: u32 = 1_000;
 /// Maximum number of expired ranges in one response. An expired range tells a consumer which message IDs it will
 /// never receive, for example because they are beyond retention.
 pub const EXPIRED_RANGES_MAX: usize = 1_000;

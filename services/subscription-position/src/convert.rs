@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_delivery::position::{AttemptCounts, DispatcherNode, Options, RetryDelay, Subscription};
+use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, SUBSCRIPTION_OPTIONS_BYTES_MAX,
 };
@@ -24,16 +25,28 @@ pub(crate) fn consumer(name: String) -> Result<ConsumerName, Malformed> {
 }
 
 /// Checks that the options which this version knows are valid and normalized, and keeps all options as they are encoded.
-/// `dead_letter_owner` is the name of a principal, or empty.
-pub(crate) fn options(values: Option<StoredOptions>, dead_letter_owner: &str) -> Result<Options, Malformed> {
+/// Each owner is the name of a principal, or empty.
+pub(crate) fn options(
+    values: Option<StoredOptions>,
+    dead_letter_owner: &str,
+    webhook_owner: &str,
+) -> Result<Options, Malformed> {
     let values = values.unwrap_or_default();
     let is_normalized = (*values).clone().normalize().is_ok_and(|normalized| normalized == *values);
     if !is_normalized || values.as_bytes().len() > SUBSCRIPTION_OPTIONS_BYTES_MAX {
         return Err(Malformed("options"));
     }
-    let owner =
-        (values.dead_letter.is_some() && !dead_letter_owner.is_empty()).then(|| dead_letter_owner.parse());
-    Ok(Options { values, dead_letter_owner: owner.transpose().map_err(|_| Malformed("dead_letter_owner"))? })
+    let owner = |field: &'static str, name: &str, is_needed: bool| {
+        (is_needed && !name.is_empty())
+            .then(|| PrincipalName::new(name))
+            .transpose()
+            .map_err(|_| Malformed(field))
+    };
+    Ok(Options {
+        dead_letter_owner: owner("dead_letter_owner", dead_letter_owner, values.dead_letter.is_some())?,
+        webhook_owner: owner("webhook_owner", webhook_owner, values.webhook.is_some())?,
+        values,
+    })
 }
 
 pub(crate) fn dispatcher(dispatcher: Option<internal::Dispatcher>) -> Result<DispatcherNode, Malformed> {
@@ -105,7 +118,7 @@ fn with_acknowledged(
     acknowledged: Vec<internal::Range>,
 ) -> internal::StoredSubscription {
     let dispatcher = subscription.dispatcher.as_ref().map(to_dispatcher);
-    let Options { values, dead_letter_owner } = subscription.options.clone();
+    let Options { values, dead_letter_owner, webhook_owner } = subscription.options.clone();
     let summary = subscription.ack_summary();
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
@@ -125,6 +138,7 @@ fn with_acknowledged(
         token_key_0: subscription.token_key.0,
         token_key_1: subscription.token_key.1,
         dead_letter_owner: dead_letter_owner.map(String::from).unwrap_or_default(),
+        webhook_owner: webhook_owner.map(String::from).unwrap_or_default(),
         ack_summary: Some(internal::AckSummary {
             end: summary.end.0,
             unacknowledged: summary.unacknowledged,
@@ -160,7 +174,7 @@ mod tests {
         for values in
             [invalid.into(), StoredOptions::default(), StoredOptions::decode(&too_large[..]).unwrap()]
         {
-            assert_eq!(options(Some(values), ""), Err(Malformed("options")));
+            assert_eq!(options(Some(values), "", ""), Err(Malformed("options")));
         }
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());
         assert!(dispatcher(None).is_err());

@@ -56,7 +56,7 @@ impl PositionService for PositionServer {
             topic_id,
             topic: convert::topic(request.topic)?,
             consumer: consumer.clone(),
-            options: convert::options(request.options, &request.dead_letter_owner)?,
+            options: convert::options(request.options, &request.dead_letter_owner, &request.webhook_owner)?,
             start_id: MessageId(request.start_id),
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
             history: History::from_message(request.history.as_ref()).ok_or(Malformed("history"))?,
@@ -202,8 +202,12 @@ impl PositionService for PositionServer {
             topic_id,
             consumer,
             instance: request.instance,
-            options_seen: convert::options(request.seen, &request.dead_letter_owner_seen)?,
-            options: convert::options(request.options, &request.dead_letter_owner)?,
+            options_seen: convert::options(
+                request.seen,
+                &request.dead_letter_owner_seen,
+                &request.webhook_owner_seen,
+            )?,
+            options: convert::options(request.options, &request.dead_letter_owner, &request.webhook_owner)?,
             filter_from: (request.filter_from > 0).then_some(MessageId(request.filter_from)),
         });
         let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
@@ -310,7 +314,9 @@ impl PositionService for PositionServer {
         let limit = usize::try_from(request.limit).unwrap_or(PAGE_SIZE_MAX).clamp(1, PAGE_SIZE_MAX);
         let positions = member.state.read();
         let page = positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit);
-        let subscriptions = page.subscriptions.into_iter().map(convert::encode_summary).collect();
+        let listed = page.subscriptions.into_iter();
+        let listed = listed.filter(|one| !request.webhooks_only || one.options.values.webhook.is_some());
+        let subscriptions = listed.map(convert::encode_summary).collect();
         let more = page.next_after.is_some();
         let (scanned_topic, scanned_consumer) =
             page.next_after.map(|(topic, consumer)| (topic.into(), consumer.into())).unwrap_or_default();

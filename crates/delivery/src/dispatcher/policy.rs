@@ -12,6 +12,10 @@ use crate::position::AttemptCounts;
 
 /// The maximum number of times that the retry delay doubles.
 const DOUBLINGS_MAX: u32 = 31;
+/// The retry policy of a webhook whose subscription has none.
+const WEBHOOK_RETRY_DEFAULT: Retry = Retry { min_ms: 1_000, max_ms: 60_000 };
+/// The shortest retry delay of a webhook, because an endpoint cannot slow down its redeliveries as a client can.
+const WEBHOOK_RETRY_MS_MIN: u32 = 100;
 
 /// Determines how deliveries are acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,16 +75,24 @@ impl From<&v1::SubscriptionOptions> for Policy {
         let ms = |time: Option<_>, default: Duration| {
             u32::try_from(time.and_then(to_std).unwrap_or(default).as_millis()).unwrap_or(u32::MAX)
         };
-        let retry = options.retry.unwrap_or_default();
+        let has_webhook = options.webhook.is_some();
+        let delay_ms =
+            |time| ms(time, Duration::ZERO).max(if has_webhook { WEBHOOK_RETRY_MS_MIN } else { 0 });
+        let retry = match options.retry {
+            Some(retry) => Retry { min_ms: delay_ms(retry.min), max_ms: delay_ms(retry.max) },
+            None if has_webhook => WEBHOOK_RETRY_DEFAULT,
+            None => Retry::default(),
+        };
         Self {
             ack_mode: match options.ack_mode() {
+                _ if has_webhook => AckMode::Explicit,
                 v1::AckMode::Unspecified | v1::AckMode::OnNextPop => AckMode::OnNextPop,
                 v1::AckMode::Explicit => AckMode::Explicit,
                 v1::AckMode::Immediate => AckMode::Immediate,
             },
             ack_deadline_ms: ms(options.ack_deadline, ACK_DEADLINE_DEFAULT).into(),
             processing_time_max_ms: ms(options.processing_time_max, PROCESSING_TIME_DEFAULT).into(),
-            retry: Retry { min_ms: ms(retry.min, Duration::ZERO), max_ms: ms(retry.max, Duration::ZERO) },
+            retry,
             attempts_max: options.dead_letter.as_ref().map(|policy| policy.attempts),
             dead_letters_ttl_expired: options.dead_letter.as_ref().is_some_and(|policy| policy.ttl_expired),
             key_delivery: match options.key_delivery() {

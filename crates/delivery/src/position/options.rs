@@ -3,11 +3,10 @@
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use trunkline_api::Message as _;
-use trunkline_api::convert::duration::to_std;
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_types::access::PrincipalName;
 
-/// The options of a subscription, and the principal on whose authority they move dead letters.
+/// The options of a subscription, and the principals on whose authority they move messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Options {
     /// The normalized options of the public API. They are stored as protobuf, so a new option does not change the format
@@ -18,12 +17,14 @@ pub struct Options {
     /// The principal that set the dead-letter policy. Dead letters are pushed with its permissions. `None` if there is no
     /// such policy, or if it was set without authentication.
     pub dead_letter_owner: Option<PrincipalName>,
+    /// Like `dead_letter_owner`, for the webhook.
+    pub webhook_owner: Option<PrincipalName>,
 }
 
 impl Options {
     /// Returns the time without activity after which the subscription is deleted, or `None` if it is kept forever.
     pub(super) fn delete_after_idle_ms(&self) -> Option<u64> {
-        to_std(self.values.delete_after_idle?)?.as_millis().try_into().ok()
+        self.values.idle_limit()?.as_millis().try_into().ok()
     }
 }
 
