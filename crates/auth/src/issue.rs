@@ -17,6 +17,7 @@ use thiserror::Error;
 pub use self::authority::{Authority, CertificateSummary, Issued, Leaf};
 pub use self::directory::{Directory, Phase, Step};
 pub use self::token_key::TokenKey;
+pub(crate) use self::token_key::format_jwks;
 use crate::clock;
 
 /// The default lifetime of a certificate: 365 days.

@@ -2,6 +2,7 @@
 //!
 //! - [`Options`]: the `[auth]` section of the configuration file.
 //! - [`TokenVerifier`]: turns a JSON Web Token (RFC 7519) into a principal, without a network call.
+//! - [`WebhookKeys`]: signs the tokens of webhook requests.
 //! - [`issue`]: the CA, the token key and the directory behind `trunkline certs` and `trunkline token`.
 
 mod atomic_file;
@@ -13,10 +14,12 @@ mod key_set;
 mod key_source;
 mod options;
 mod verifier;
+mod webhook_keys;
 
 pub use error::{Quoted, TokenError};
 pub use options::{IssuerOptions, Options};
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
+pub use webhook_keys::WebhookKeys;
 
 /// The subject of the first administrator's token, and the default superuser.
 pub const ADMIN_PRINCIPAL: &str = "admin";

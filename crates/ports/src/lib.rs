@@ -6,6 +6,7 @@
 //! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
 //! - [`consensus`]: Raft groups.
 //! - [`traces`]: trace spans for work on shared streams.
+//! - [`webhooks`]: HTTP requests to the endpoints of subscriptions.
 //! - [`batching`]: the policy that decides when a node flushes its sends and writes.
 //! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
@@ -18,6 +19,7 @@ pub mod context;
 pub mod services;
 pub mod storage;
 pub mod traces;
+pub mod webhooks;
 
 pub use batching::Batching;
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};

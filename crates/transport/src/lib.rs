@@ -9,6 +9,7 @@
 //! - [`GrpcTransport`], re-exported from [`trunkline_channel`], makes calls and opens streams to other nodes.
 //! - [`InProcessTransport`] bypasses gRPC between nodes of one datacenter that share an OS process.
 //! - [`Dial`] and [`Accept`] provide connections: TCP, unless a simulation supplies its own.
+//! - [`TcpWebhooks`] sends the HTTP requests of webhooks.
 //! - [`Wan`] emulates the latency between datacenters in `trunkline dev`, with a delay line below HTTP/2.
 //!
 //! An incoming call passes through these files in `listener/`: `serving.rs` (the connection), `dispatch.rs`
@@ -28,6 +29,7 @@ pub mod roles;
 mod routes;
 mod wan;
 mod wan_dialer;
+mod webhooks;
 
 pub use admission::{Audience, AuditLog, ClientLimits, ClientOptions, Policies, Protection, Security};
 pub use denials::RetryableDenials;
@@ -41,3 +43,4 @@ pub use routes::Routes;
 pub use trunkline_channel::{Credentials, Dial, GrpcTransport, Socket};
 pub use wan::{Wan, WanBytes};
 pub use wan_dialer::WanDialer;
+pub use webhooks::TcpWebhooks;

@@ -1,5 +1,6 @@
 //! The table of methods that a listener serves.
 
+use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
 use trunkline_api::Status;
@@ -13,6 +14,20 @@ pub struct Routes {
     table: Arc<RwLock<RouteTable>>,
     pub(crate) transcoders: Vec<Arc<dyn Transcoder>>,
     pub(crate) descriptors: Vec<&'static [u8]>,
+    documents: Vec<PublicDocument>,
+}
+
+/// A JSON document that needs no credential.
+#[derive(Clone)]
+struct PublicDocument {
+    path: &'static str,
+    content: Arc<dyn Fn() -> String + Send + Sync>,
+}
+
+impl fmt::Debug for PublicDocument {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.path)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +58,23 @@ impl Routes {
     pub fn with_reflection(mut self, descriptors: &'static [u8]) -> Self {
         self.descriptors.push(descriptors);
         self
+    }
+
+    /// Also responds to `GET path` with the JSON that `content` returns. Anyone may request it, so it must be small, cheap
+    /// and not secret.
+    #[must_use]
+    pub fn with_public_document(
+        mut self,
+        path: &'static str,
+        content: impl Fn() -> String + Send + Sync + 'static,
+    ) -> Self {
+        self.documents.push(PublicDocument { path, content: Arc::new(content) });
+        self
+    }
+
+    /// Returns the [public document](Self::with_public_document) at `path`, if there is one.
+    pub(crate) fn public_document(&self, path: &str) -> Option<String> {
+        self.documents.iter().find(|document| document.path == path).map(|document| (document.content)())
     }
 
     /// Replaces the served gRPC methods with `router`, once the node has fully started. Calls to other methods then

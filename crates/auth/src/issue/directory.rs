@@ -5,6 +5,7 @@
 //! private/{ca.key,token.key}             and {ca,token}.next.key between `start` and `switch`
 //! HOLDER/{ca.pem,jwks.json,tls.crt,tls.key}
 //! probe/token  all/token
+//! pop/webhook.key  all/webhook.key
 //! ```
 //!
 //! There is no separate record of a rotation: its [`Phase`] follows from the files. Each step orders its writes so
@@ -34,6 +35,7 @@ const CA: &str = "ca.pem";
 const JWKS: &str = "jwks.json";
 const ADMIN_TOKEN: &str = "admin.token";
 const PROBE_TOKENS: [&str; 2] = ["probe/token", "all/token"];
+const WEBHOOK_KEYS: [&str; 2] = ["pop/webhook.key", "all/webhook.key"];
 const PRIVATE: &str = "private";
 const CA_KEY: &str = "private/ca.key";
 const NEXT_CA_KEY: &str = "private/ca.next.key";
@@ -89,7 +91,7 @@ pub struct Directory {
 }
 
 impl Directory {
-    /// Creates a CA, a token key, and the files of every role in `path`. The certificates are valid for `ttl`.
+    /// Creates a CA, a token key, a webhook key, and the files of every role in `path`. The certificates are valid for `ttl`.
     ///
     /// # Errors
     /// Fails without writing anything if `path` is not empty, or if `cluster` or a host is invalid.
@@ -112,6 +114,8 @@ impl Directory {
         let directory = Self { path: path.to_owned(), cluster: cluster.to_owned() };
         directory.write(CA_KEY, &authority.private_pem(), SECRET)?;
         directory.write(TOKEN_KEY, token_key.private_pem(), SECRET)?;
+        let webhook_key = generate_key()?.serialize_pem();
+        WEBHOOK_KEYS.into_iter().try_for_each(|name| directory.write(name, &webhook_key, SECRET))?;
         directory.write(ADMIN_TOKEN, "", SECRET)?;
         directory.issue_tokens(&token_key, ttl)?;
         directory.issue_certificates(&authority, &hosts, ttl)?;

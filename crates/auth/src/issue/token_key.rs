@@ -1,4 +1,4 @@
-//! The key that signs a cluster's own tokens.
+//! The key that signs a cluster's own tokens, or those of its webhooks.
 
 use std::fmt;
 
@@ -33,7 +33,7 @@ impl TokenKey {
         Self::from_key(&generate_key()?)
     }
 
-    pub(super) fn from_key(pair: &KeyPair) -> Result<Self> {
+    pub(crate) fn from_key(pair: &KeyPair) -> Result<Self> {
         let key = EncodingKey::from_ec_der(pair.serialized_der());
         let mut public = Jwk::from_encoding_key(&key, Algorithm::ES256)?;
         public.common.key_id = Some(public.thumbprint(ThumbprintHash::SHA256)?);
@@ -41,11 +41,11 @@ impl TokenKey {
         Ok(Self { pem: pair.serialize_pem(), key, public })
     }
 
-    pub(super) fn private_pem(&self) -> &str {
+    pub(crate) fn private_pem(&self) -> &str {
         &self.pem
     }
 
-    pub(super) fn public(&self) -> &Jwk {
+    pub(crate) fn public(&self) -> &Jwk {
         &self.public
     }
 
@@ -113,6 +113,6 @@ fn claims(cluster: &str, subject: &str, validity: Validity) -> Value {
     })
 }
 
-pub(super) fn format_jwks(keys: Vec<Jwk>) -> String {
+pub(crate) fn format_jwks(keys: Vec<Jwk>) -> String {
     serde_json::to_string_pretty(&JwkSet { keys }).expect("a key set has only string keys") + "\n"
 }

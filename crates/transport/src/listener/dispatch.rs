@@ -119,6 +119,12 @@ impl RequestDispatcher {
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
         let (mut head, body) = request.into_parts();
+        if head.method == http::Method::GET
+            && !connection.peer().lacks_tls()
+            && let Some(json) = self.routes.public_document(head.uri.path())
+        {
+            return Either::Left(Either::Left(ready(json_response(json.into()))));
+        }
         let rest = RestCall::new(&self.routes.transcoders, &head);
         if let Some(rest) = &rest
             && let Err(error) = rest.route(connection.peer(), &mut head)

@@ -64,7 +64,9 @@ fn init_gives_each_holder_its_identity() {
 fn secrets_are_private_and_modes_survive_renewal() {
     let (_root, directory) = init();
     assert_eq!((mode(&directory, PRIVATE), mode(&directory, "push/tls.crt")), (0o700, PUBLIC));
-    for name in [CA_KEY, TOKEN_KEY, ADMIN_TOKEN, "probe/token", "push/tls.key", "edge/tls.key"] {
+    for name in
+        [CA_KEY, TOKEN_KEY, ADMIN_TOKEN, "probe/token", "push/tls.key", "edge/tls.key", "pop/webhook.key"]
+    {
         assert_eq!(mode(&directory, name), SECRET, "{name}");
     }
     let key = directory.read("push/tls.key").unwrap();
