@@ -26,7 +26,7 @@ pub struct RestoreOptions {
     pub backup: Option<u64>,
     /// Restores only this topic, and leaves the access policy alone.
     pub topic: Option<String>,
-    /// The name under which `topic` is restored. Ignored without `topic`.
+    /// The name under which `topic` is restored. Its subscriptions then have no webhooks. Ignored without `topic`.
     pub rename: Option<String>,
     /// Leaves the access policy alone.
     pub skip_policy: bool,
@@ -258,7 +258,13 @@ async fn fill<C: Cluster>(
     entry: &TopicEntry,
     mut writer: Writer<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let index: TopicIndex = location.decode(&entry.index).await?;
+    let mut index: TopicIndex = location.decode(&entry.index).await?;
+    if index.topic.name != entry.name {
+        // A copy under another name must not send old messages to the endpoints of the original.
+        for options in index.subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
+            options.webhook = None;
+        }
+    }
     let restored = RestoredTopic { already_restored: writer.completed().is_some(), ..summary(entry, &index) };
     writer.add_subscriptions(index.subscriptions.clone()).await?;
     writer.add_producers(&index.producers).await?;

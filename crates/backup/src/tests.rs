@@ -497,6 +497,23 @@ async fn deleted_topic_comes_from_the_newest_backup_that_has_it() {
     assert!(matches!(result, Err(Error::TopicNotSaved(_))));
 }
 
+#[tokio::test]
+async fn topic_keeps_its_webhooks_only_under_its_own_name() {
+    let (cluster, _, location) = backed_up().await;
+    let webhook = Some(v1::Webhook::new("https://example.com/"));
+    cluster.topic("orders").content.subscriptions[0].options =
+        Some(v1::SubscriptionOptions { webhook, ..Default::default() });
+    back_up(&cluster, &location).await.unwrap();
+    cluster.topics.borrow_mut().remove("orders");
+    for name in ["copy", "orders"] {
+        let rename = (name != "orders").then(|| name.to_owned());
+        let options = RestoreOptions { topic: Some("orders".into()), rename, ..Default::default() };
+        restore(&cluster, &location, &options, QUIET).await.unwrap();
+        let restored = cluster.topic(name).content.subscriptions[0].options.clone().unwrap();
+        assert_eq!(restored.webhook.is_some(), name == "orders");
+    }
+}
+
 fn provenance(kind: v1::ProvenanceKind, topic_id: u64, instance: u64) -> Box<v1::Provenance> {
     Box::new(v1::Provenance {
         kind: kind.into(),

@@ -6,13 +6,16 @@
 //! | [`FakeStore`] | one message store | push, pop |
 //! | [`FakeEndpoint`] | the public API of one datacenter | clients |
 //! | [`FakeSubscription`] | the Consume streams of one subscription | clients |
+//! | [`FakeWebhooks`] | DNS and the endpoints of webhooks | pop, whole clusters |
 
 mod endpoint;
 mod store;
 mod subscription;
 mod topics;
+mod webhooks;
 
 pub use endpoint::FakeEndpoint;
 pub use store::{AppendBehavior, FakeStore};
 pub use subscription::{FakeSubscription, SubscriptionState, delivery};
 pub use topics::{CHUNK_BYTES, FakeTopics};
+pub use webhooks::{FakeWebhooks, WebhookCall};

@@ -47,8 +47,8 @@ use trunkline_api::v1::Provenance;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Role};
-use trunkline_wire::internal::AwaitVisibleResponse;
 use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
+use trunkline_wire::internal::{AwaitVisibleResponse, StoredSubscription};
 
 use crate::hooks::PortHooks;
 use destroyed_disks::BelievesDestroyedDisks;
@@ -135,6 +135,8 @@ crate::named_enum! {
         StreamsAuthorizedOnce = "authorize a stream only when it opens",
         /// A dispatcher copies dead letters without the permissions of the principal that set the policy.
         DeadLettersAuthorizedOnce = "authorize dead letters only when their policy is set",
+        /// A dispatcher sends to a webhook without the permission of the principal that set it.
+        WebhookAuthorizedOnce = "authorize a webhook only when it is set",
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
         /// A server counts as connected while its local voter responds, so its readers are never told of a partition.
@@ -289,16 +291,15 @@ impl MutantHooks {
                 tamper::edit_options(stored, |options| options.processing_time_max = None);
             }))),
             Mutant::DeadLettersAuthorizedOnce => {
-                Some(Arc::new(delivery::EditsAcquired(|stored| stored.dead_letter_owner.clear())))
+                Some(edits_acquired(|stored| stored.dead_letter_owner.clear()))
             }
+            Mutant::WebhookAuthorizedOnce => Some(edits_acquired(|stored| stored.webhook_owner.clear())),
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
             Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
             Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
                 Some(Provenance { consumer: format!("{}-2", provenance.consumer), ..provenance })
             }))),
-            Mutant::FilterLostAtTakeover => {
-                Some(Arc::new(delivery::EditsAcquired(skips::lose_filter_at_takeover)))
-            }
+            Mutant::FilterLostAtTakeover => Some(edits_acquired(skips::lose_filter_at_takeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {
@@ -332,6 +333,10 @@ impl MutantHooks {
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }
     }
+}
+
+fn edits_acquired(edit: fn(&mut StoredSubscription)) -> Arc<dyn Tamper> {
+    Arc::new(delivery::EditsAcquired(edit))
 }
 
 impl PortHooks for MutantHooks {

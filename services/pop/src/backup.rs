@@ -75,11 +75,13 @@ fn begin_restore_target(request: &v1::BeginRestoreRequest) -> String {
 fn restore_subscription_target(request: &v1::RestoreSubscriptionRequest) -> String {
     let topic = name_of(request.topic.as_ref());
     let Some(saved) = &request.subscription else { return target("topic", topic) };
-    let subscription = new_subscription_target(topic, &saved.consumer, saved.options.as_ref());
-    match saved.dead_letter_owner.as_str() {
-        "" => subscription,
-        owner => format!("{subscription} {}", target("dead_letter_owner", owner)),
+    let mut fields = vec![new_subscription_target(topic, &saved.consumer, saved.options.as_ref())];
+    for (name, owner) in
+        [("dead_letter_owner", &saved.dead_letter_owner), ("webhook_owner", &saved.webhook_owner)]
+    {
+        fields.extend((!owner.is_empty()).then(|| target(name, owner)));
     }
+    fields.join(" ")
 }
 
 const fn admin<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {

@@ -111,7 +111,7 @@ impl DeadLetterPublisher {
 
     /// Returns the caller on whose behalf the dead letters of `subscription` are pushed.
     pub(crate) fn owner(&self, subscription: &StoredSubscription) -> Caller {
-        self.access.dead_letter_owner(&subscription.dead_letter_owner)
+        self.access.owner(&subscription.dead_letter_owner)
     }
 
     /// Pushes a batch in as many parts as the rate quota of its owner requires, and yields the outcome of each. `timeout`

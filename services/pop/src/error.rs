@@ -23,6 +23,16 @@ pub enum StartError {
     /// An option is invalid. The text names the configuration key and its limit.
     #[error("pop: {0}")]
     Options(&'static str),
+    /// An entry of a list of destinations is invalid.
+    #[error("pop: {key}: {entry:?} must be {expected}")]
+    Destination {
+        /// The configuration key.
+        key: &'static str,
+        /// The invalid entry.
+        entry: String,
+        /// The valid forms.
+        expected: &'static str,
+    },
 }
 
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
@@ -79,6 +89,19 @@ pub(crate) enum PopError {
          let it catch up, or set filter_from to an earlier message"
     )]
     TooManyFilters,
+    #[error(
+        "the subscription's messages go to a webhook; use another subscription, or remove the webhook with \
+         `trunkline subscriptions update --no-webhook`"
+    )]
+    HasWebhook,
+    #[error(
+        "webhooks are off, because the server setting pop.webhook-allow is empty; `trunkline dev` has the flag \
+         --allow-webhooks"
+    )]
+    WebhooksOff,
+    /// Holds the destination, and the key of the setting that excludes it.
+    #[error("the server setting {1} does not allow webhooks to {0}")]
+    DestinationNotAllowed(String, &'static str),
 
     #[error("this pop server is shutting down, or its datacenter has been removed: try another")]
     Draining,
@@ -206,9 +229,11 @@ impl PopError {
             | Self::NoGlobalName(_)
             | Self::NoSubscription(..) => status::not_found(message),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
-            Self::NotRestoring(_) | Self::TooManyFilters => {
-                status::failed_precondition(reason::REFUSED, message)
-            }
+            Self::HasWebhook => status::failed_precondition(reason::HAS_WEBHOOK, message),
+            Self::NotRestoring(_)
+            | Self::TooManyFilters
+            | Self::WebhooksOff
+            | Self::DestinationNotAllowed(..) => status::failed_precondition(reason::REFUSED, message),
             Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),
             Self::Draining => status::not_stored(&status::unavailable(reason::DRAINING, message)),
             Self::Overloaded(_) | Self::ConnectionFull => status::overloaded(message, OVERLOAD_DELAY),

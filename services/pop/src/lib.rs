@@ -24,6 +24,7 @@
 //! | `consuming` | Serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream. |
 //! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
 //! | `worker` | Runs one task per dispatched subscription. |
+//! | `webhooks` | Checks the destinations of webhooks, and sends their requests. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
 //! | `delayed` | Lists and cancels delayed messages. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
@@ -47,6 +48,7 @@ mod stores;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod webhooks;
 mod worker;
 
 use std::sync::Arc;
@@ -59,6 +61,7 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{BackupService as _, PopPeerService as _, PopService as _};
+use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -77,12 +80,14 @@ use reading::ReadHandler;
 use reading::fetching::FetchHandler;
 use reading::starts::StartResolver;
 use routing::DispatchRouter;
+use routing::webhook_scan::WebhookScanner;
 use service::{PeerServer, PopServer};
 use stores::StoreClient;
 use stores::memory::MemoryBudget;
 use subscriptions::SubscriptionHandler;
 use subscriptions::administration::SubscriptionAdmin;
 use subscriptions::lag_scan::{LagScanner, LagScans};
+use webhooks::Webhooks;
 use worker::context::WorkerContext;
 use worker::registry::WorkerRegistry;
 use worker::subscription_metrics::SubscriptionMetrics;
@@ -94,6 +99,7 @@ const TOPICS_CACHED_MAX: usize = 131_072;
 ///
 /// `superusers` has the names of the principals that need no grants, or is `None` if the process authenticates no
 /// callers. The server needs them to act on behalf of a principal outside of a call, as it does for dead letters.
+/// Without `webhooks`, the server sends none.
 ///
 /// # Errors
 /// Returns [`StartError`] if the options are invalid.
@@ -102,6 +108,7 @@ pub async fn start(
     ctx: NodeContext,
     options: Options,
     superusers: Option<Vec<String>>,
+    webhooks: Option<WebhookPorts>,
     shutdown: Shutdown,
     registry: &mut Registry,
 ) -> Result<Service, StartError> {
@@ -109,7 +116,8 @@ pub async fn start(
     let metrics = Metrics::new(registry);
     let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
-    let context = worker_context(&peers, &access, &options, &shutdown, &metrics, registry);
+    let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
+    let context = worker_context(&peers, &access, webhooks, &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
     let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
@@ -174,6 +182,7 @@ pub async fn start(
 fn worker_context(
     peers: &PeerSelector,
     access: &Arc<AccessControl>,
+    webhooks: Arc<Webhooks>,
     options: &Options,
     shutdown: &Shutdown,
     metrics: &Metrics,
@@ -193,6 +202,7 @@ fn worker_context(
         stores,
         topics,
         dead_letters,
+        webhooks,
         registry: workers,
         memory: MemoryBudget::new(options.buffer_bytes_max.as_u64()),
         metrics: metrics.clone(),
@@ -213,6 +223,7 @@ fn into_service(
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
+    WebhookScanner::start(&dispatch);
     let guard = ClientGuard::new(
         ctx.map.clone(),
         ctx.identity.datacenter.clone(),

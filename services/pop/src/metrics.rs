@@ -16,7 +16,7 @@ pub(crate) struct Outcome {
 }
 
 /// Returns a counter with a series for each of `outcomes`, so that Prometheus can detect their first event.
-fn by_outcome(outcomes: &[&'static str]) -> Family<Outcome, Counter> {
+pub(crate) fn by_outcome(outcomes: &[&'static str]) -> Family<Outcome, Counter> {
     let family = Family::<Outcome, Counter>::default();
     for &outcome in outcomes {
         family.get_or_create(&Outcome { outcome }).inc_by(0);

@@ -1,11 +1,13 @@
 //! The configuration of a pop server.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::ByteSize;
 
 use crate::error::StartError;
+use crate::webhooks::destinations::Destinations;
 
 /// The settings of a pop server, from the `pop` section of the configuration file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,23 @@ pub struct Options {
     /// Those with the greatest lag, or the most dead letters and redeliveries, are exported. With 0, no metric names a
     /// subscription. Default: 500.
     pub metrics_subscriptions_max: usize,
+    /// The addresses to which webhooks may connect, after name resolution. An entry is an IP address, a network such as
+    /// `10.1.0.0/16`, `loopback`, or `public` for all addresses of the internet. It may end with a port, as in
+    /// `public:443` or `[fd00::1]:8080`. If the list is empty, webhooks are off. All pop servers need the same value.
+    pub webhook_allow: Vec<String>,
+    /// If not empty, the host in a webhook's URL must also match one of these names. `*.example.com` matches all names
+    /// below `example.com`.
+    pub webhook_hosts: Vec<String>,
+    /// The file with the keys for the tokens of webhooks: ECDSA P-256 private keys in PEM format. The first one signs, and
+    /// all are published. It is reloaded when it changes. Required with `webhook-allow`, and all pop servers need the same
+    /// keys. `trunkline certs init` writes one to `pop/webhook.key`.
+    pub webhook_key: Option<PathBuf>,
+    /// The CA certificates that verify the endpoints of webhooks, in place of those of the operating system.
+    pub webhook_ca: Option<PathBuf>,
+    /// The memory for the requests of webhooks that are in flight. Each counts as at least 64 KiB, so this also limits
+    /// their connections. One principal may use three quarters of it. At least 16 MiB. Default: 256 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
+    pub webhook_bytes_max: ByteSize,
 }
 
 impl Default for Options {
@@ -47,6 +66,11 @@ impl Default for Options {
             idle_timeout: Duration::from_secs(600),
             lag_refresh_interval: Duration::from_secs(10),
             metrics_subscriptions_max: 500,
+            webhook_allow: Vec::new(),
+            webhook_hosts: Vec::new(),
+            webhook_key: None,
+            webhook_ca: None,
+            webhook_bytes_max: ByteSize::mib(256),
         }
     }
 }
@@ -66,6 +90,14 @@ impl Options {
         if self.lag_refresh_interval < Duration::from_secs(1) {
             return Err(StartError::Options("lag-refresh-interval: must be at least 1s"));
         }
-        Ok(())
+        if self.webhook_bytes_max < ByteSize::mib(16) {
+            return Err(StartError::Options("webhook-bytes-max: must be at least 16MiB"));
+        }
+        self.destinations().map(drop)
+    }
+
+    /// Returns the destinations that webhooks may call.
+    pub(crate) fn destinations(&self) -> Result<Destinations, StartError> {
+        Destinations::parse(&self.webhook_allow, &self.webhook_hosts)
     }
 }

@@ -52,11 +52,31 @@ pub(crate) struct NewSubscription {
     pub(crate) key: SubscriptionKey,
     pub(crate) topic: TopicName,
     pub(crate) options: StoredOptions,
-    /// See [`StoredSubscription::dead_letter_owner`].
-    pub(crate) dead_letter_owner: String,
+    pub(crate) owners: Owners,
     /// The first ID to deliver.
     pub(crate) start_id: MessageId,
     pub(crate) history: History,
+}
+
+/// The names of the principals on whose behalf the server moves a subscription's messages. The position group ignores the
+/// owner of an option that is not set.
+#[derive(Debug)]
+pub(crate) struct Owners {
+    /// See [`StoredSubscription::dead_letter_owner`].
+    pub(crate) dead_letter: String,
+    /// See [`StoredSubscription::webhook_owner`].
+    pub(crate) webhook: String,
+}
+
+impl Owners {
+    pub(crate) fn of(stored: &StoredSubscription) -> Self {
+        Self { dead_letter: stored.dead_letter_owner.clone(), webhook: stored.webhook_owner.clone() }
+    }
+
+    /// Returns the owners of a subscription that the principal `name` creates.
+    pub(crate) fn both(name: &str) -> Self {
+        Self { dead_letter: name.to_owned(), webhook: name.to_owned() }
+    }
 }
 
 /// Identifies one dispatcher's ownership of a subscription. A commit succeeds only while all three values are
@@ -122,6 +142,7 @@ pub(crate) struct ListFilter<'a> {
     pub(crate) consumer: &'a str,
     /// Makes the read linearizable.
     pub(crate) confirmed: bool,
+    pub(crate) webhooks_only: bool,
 }
 
 /// Subscriptions of one position group.
@@ -153,6 +174,11 @@ impl PositionClient {
     /// Returns when this server's dispatcher of `key`, if it has one, has been notified of all visible changes.
     pub(crate) async fn sync_changes(&self, key: &SubscriptionKey) {
         self.changes.fresh(self.group(key)).await;
+    }
+
+    /// Waits until this server's datacenter is cut off from the position group of `key`.
+    pub(crate) async fn wait_until_cut_off(&self, key: &SubscriptionKey) {
+        self.changes.wait_until_cut_off(self.group(key)).await;
     }
 
     /// Returns the lowest Raft index at which a read of the subscription is known to be up to date.
@@ -241,14 +267,15 @@ impl PositionClient {
         new: NewSubscription,
         deadline: Instant,
     ) -> Result<(StoredSubscription, bool), PopError> {
-        let NewSubscription { ref key, topic, options, dead_letter_owner, start_id, history } = new;
+        let NewSubscription { ref key, topic, options, owners, start_id, history } = new;
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             topic: topic.into(),
             consumer: key.consumer.as_str().to_owned(),
             options: Some(options),
-            dead_letter_owner,
+            dead_letter_owner: owners.dead_letter,
+            webhook_owner: owners.webhook,
             start_id: start_id.0,
             history: Some(history.to_message()),
         };
@@ -293,14 +320,14 @@ impl PositionClient {
         }
     }
 
-    /// Replaces the options and the owner of the dead-letter policy, if they still equal those in `seen`.
+    /// Replaces the options and their owners, if they still equal those in `seen`.
     /// `filter_from` is the first ID to which the filter in `options` applies, if the update concerns it.
     pub(crate) async fn update(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         options: StoredOptions,
-        dead_letter_owner: &str,
+        owners: Owners,
         filter_from: Option<MessageId>,
         deadline: Instant,
     ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
@@ -312,7 +339,9 @@ impl PositionClient {
             seen: seen.options.clone(),
             options: Some(options),
             dead_letter_owner_seen: seen.dead_letter_owner.clone(),
-            dead_letter_owner: dead_letter_owner.to_owned(),
+            dead_letter_owner: owners.dead_letter,
+            webhook_owner_seen: seen.webhook_owner.clone(),
+            webhook_owner: owners.webhook,
             filter_from: filter_from.map_or(0, |id| id.0),
         };
         match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
@@ -463,6 +492,7 @@ impl PositionClient {
                 after_consumer,
                 min_index: self.changes.listing_index(group),
                 confirmed: filter.confirmed,
+                webhooks_only: filter.webhooks_only,
                 limit: u32::try_from(limit - found.len()).unwrap_or(u32::MAX),
             };
             let page = self.peers.call(&voters, LIST_SUBSCRIPTIONS, &request, deadline).await?;

@@ -6,6 +6,7 @@
 pub(crate) mod forwarding;
 mod liveness;
 mod route_cache;
+pub(crate) mod webhook_scan;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::positions::{AcquireResult, SubscriptionKey};
 use crate::routing::forwarding::{DispatcherCall, describe_remote};
 use crate::routing::liveness::{Liveness, LivenessWatch, PeerMonitor};
 use crate::routing::route_cache::RouteCache;
+use crate::webhooks::Webhooks;
 use crate::worker::Worker;
 use crate::worker::commands::WorkerHandle;
 use crate::worker::context::WorkerContext;
@@ -72,6 +74,10 @@ impl DispatchRouter {
     pub(crate) fn new(context: WorkerContext) -> Arc<Self> {
         let peers = PeerMonitor::new(context.ctx.clone());
         Arc::new(Self { context, peers, routes: RouteCache::default() })
+    }
+
+    pub(crate) fn webhooks(&self) -> &Webhooks {
+        &self.context.webhooks
     }
 
     /// Runs `call` at the subscription's dispatcher. Retries until there is a response or the call's deadline
@@ -300,6 +306,7 @@ impl DispatchRouter {
                     topic.clone(),
                     principal,
                     &subscription,
+                    handle.clone(),
                     inbox,
                 )?;
                 let registration = claim.register(handle.clone());

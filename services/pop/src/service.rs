@@ -153,6 +153,9 @@ impl PopService for PopServer {
         let options = validate::options(request.options)?;
         validate::distinct_dead_letter_topic(&topic, &options)?;
         self.access.check(&context.caller, Permission::Consume, &topic)?;
+        if let Some(webhook) = &options.webhook {
+            self.subscriptions.dispatch.webhooks().check(&context.caller, &topic, webhook)?;
+        }
         let deadline = validate::deadline(&context);
         self.subscriptions
             .subscribe(&context.caller, &topic, &consumer, options.into(), request.require_topic, deadline)

@@ -27,9 +27,9 @@ use trunkline_wire::internal::StoredSubscription;
 use crate::calls::access::AccessControl;
 use crate::error::{AccessError, PopError};
 use crate::metrics::Metrics;
-use crate::positions::ownership::{dead_letter_owner_name, dead_letter_topic};
+use crate::positions::ownership::{dead_letter_topic, owner_name};
 use crate::positions::{
-    ChangeOutcome, ListFilter, NewSubscription, PositionClient, SubscriptionKey, position,
+    ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
 };
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
@@ -154,13 +154,13 @@ impl SubscriptionHandler {
             }
             (prepared, _) => prepared?,
         };
-        let (key, dead_letter_owner) = (
-            SubscriptionKey { topic, consumer: consumer.clone() },
-            dead_letter_owner_name(caller).to_owned(),
-        );
+        let (key, owners) =
+            (SubscriptionKey { topic, consumer: consumer.clone() }, Owners::both(owner_name(caller)));
         let (start_id, history) = (replayed.start, History::new(replayed));
-        let new = NewSubscription { key, topic: name.clone(), options, dead_letter_owner, start_id, history };
-        self.create(new, lock, deadline).await.map(subscribed)
+        let new = NewSubscription { key, topic: name.clone(), options, owners, start_id, history };
+        let created = self.create(new, lock, deadline).await?;
+        self.dispatch.webhooks().on_changed(&created.0);
+        Ok(subscribed(created))
     }
 
     /// Creates a subscription. With the lock of a quota, a task holds that lock until the outcome is known, because a
@@ -200,8 +200,7 @@ impl SubscriptionHandler {
         let Some(options) = seen.options.clone().filter(|options| options.delete_after_idle.is_some()) else {
             return Ok(true);
         };
-        let outcome =
-            self.positions.update(key, seen, options, &seen.dead_letter_owner, None, deadline).await?;
+        let outcome = self.positions.update(key, seen, options, Owners::of(seen), None, deadline).await?;
         Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
@@ -346,7 +345,7 @@ impl SubscriptionHandler {
             None => Some(Duration::ZERO),
         };
         let dispatcher = stored.dispatcher.as_ref();
-        let status = v1::SubscriptionStatus {
+        let mut status = v1::SubscriptionStatus {
             outstanding,
             lag_messages: backlog.messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
@@ -355,13 +354,14 @@ impl SubscriptionHandler {
             dead_letters_blocked: self.dead_letters_blocked(stored).unwrap_or_default(),
             ..described.into_status(lag_time)
         };
+        status.stall = self.dispatch.webhooks().correct_stall(stored, status.stall.take());
         Ok((subscription, status))
     }
 
     /// Returns the cause and the next step, if the access policy forbids the subscription's dead letters.
     fn dead_letters_blocked(&self, stored: &StoredSubscription) -> Option<String> {
         let (from, to) = (TopicName::new(stored.topic.as_str()).ok()?, dead_letter_topic(stored)?);
-        let owner = self.access.dead_letter_owner(&stored.dead_letter_owner);
+        let owner = self.access.owner(&stored.dead_letter_owner);
         let denied = self.access.check_copy(&owner, &from, &to).err()?;
         Some(format!(
             "Messages cannot move to topic {to} on behalf of the principal that set the dead-letter policy: {denied}. \
@@ -384,7 +384,7 @@ impl SubscriptionHandler {
             if !is_on_earlier_page && all.len() <= size {
                 all.extend(
                     self.list_groups(
-                        ListFilter { prefix, topic, consumer, confirmed: false },
+                        ListFilter { prefix, topic, consumer, ..ListFilter::default() },
                         &after,
                         size + 1,
                         deadline,

@@ -31,6 +31,7 @@ mod subscriptions;
 mod takeovers;
 mod traces;
 mod ttl;
+mod webhooks;
 
 use std::time::Duration;
 

@@ -10,6 +10,7 @@
 //! - `reads`, `commits` and `dead_lettering`: the effects in flight at other services.
 //! - `ownership_tracker`: whether the worker still owns the subscription.
 //! - `renewal`: the commits that keep a subscription from being deleted as idle.
+//! - `webhook`: the task that sends the messages to a URL.
 //! - `eviction`: the memory of the cached messages.
 //! - `subscription_metrics`, `diagnosis` and `stall_warning`: reports for operators.
 //!
@@ -34,6 +35,7 @@ mod renewal;
 pub(crate) mod reply;
 mod stall_warning;
 pub(crate) mod subscription_metrics;
+mod webhook;
 
 use std::ops::Range;
 use std::pin::pin;
@@ -57,7 +59,7 @@ use crate::positions::ownership::{ownership, policy};
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::stores::memory::CachedMessage;
 use callers::PendingCalls;
-use commands::{Command, Inbox};
+use commands::{Command, Inbox, WorkerHandle};
 use commits::{Commits, FinishedCommit};
 use context::{Dispatched, WorkerContext};
 use dead_lettering::DeadLetters;
@@ -70,6 +72,7 @@ use renewal::Renewal;
 use reply::Reply;
 use stall_warning::StallWarning;
 use subscription_metrics::WorkerCounters;
+use webhook::WebhookTask;
 
 /// Minimum interval between timer-driven checks for eviction and idleness.
 const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,6 +94,7 @@ pub(crate) struct Worker {
     dead_letters: DeadLetters,
     ownership: OwnershipTracker,
     renewal: Renewal,
+    webhook: WebhookTask,
     eviction: Eviction,
     counts: WorkerCounters,
     stall_warning: StallWarning,
@@ -104,8 +108,10 @@ impl Worker {
         topic: TopicName,
         principal: Option<PrincipalTag>,
         acquired: &StoredSubscription,
+        handle: WorkerHandle,
         inbox: Inbox,
     ) -> Result<Self, PopError> {
+        let principal = context.webhooks.access.owner(&acquired.webhook_owner).principal_tag().or(principal);
         let &StoredSubscription { instance, generation, fencing_token: token, .. } = acquired;
         let subscription =
             Dispatched { context, key, topic, principal, epoch: OwnerEpoch { instance, generation, token } };
@@ -122,6 +128,7 @@ impl Worker {
             dead_letters: DeadLetters::new(&subscription, acquired),
             ownership: OwnershipTracker::new(acquired.revision),
             renewal: Renewal::new(acquired),
+            webhook: WebhookTask::start(&subscription, acquired, handle),
             eviction: Eviction::new(context, principal),
             counts: context.counts.add(topic, &key.consumer),
             stall_warning: StallWarning::new(),
@@ -168,6 +175,9 @@ impl Worker {
         }
         // Leave the registry before the pending callers retry, so that they do not find this worker again.
         drop(registration);
+        if self.webhook.is_set() {
+            self.subscription.context.webhooks.scan_wanted.notify_one();
+        }
         self.end();
     }
 
@@ -187,6 +197,10 @@ impl Worker {
             self.ownership.record_call();
         }
         match command {
+            Command::Pop { call, reply, .. } if self.webhook.is_set() && !call.is_for_webhook => {
+                // The caller may have cancelled.
+                let _ = reply.send(Reply::Rejected(PopError::HasWebhook));
+            }
             Command::Pop { call, is_local, trace, reply } => {
                 trace::sync_scope(trace, || self.handle_pop(call, is_local, reply));
             }
@@ -208,7 +222,7 @@ impl Worker {
 
     fn describe(&self, DescribeQuery { watermark, with_clients }: DescribeQuery) -> DispatchStatus {
         let diagnosis = self.dispatcher.diagnose(self.subscription.now_ms(), watermark);
-        let status = v1::SubscriptionStatus {
+        let mut status = v1::SubscriptionStatus {
             redeliveries: self.counts.redeliveries.get(),
             dead_letters: self.counts.dead_letters.get(),
             filtered: self.counts.filtered.get(),
@@ -216,6 +230,7 @@ impl Worker {
             dispatcher_age: self.counts.started_at.elapsed().try_into().ok(),
             ..self.wording().status(&diagnosis, with_clients)
         };
+        status.stall = self.webhook.explain(status.stall.take());
         let summary = self.dispatcher.ack_summary();
         DispatchStatus {
             position: self.dispatcher.position().0,
@@ -434,7 +449,7 @@ impl Worker {
     /// Applies new options. Releases the subscription if the state machine cannot adopt them while running.
     fn configure(&mut self, current: &StoredSubscription) {
         let policy = policy(current);
-        if current.filter_changed || !self.dispatcher.configure(policy) {
+        if !self.webhook.configure(current) || current.filter_changed || !self.dispatcher.configure(policy) {
             return self.step(Event::Release);
         }
         self.ownership.record_revision(current.revision);
@@ -493,7 +508,7 @@ impl Worker {
         }
         if self.stall_warning.is_due(last_call) {
             let diagnosis = self.dispatcher.diagnose(self.subscription.now_ms(), MessageId(0));
-            let stall = self.wording().stall(&diagnosis);
+            let stall = self.webhook.explain(self.wording().stall(&diagnosis));
             self.stall_warning.report(&self.subscription.topic, &self.subscription.key.consumer, stall);
         }
         self.eviction.run(&mut self.dispatcher);

@@ -23,8 +23,8 @@
 //!   sim`).
 //!
 //! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
-//! [`revoked_owner`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not be read,
-//! [`wrong_clocks`] checks times to the millisecond, and [`cut_off`] needs idle readers.
+//! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
+//! be read, [`wrong_clocks`] checks times to the millisecond, and [`cut_off`] needs idle readers.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -55,6 +55,7 @@ pub mod run;
 pub mod services;
 pub mod simulation;
 pub mod slow_clients;
+pub mod webhooks;
 pub mod wrong_clocks;
 
 /// The system allocator takes a tenth of a run's time on small allocations. mimalloc halves that.

@@ -99,7 +99,8 @@ async fn subscribe(administrator: &Client, owner: &Client) {
     owner.call(pop_service::SUBSCRIBE, &request).await.expect("the owner has both permissions");
 }
 
-async fn commit(network: &Network, map: &ClusterMap, change: &PolicyChange) {
+/// Commits a change of the access policy.
+pub(crate) async fn commit(network: &Network, map: &ClusterMap, change: &PolicyChange) {
     let json = serde_json::to_vec(change).expect("a change always serializes");
     let request = ChangePolicyRequest { cluster: map.cluster.0, change: json.into() };
     let voter = map.members_of(Role::MessageId).next().expect("a cluster has voters");

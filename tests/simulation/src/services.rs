@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
+use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_ports::{Consensus, NodeContext, Storage};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown};
@@ -23,6 +24,8 @@ pub struct Options {
     pub push: trunkline_push::Options,
     /// Options of the pop servers.
     pub pop: trunkline_pop::Options,
+    /// The endpoints of the pop servers' webhooks.
+    pub webhooks: Option<WebhookPorts>,
 }
 
 pub use trunkline_testkit::{NoHooks, PortHooks};
@@ -59,9 +62,11 @@ pub async fn start(
         Role::Push => {
             trunkline_push::start(ctx, options.push, shutdown, &mut metrics).await.map_err(as_text)?
         }
-        Role::Pop => trunkline_pop::start(ctx, options.pop, Some(Vec::new()), shutdown, &mut metrics)
-            .await
-            .map_err(as_text)?,
+        Role::Pop => {
+            trunkline_pop::start(ctx, options.pop, Some(Vec::new()), options.webhooks, shutdown, &mut metrics)
+                .await
+                .map_err(as_text)?
+        }
         Role::MessageStore => {
             trunkline_message_store::start(ctx, storage, options.message_store, shutdown, &mut metrics)
                 .await

@@ -29,9 +29,9 @@ use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::positions::ownership::dead_letter_owner_name;
+use crate::positions::ownership::owner_name;
 use crate::positions::{
-    CommitData, CommitResult, NewSubscription, OwnerEpoch, PositionClient, SubscriptionKey,
+    CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, PositionClient, SubscriptionKey,
 };
 use crate::stores::append::Push;
 
@@ -77,12 +77,10 @@ impl Restorer {
         let reference = with_id(request.topic.as_ref())?;
         let saved = request.subscription.unwrap_or_default();
         let (consumer, options) = (validate::consumer(&saved.consumer)?, validate::options(saved.options)?);
-        // Without an owner, the dead letters would be copied whatever the access policy says.
-        let owner = Some(saved.dead_letter_owner).filter(|owner| !owner.is_empty());
-        let owner = owner.unwrap_or_else(|| dead_letter_owner_name(caller).to_owned());
-        if !owner.is_empty() && owner.parse::<PrincipalName>().is_err() {
-            return Err(invalid("subscription.dead_letter_owner", "must be empty or a principal's name"));
-        }
+        let owners = Owners {
+            dead_letter: restored_owner("subscription.dead_letter_owner", saved.dead_letter_owner, caller)?,
+            webhook: restored_owner("subscription.webhook_owner", saved.webhook_owner, caller)?,
+        };
         let history = History::from_message(saved.history.as_ref())
             .filter(|history| history.filters.parse(&options.filter).is_ok())
             .ok_or_else(|| invalid("subscription.history", "must be a value from ListSavedSubscriptions"))?;
@@ -99,7 +97,7 @@ impl Restorer {
             key: key.clone(),
             topic: found.name,
             options: options.into(),
-            dead_letter_owner: owner,
+            owners,
             start_id: MessageId(saved.position + 1),
             history,
         };
@@ -316,6 +314,17 @@ impl Restorer {
         }
         Ok(self.topics.client().releases(found.id, deadline).await?.1)
     }
+}
+
+/// Validates the `saved` owner of an option. If there is none, `caller` becomes the owner, because messages would otherwise
+/// move whatever the access policy says.
+fn restored_owner(field: &str, saved: String, caller: &Caller) -> Result<String, PopError> {
+    if saved.is_empty() {
+        return Ok(owner_name(caller).to_owned());
+    }
+    PrincipalName::new(saved)
+        .map(String::from)
+        .map_err(|_| invalid(field, "must be empty or a principal's name"))
 }
 
 /// Validates the acknowledgements that a saved subscription has above its `position`.

@@ -118,6 +118,7 @@ impl Saver {
             options: stored.options.map(StoredOptions::into_known),
             instance: stored.instance,
             dead_letter_owner: stored.dead_letter_owner,
+            webhook_owner: stored.webhook_owner,
         }))
     }
 

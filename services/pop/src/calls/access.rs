@@ -112,10 +112,11 @@ impl AccessControl {
         Err(AccessError::Revoked(Box::new(denied)).into())
     }
 
-    /// Returns the caller on whose behalf dead letters are copied. `name` is the subscription's `dead_letter_owner`.
+    /// Returns the caller on whose behalf the server moves a subscription's messages. `name` is the subscription's
+    /// `dead_letter_owner` or `webhook_owner`.
     ///
     /// The current configuration decides whether it is a superuser.
-    pub(crate) fn dead_letter_owner(&self, name: &str) -> Caller {
+    pub(crate) fn owner(&self, name: &str) -> Caller {
         let Some(superusers) = self.superusers.as_ref().filter(|_| !name.is_empty()) else {
             return Caller::UNRESTRICTED;
         };

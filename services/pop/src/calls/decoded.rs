@@ -24,6 +24,8 @@ pub(crate) struct PopCall {
     pub(crate) messages_max: u64,
     pub(crate) bytes_max: u64,
     pub(crate) options: DeliveryOptions,
+    /// Whether the caller is the sender of the subscription's webhook, and not a client.
+    pub(crate) is_for_webhook: bool,
     /// The time at which the Pop returns an empty response if there is still no message.
     pub(crate) wait_until: Instant,
     /// The time by which the Pop must return a response or an error.

@@ -144,6 +144,7 @@ pub(crate) fn pop_call(
         messages_max: u64::from(request.max_messages.max(1)),
         bytes_max: content_bytes_max(request.max_bytes),
         options: delivery_options(request.delivery)?,
+        is_for_webhook: false,
         wait_until: (now + wait).min(deadline),
         deadline,
     })

@@ -62,8 +62,8 @@ pub(crate) fn dead_letter_topic(subscription: &StoredSubscription) -> Option<Top
     subscription.options.as_ref()?.dead_letter_topic()
 }
 
-/// Returns the value of `StoredSubscription::dead_letter_owner` for a dead-letter policy that `caller` sets.
-pub(crate) fn dead_letter_owner_name(caller: &Caller) -> &str {
+/// Returns the name that is stored as the owner of a dead-letter policy or a webhook that `caller` sets.
+pub(crate) fn owner_name(caller: &Caller) -> &str {
     caller.principal().map_or("", |principal| principal.name().as_str())
 }
 

@@ -110,6 +110,20 @@ impl PeerMonitor {
         LivenessWatch(users)
     }
 
+    /// Pings `to` until it responds, for at most the failure timeout, and returns whether it has. Unlike a watch, this
+    /// leaves no task behind.
+    pub(crate) async fn responds(&self, to: &Dispatcher) -> bool {
+        let until = Instant::now() + failure_timeout();
+        while Instant::now() < until {
+            let began = Instant::now();
+            if let Some(is_expected_node) = self.ping(to, began + failure_timeout() / 2).await {
+                return is_expected_node;
+            }
+            tokio::time::sleep_until(began + HEARTBEAT_INTERVAL).await;
+        }
+        false
+    }
+
     /// Pings `to` and publishes its liveness, until it has been unused for [`LINGER`].
     async fn ping_loop(self, to: Dispatcher, liveness: watch::Sender<Liveness>) {
         let mut last_response = Instant::now();

@@ -70,6 +70,54 @@ impl PayloadReader {
     }
 }
 
+/// Reads a large payload, one chunk at a time and only on request. Continues at another store after a failure.
+pub(crate) struct Download {
+    peers: PeerSelector,
+    location: MessageAddress,
+    /// The stream that has returned the previous chunk.
+    source: Option<PayloadReader>,
+    next_chunk: u32,
+}
+
+impl Download {
+    pub(crate) fn new(peers: PeerSelector, location: MessageAddress) -> Self {
+        Self { peers, location, source: None, next_chunk: 0 }
+    }
+
+    /// Returns the next verified chunk, or `None` after the last one.
+    pub(crate) async fn next(&mut self) -> Result<Option<bytes::Bytes>, PopError> {
+        if let Some(source) = self.source.take() {
+            if self.next_chunk == source.payload.count() {
+                return Ok(None);
+            }
+            if let Some(chunk) = self.read(source).await {
+                return Ok(Some(chunk));
+            }
+        }
+        let stores = self.peers.stores(TopicId(self.location.topic_id).bucket());
+        for store in stores.iter() {
+            let peer = Peer::new(store.peer.address.clone(), TrafficClass::Payloads);
+            let opened = PayloadReader::open(self.peers.ctx(), &peer, self.location, self.next_chunk).await;
+            if let Ok(source) = opened
+                && let Some(chunk) = self.read(source).await
+            {
+                return Ok(Some(chunk));
+            }
+        }
+        Err(PopError::StoresUnreadable)
+    }
+
+    async fn read(&mut self, mut source: PayloadReader) -> Option<bytes::Bytes> {
+        source.request_chunks(1).await;
+        let chunk = source.chunk().await.ok()?;
+        if !source.payload.is_valid_chunk(self.next_chunk, &chunk) {
+            return None;
+        }
+        (self.source, self.next_chunk) = (Some(source), self.next_chunk + 1);
+        Some(chunk)
+    }
+}
+
 /// Copies the payload of message `from` to store `to`. Reads from the nearest store that can serve it.
 pub(super) async fn copy(
     peers: &PeerSelector,

@@ -11,7 +11,7 @@ use trunkline_api::v1;
 use trunkline_api::v1::start_position::At;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
-use trunkline_rpc::declaration::dead_letter_target;
+use trunkline_rpc::declaration::{dead_letter_target, webhook_target};
 use trunkline_types::access::Permission;
 use trunkline_types::hash64;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
@@ -20,8 +20,8 @@ use trunkline_wire::internal::{Dispatcher, StoredSubscription};
 use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::{dead_letter_owner_name, history};
-use crate::positions::{ChangeOutcome, PositionClient, SubscriptionKey, position};
+use crate::positions::ownership::{history, owner_name};
+use crate::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
 use crate::subscriptions::options_update::OptionsUpdate;
@@ -78,7 +78,7 @@ impl SubscriptionAdmin {
     }
 
     /// Applies `changes` to the subscription's options. Creates the dead letter topic if it is missing and
-    /// auto-creation is on. If the changes set a dead-letter policy, `caller` becomes its owner.
+    /// auto-creation is on. If the changes set a dead-letter policy or a webhook, `caller` becomes its owner.
     pub(crate) async fn update(
         &self,
         caller: &Caller,
@@ -92,6 +92,10 @@ impl SubscriptionAdmin {
             caller.add_to_record(|| dead_letter_target(to.as_str()));
             self.access.check_copy(caller, name, to)?;
         }
+        if let Some(webhook) = changes.webhook() {
+            caller.add_to_record(|| webhook_target(webhook));
+            self.dispatch.webhooks().check(caller, name, webhook)?;
+        }
         // A principal that keeps the dead-letter policy needs no permission on its topic, and must not create it.
         let may_create = new_target.is_some() || caller.principal().is_none();
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
@@ -100,6 +104,9 @@ impl SubscriptionAdmin {
             let options = changes.apply_to(&current)?;
             if let Some(policy) = &options.dead_letter {
                 caller.add_to_record(|| dead_letter_target(&policy.topic));
+            }
+            if let Some(webhook) = &options.webhook {
+                caller.add_to_record(|| webhook_target(webhook));
             }
             let mut filter_from = None;
             if options.filter != current.filter || changes.filter_from().is_some() {
@@ -110,9 +117,14 @@ impl SubscriptionAdmin {
             if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
-            let owner =
-                if new_target.is_some() { dead_letter_owner_name(caller) } else { &seen.dead_letter_owner };
-            match self.positions.update(&key, &seen, options.into(), owner, filter_from, deadline).await? {
+            let mut owners = Owners::of(&seen);
+            if new_target.is_some() {
+                owners.dead_letter = owner_name(caller).to_owned();
+            }
+            if changes.webhook().is_some() {
+                owners.webhook = owner_name(caller).to_owned();
+            }
+            match self.positions.update(&key, &seen, options.into(), owners, filter_from, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
                     self.notify_dispatcher(
@@ -207,6 +219,9 @@ impl SubscriptionAdmin {
         change: SubscriptionChange,
         deadline: Instant,
     ) {
+        if let SubscriptionChange::Updated(stored) = &change {
+            self.dispatch.webhooks().on_changed(stored);
+        }
         let until = deadline.min(Instant::now() + NOTIFY_TIMEOUT);
         self.dispatch.notify_change(key, to.as_ref(), change, until).await;
     }

@@ -61,6 +61,11 @@ impl OptionsUpdate {
             .filter(|_| self.fields.iter().any(|field| field.name() == "dead_letter"))
     }
 
+    /// Returns the webhook, if the update sets one.
+    pub(crate) fn webhook(&self) -> Option<&v1::Webhook> {
+        self.options.webhook.as_ref().filter(|_| self.fields.iter().any(|field| field.name() == "webhook"))
+    }
+
     /// Returns the point from which the new filter applies, if the request states it.
     pub(crate) fn filter_from(&self) -> Option<v1::start_position::At> {
         self.filter_from

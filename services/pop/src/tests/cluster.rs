@@ -13,7 +13,7 @@ use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status, v1};
 use trunkline_rpc::{Authentication, CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 use trunkline_runtime::{Service, Shutdown};
-use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics};
+use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics, FakeWebhooks};
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{
     MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode, SimulatedProcess,
@@ -42,6 +42,7 @@ pub(super) struct TestCluster {
     pub(super) network: SimulatedNetwork,
     pub(super) memory: MemoryCluster,
     pub(super) topics: FakeTopics,
+    pub(super) endpoints: FakeWebhooks,
     stores: BTreeMap<String, FakeStore>,
     pub(super) nodes: BTreeMap<String, SimulatedNode>,
     pub(super) pops: BTreeMap<String, PopServer>,
@@ -69,6 +70,7 @@ impl TestCluster {
         let caller = network.network(&caller_process);
         let mut cluster = Self {
             topics: FakeTopics::new(&map),
+            endpoints: FakeWebhooks::default(),
             stores: BTreeMap::new(),
             memory: MemoryCluster::new(&map),
             nodes: BTreeMap::new(),
@@ -128,6 +130,7 @@ impl TestCluster {
             started.ctx.clone(),
             self.options.clone(),
             superusers,
+            Some(self.endpoints.ports()),
             shutdown.clone(),
             &mut metrics,
         )

@@ -15,6 +15,7 @@ use crate::metrics::Metrics;
 use crate::positions::{OwnerEpoch, PositionClient, SubscriptionKey};
 use crate::stores::StoreClient;
 use crate::stores::memory::MemoryBudget;
+use crate::webhooks::Webhooks;
 use crate::worker::registry::WorkerRegistry;
 use crate::worker::subscription_metrics::SubscriptionMetrics;
 
@@ -26,6 +27,7 @@ pub(crate) struct WorkerContext {
     pub(crate) stores: Arc<StoreClient>,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) dead_letters: Arc<DeadLetterPublisher>,
+    pub(crate) webhooks: Arc<Webhooks>,
     pub(crate) registry: Arc<WorkerRegistry>,
     pub(crate) memory: Arc<MemoryBudget>,
     pub(crate) metrics: Metrics,
@@ -43,7 +45,8 @@ pub(super) struct Dispatched {
     pub(super) context: WorkerContext,
     pub(super) key: SubscriptionKey,
     pub(super) topic: TopicName,
-    /// The principal whose call has acquired the subscription. The worker's memory and reads count toward its shares.
+    /// The owner of the subscription's webhook, or else the principal whose call has acquired the subscription. The
+    /// worker's memory and reads count toward its shares.
     pub(super) principal: Option<PrincipalTag>,
     pub(super) epoch: OwnerEpoch,
 }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_delivery::position::idle::renewal_interval_ms;
-use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::StoredSubscription;
 
 /// Decides when the use of a subscription must be committed.
@@ -59,7 +58,7 @@ impl Renewal {
 }
 
 fn interval(subscription: &StoredSubscription) -> Option<Duration> {
-    let limit = to_std(subscription.options.as_ref()?.delete_after_idle?)?;
+    let limit = subscription.options.as_ref()?.idle_limit()?;
     let limit_ms = u64::try_from(limit.as_millis()).ok()?;
     Some(Duration::from_millis(renewal_interval_ms(limit_ms)).max(INTERVAL_MIN))
 }

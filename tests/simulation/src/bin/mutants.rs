@@ -16,7 +16,7 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
     Simulation, World, bit_rot, check, cut_off, replaced_dispatcher, revoked_owner, run, slow_clients,
-    wrong_clocks,
+    webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -56,6 +56,7 @@ enum Scenario {
     BitRot,
     CutOff,
     RevokedOwner,
+    Webhooks,
     WrongClocks,
 }
 
@@ -88,6 +89,7 @@ impl Scenario {
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
+            Mutant::WebhookAuthorizedOnce => Self::Webhooks,
             Mutant::VoterTrustsOwnClock
             | Mutant::TimeReportHasNoAge
             | Mutant::SeekStartsEarly
@@ -120,6 +122,7 @@ impl Scenario {
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::CutOff => Box::pin(cut_off::explore_with(world, hooks)).await,
             Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
+            Self::Webhooks => Box::pin(webhooks::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }

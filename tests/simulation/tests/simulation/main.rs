@@ -22,5 +22,6 @@ mod runner;
 mod seeds;
 mod stale_map;
 mod three_raft_nodes;
+mod webhooks;
 mod whole_cluster;
 mod wrong_clocks;

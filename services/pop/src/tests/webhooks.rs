@@ -1,0 +1,344 @@
+//! Subscriptions whose messages the server sends to a URL.
+
+use std::num::NonZeroU64;
+
+use tokio::time::sleep;
+use trunkline_api::v1::StallReason;
+use trunkline_testkit::eventually;
+use trunkline_testkit::fakes::{CHUNK_BYTES, WebhookCall};
+use trunkline_testkit::fixture::{policy, principal};
+use trunkline_types::ByteSize;
+use trunkline_types::access::Permission::{Consume, Manage};
+use trunkline_types::access::PrincipalQuota;
+use trunkline_wire::internal::RecordBody;
+
+use super::dead_letters::with_dead_letters;
+use super::modes::options;
+use super::*;
+use crate::Options;
+
+const HOST: &str = "hooks.test";
+const URL: &str = "https://hooks.test/orders?secret=1";
+const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// Returns a cluster that allows public addresses, and in which [`HOST`] has one.
+async fn cluster() -> TestCluster {
+    let (webhook_allow, webhook_bytes_max) = (vec!["public".to_owned()], ByteSize::mib(16));
+    let cluster = TestCluster::with(Options { webhook_allow, webhook_bytes_max, ..Options::default() }).await;
+    cluster.endpoints.set_addresses(HOST, &["8.8.8.8"]);
+    cluster
+}
+
+/// Returns a cluster in which the subscription t/c has `webhook` and the other options of `others`.
+async fn subscribed(webhook: v1::Webhook, others: v1::SubscriptionOptions) -> TestCluster {
+    let cluster = cluster().await;
+    let options = v1::SubscriptionOptions { webhook: Some(webhook), ..others };
+    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+    cluster
+}
+
+fn hook() -> v1::Webhook {
+    v1::Webhook::new(URL)
+}
+
+fn defaults() -> v1::SubscriptionOptions {
+    options(v1::AckMode::Unspecified)
+}
+
+fn only(webhook: v1::Webhook) -> v1::SubscriptionOptions {
+    v1::SubscriptionOptions { webhook: Some(webhook), ..Default::default() }
+}
+
+/// Waits until the endpoint has accepted `count` requests, and returns their message IDs.
+async fn accepted(cluster: &TestCluster, count: usize) -> Vec<u64> {
+    let poll = async || Some(cluster.endpoints.accepted()).filter(|ids| ids.len() >= count);
+    eventually(TIMEOUT, "the requests", poll).await
+}
+
+async fn wait_for_position(cluster: &TestCluster, position: u64) {
+    let poll = async || (cluster.describe("sea").await.unwrap().0.position == position).then_some(());
+    eventually(TIMEOUT, "the position", poll).await;
+}
+
+/// Returns the stall that the subscription has after 40 s.
+async fn later_stall(cluster: &TestCluster) -> v1::Stall {
+    sleep(40 * SECOND).await;
+    cluster.topics.advance_commit_time(40_000);
+    cluster.describe("sea").await.unwrap().1.stall.unwrap()
+}
+
+fn total(cluster: &TestCluster, metric: &str) -> u64 {
+    cluster.pops.keys().map(|at| cluster.metric(at, metric)).sum()
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_has_the_message_and_a_token_for_its_subscription() {
+    let filter = "attributes:traceparent".to_owned();
+    let cluster = subscribed(hook(), v1::SubscriptionOptions { filter, ..defaults() }).await;
+    let attributes = [("traceparent", "00-1-2-01"), ("Authorization", "a&b")];
+    let attributes = attributes.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let body =
+        RecordBody { payload: "hello".into(), key: "a\r\nb".to_owned(), attributes, ..RecordBody::default() };
+    cluster.topics.push("t", 1);
+    cluster.topics.push_bodies("t", &body, 1);
+    wait_for_position(&cluster, 2).await;
+    let calls = cluster.endpoints.calls();
+    let [call] = &calls[..] else { panic!("{calls:?}") };
+    assert_eq!(
+        (call.id(), call.target.as_str(), &call.body[..]),
+        (2, "/orders?secret=1", b"hello".as_slice())
+    );
+    assert_eq!(call.headers["authorization"], format!("Bearer {URL} t/c -"));
+    for (name, value) in [
+        ("host", HOST),
+        ("traceparent", "00-1-2-01"),
+        ("trunkline-key", "a%0D%0Ab"),
+        ("trunkline-attributes", "Authorization=a%26b&traceparent=00-1-2-01"),
+    ] {
+        assert_eq!(call.headers[name], value);
+    }
+    assert_eq!(total(&cluster, "pop_webhook_requests_total{outcome=\"delivered\"}"), 1);
+
+    cluster.seek("sea", EARLIEST, "").await.unwrap();
+    assert_eq!(accepted(&cluster, 2).await, [2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_keep_the_order_of_a_key_and_the_concurrency() {
+    let cluster = subscribed(v1::Webhook { concurrency_max: 3, ..hook() }, defaults()).await;
+    cluster.endpoints.respond(|call| {
+        (SECOND, if call.id() == 1 && call.headers["trunkline-attempt"] == "1" { 500 } else { 200 })
+    });
+    cluster.topics.push_keys("t", &["a", "a", "b", "c", "d", "e"]);
+    assert_eq!(accepted(&cluster, 6).await, [3, 4, 5, 6, 1, 2]);
+    let calls = cluster.endpoints.calls();
+    let in_flight =
+        |at: Instant| calls.iter().filter(|call| (call.at..call.response.unwrap().1).contains(&at)).count();
+    assert_eq!(calls.iter().map(|call| in_flight(call.at)).max(), Some(3));
+    assert_eq!(in_flight(calls.last().unwrap().at), 1, "message 2 waits for the response to message 1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_endpoint_is_not_called_in_a_tight_loop() {
+    let shortest = Duration::from_millis(1).try_into().ok();
+    let shortest = Some(v1::RetryPolicy { min: shortest, max: shortest });
+    for (retry, messages, status, expected) in
+        [(None, 1, 500, 3..=5), (shortest, 1, 302, 10..=101), (None, 500, 503, 10..=100)]
+    {
+        let cluster = subscribed(hook(), v1::SubscriptionOptions { retry, ..defaults() }).await;
+        cluster.endpoints.respond(move |_| (Duration::ZERO, status));
+        cluster.topics.push("t", messages);
+        eventually(TIMEOUT, "a request", async || cluster.endpoints.calls().pop()).await;
+        sleep(10 * SECOND).await;
+        let requests = cluster.endpoints.calls().len();
+        assert!(expected.contains(&requests), "{requests} requests got status {status}");
+        cluster.endpoints.respond(|_| (Duration::ZERO, 204));
+        wait_for_position(&cluster, messages).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_and_unanswered_messages_become_dead_letters() {
+    for (failure, text) in
+        [((Duration::ZERO, 422), "HTTP status 422"), ((TIMEOUT, 200), "no response within")]
+    {
+        let cluster = subscribed(hook(), with_dead_letters()).await;
+        cluster.endpoints.respond(move |call| if call.id() == 1 { failure } else { (Duration::ZERO, 200) });
+        cluster.topics.push_keys("t", &["k", "k"]);
+        wait_for_position(&cluster, 2).await;
+        assert_eq!(Vec::from_iter(cluster.endpoints.calls().iter().map(WebhookCall::id)), [1, 1, 2]);
+        let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
+        assert_eq!(dead_letter.attributes["trunkline-dead-letter-reason"], "nack");
+        assert!(dead_letter.attributes["trunkline-dead-letter-error"].starts_with(text));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_pop_only_while_there_is_no_webhook() {
+    let cluster = subscribed(hook(), defaults()).await;
+    for at in ["nyc", "sea"] {
+        let popped = cluster.pop(at, "a", Vec::new(), 1, 0).await.unwrap_err();
+        let streamed = cluster.consume(at, consume::start(), 1).await.end().await;
+        for error in [popped, streamed] {
+            assert_eq!(reason_of(&error), (Code::FailedPrecondition, reason::HAS_WEBHOOK.to_owned()));
+        }
+    }
+    let request = v1::UpdateSubscriptionRequest {
+        topic: "t".to_owned(),
+        consumer: "c".to_owned(),
+        update_mask: Some(prost_types::FieldMask { paths: vec!["webhook".to_owned()] }),
+        ..Default::default()
+    };
+    cluster.call("sea", pop_service::UPDATE_SUBSCRIPTION, &request, TIMEOUT).await.unwrap();
+    cluster.topics.push("t", 1);
+    assert_eq!(ids(&cluster.pop("sea", "a", Vec::new(), 1, 5_000).await.unwrap()), [1]);
+    assert!(cluster.endpoints.calls().is_empty());
+
+    cluster.update_to("mci", only(hook())).await.unwrap();
+    assert_eq!(accepted(&cluster, 1).await, [1], "the client has not acknowledged it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn destination_must_be_allowed_when_it_is_set() {
+    let private = || only(v1::Webhook::new("http://[::ffff:10.0.0.1]/secret"));
+    let off = TestCluster::new().await.subscribe_with("nyc", "t", "c", only(hook())).await;
+    let cluster = subscribed(hook(), defaults()).await;
+    let created = cluster.subscribe_with("nyc", "t", "d", private()).await;
+    for error in [off, created, cluster.update_to("nyc", private()).await].map(Result::unwrap_err) {
+        assert_eq!(error.code(), Code::FailedPrecondition);
+        assert!(
+            error.message().contains("pop.webhook-allow") && !error.message().contains("secret"),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_connection_goes_to_an_allowed_address() {
+    let cluster = subscribed(hook(), defaults()).await;
+    cluster.topics.push("t", 1);
+    accepted(&cluster, 1).await;
+    cluster.endpoints.set_addresses(HOST, &["127.0.0.1", "::ffff:169.254.169.254"]);
+    // The first connection closes meanwhile.
+    sleep(5 * SECOND).await;
+    cluster.topics.push("t", 1);
+    let stall = later_stall(&cluster).await;
+    assert_eq!(stall.reason(), StallReason::WebhookFailing);
+    assert!(stall.cause.contains("pop.webhook-allow") && !stall.cause.contains("secret"), "{stall:?}");
+    cluster.endpoints.set_addresses(HOST, &["10.0.0.1", "8.8.4.4"]);
+    accepted(&cluster, 2).await;
+    let addresses = Vec::from_iter(cluster.endpoints.calls().iter().map(|call| call.address.to_string()));
+    assert_eq!(addresses, ["8.8.8.8:443", "8.8.4.4:443"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn messages_move_only_while_the_owner_may_consume() {
+    let mut cluster = cluster().await;
+    cluster.subscribe_with("nyc", "t", "c", defaults()).await.unwrap();
+    let grants = [("manager", Manage, "t"), ("alice", Manage, "t"), ("alice", Consume, "t")];
+    cluster.set_policy(&policy(&grants));
+    cluster.act_as(principal("alice"));
+    cluster.update_to("nyc", only(hook())).await.unwrap();
+
+    cluster.act_as(principal("manager"));
+    let diverted = cluster.update_to("nyc", only(v1::Webhook::new("https://8.8.4.4/"))).await;
+    assert_eq!(diverted.unwrap_err().code(), Code::PermissionDenied);
+    cluster.update("nyc", 20).await.unwrap();
+    cluster.topics.push("t", 1);
+    wait_for_position(&cluster, 1).await;
+    assert_eq!(cluster.endpoints.calls()[0].headers["authorization"], format!("Bearer {URL} t/c alice"));
+
+    cluster.set_policy(&policy(&grants[..2]));
+    cluster.topics.push("t", 1);
+    assert_eq!(later_stall(&cluster).await.reason(), StallReason::WebhookBlocked);
+    assert_eq!(cluster.endpoints.calls().len(), 1);
+    cluster.set_policy(&policy(&grants));
+    assert_eq!(accepted(&cluster, 2).await, [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_quota_of_the_owner_delays_requests() {
+    let mut cluster = cluster().await;
+    let mut policy = policy(&[("alice", Consume, "t")]);
+    policy.default_quota = PrincipalQuota { messages_per_second: NonZeroU64::new(10), ..Default::default() };
+    cluster.set_policy(&policy);
+    cluster.topics.push("t", 100);
+    cluster.act_as(principal("alice"));
+    let options = v1::SubscriptionOptions { webhook: Some(hook()), ..defaults() };
+    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+    assert_eq!(accepted(&cluster, 100).await, Vec::from_iter(1..=100));
+    let calls = cluster.endpoints.calls();
+    assert!(calls[99].at - calls[0].at >= 7 * SECOND);
+    assert!(calls.iter().all(|call| call.headers["trunkline-attempt"] == "1"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_endpoint_does_not_delay_another_principal() {
+    let mut cluster = cluster().await;
+    // One server has both webhooks.
+    for at in ["mci", "sea"] {
+        cluster.pops[at].node.process.crash();
+    }
+    cluster.set_policy(&policy(&[("alice", Consume, "t"), ("bob", Consume, "u")]));
+    cluster.endpoints.respond(|call| (if call.target == "/bob" { Duration::ZERO } else { TIMEOUT }, 200));
+    for (owner, topic) in [("alice", "t"), ("bob", "u")] {
+        cluster.topics.create(topic);
+        cluster.act_as(principal(owner));
+        let webhook =
+            v1::Webhook { concurrency_max: 1_000, ..v1::Webhook::new(format!("https://{HOST}/{owner}")) };
+        cluster.subscribe_with("nyc", topic, "c", only(webhook)).await.unwrap();
+    }
+    cluster.topics.push("t", 400);
+    sleep(15 * SECOND).await;
+    let in_flight = cluster.endpoints.calls().len();
+    assert!(
+        (150..=192).contains(&in_flight),
+        "{in_flight} requests of 64 KiB are in three quarters of 16 MiB"
+    );
+    let pushed_at = Instant::now();
+    cluster.topics.push("u", 1);
+    accepted(&cluster, 1).await;
+    assert!(pushed_at.elapsed() < SECOND);
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_payload_is_sent_whole_although_a_store_fails() {
+    let cluster = subscribed(hook(), defaults()).await;
+    let large: Vec<u8> = (0..12 * CHUNK_BYTES + 3).map(|at| u8::try_from(at % 251).expect("small")).collect();
+    cluster.store(&cluster.stores("nyc", "t")[0]).fail_after_chunks(2);
+    cluster.topics.push_large("t", &large);
+    accepted(&cluster, 1).await;
+    let calls = cluster.endpoints.calls();
+    assert!(calls.len() == 1 && calls[0].body == large);
+    assert_eq!(calls[0].headers["content-length"], large.len().to_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_messages_are_skipped_and_counted() {
+    let cluster = cluster().await;
+    cluster.subscribe_with("nyc", "t", "c", defaults()).await.unwrap();
+    cluster.topics.push("t", 5);
+    cluster.topics.trim("t", 4);
+    cluster.update_to("nyc", only(hook())).await.unwrap();
+    wait_for_position(&cluster, 5).await;
+    assert_eq!(cluster.endpoints.accepted(), [4, 5]);
+    assert_eq!(total(&cluster, "pop_webhook_expired_messages_total"), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_webhook_is_kept_and_commits_nothing() {
+    let delete_after_idle = Duration::from_secs(10).try_into().ok();
+    let cluster = subscribed(hook(), v1::SubscriptionOptions { delete_after_idle, ..defaults() }).await;
+    sleep(30 * SECOND).await;
+    let committed = cluster.committed();
+    // This is longer than the idle timeout of a dispatcher.
+    sleep(700 * SECOND).await;
+    assert_eq!(cluster.committed(), committed);
+    cluster.topics.push("t", 1);
+    assert_eq!(accepted(&cluster, 1).await, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_datacenter_continues_without_a_client() {
+    for is_removed in [false, true] {
+        let cluster = subscribed(hook(), defaults()).await;
+        cluster.topics.push("t", 1);
+        wait_for_position(&cluster, 1).await;
+        let lost = cluster.describe("sea").await.unwrap().1.dispatching_datacenter;
+        if is_removed {
+            let mut target = cluster.map.placement().to_placement();
+            target.datacenters.retain(|datacenter| datacenter.name.0 != lost);
+            target.nodes.retain(|node| node.datacenter.0 != lost);
+            let switched = cluster.map.start(target, 0, 1).unwrap().advance().unwrap().advance().unwrap();
+            cluster.pops.values().for_each(|server| server.node.set_map(&switched));
+        } else {
+            cluster.pops[&lost].node.process.crash();
+        }
+        sleep(10 * SECOND).await;
+        cluster.topics.push("t", 1);
+        sleep(SECOND).await;
+        assert_eq!(cluster.endpoints.accepted(), [1, 2], "removed: {is_removed}");
+        assert_eq!(cluster.metric(&lost, "pop_webhook_requests_total{outcome=\"delivered\"}"), 1);
+    }
+}

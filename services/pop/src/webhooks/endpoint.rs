@@ -1,0 +1,277 @@
+//! Sends the messages of one subscription to its endpoint, and keeps the connections for reuse.
+
+use std::collections::VecDeque;
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use thiserror::Error;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until, timeout};
+use trunkline_api::convert::duration;
+use trunkline_api::v1;
+use trunkline_api::webhook::WebhookUrl;
+use trunkline_ports::webhooks::{Headers, HttpConnection, HttpRequest, HttpResponse, WebhookPorts};
+use trunkline_rpc::{Caller, Reservation};
+use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
+use trunkline_types::{TopicName, hash64};
+use trunkline_wire::internal::MessageAddress;
+
+use super::request::{self, Chunks};
+use super::{WebhookSettings, Webhooks};
+use crate::calls::access::received_bytes;
+use crate::error::PopError;
+use crate::positions::SubscriptionKey;
+use crate::stores::payloads::Download;
+
+/// The time after which an unused connection is closed. Many servers close theirs after 5 s.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The timeout for connecting to an address while the host has further ones.
+const FALLBACK_AFTER: Duration = Duration::from_secs(3);
+/// The memory of a request apart from its message: the buffers of HTTP and TLS.
+const CONNECTION_BYTES: u64 = 64 << 10;
+/// The memory of a request per byte of its message: the message, its encoding, and a temporary copy.
+const COPIES: u64 = 4;
+/// The maximum number of characters that a failure takes from an error of the transport.
+const CAUSE_CHARS_MAX: usize = 200;
+
+/// The reason why a request has not delivered its message. The text names no address and no part of the URL, because every
+/// reader of the subscription's status and of its dead letters sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub(crate) enum Failure {
+    #[error("HTTP status {0}")]
+    Status(u16),
+    #[error("no response within {}", duration::format(*.0))]
+    Timeout(Duration),
+    /// The text is the same if the name does not exist, so that a tenant cannot explore the operator's DNS.
+    #[error("the host has no address that the server setting pop.webhook-allow allows")]
+    NoAddress,
+    #[error("the connection failed: {0}")]
+    Connection(String),
+    /// The endpoint is not at fault.
+    #[error("the large payload cannot be read from any store")]
+    Unreadable,
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        Self::Connection(
+            error.to_string().chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect(),
+        )
+    }
+}
+
+impl Failure {
+    /// Returns whether the endpoint has probably rejected this message only, and is neither down nor overloaded.
+    pub(crate) fn is_rejection(&self) -> bool {
+        matches!(self, Self::Status(status) if !matches!(*status, 429 | 502..=504))
+    }
+}
+
+/// The client of one subscription's endpoint.
+pub(crate) struct Endpoint {
+    webhooks: Arc<Webhooks>,
+    ports: WebhookPorts,
+    url: WebhookUrl,
+    settings: WebhookSettings,
+    topic: TopicName,
+    key: SubscriptionKey,
+    /// The owner of this subscription's reservations.
+    share: u64,
+    /// The connections without a request, oldest first.
+    idle: Mutex<VecDeque<IdleConnection>>,
+}
+
+struct IdleConnection {
+    connection: Box<dyn HttpConnection>,
+    until: Instant,
+    _counted: Reservation,
+}
+
+impl Endpoint {
+    /// Fails if the destination is not allowed. `owner` is the caller that has set the webhook.
+    pub(crate) fn new(
+        webhooks: Arc<Webhooks>,
+        settings: WebhookSettings,
+        owner: &Caller,
+        topic: TopicName,
+        key: SubscriptionKey,
+    ) -> Result<Self, PopError> {
+        let (ports, url) = webhooks.check_destination(&settings.webhook)?;
+        // Without authentication, each subscription has its own share.
+        let own_share = || hash64(format!("{topic}/{}", key.consumer).as_bytes());
+        let share = owner.principal_tag().map_or_else(own_share, u64::from);
+        Ok(Self { webhooks, ports, url, settings, topic, key, share, idle: Mutex::default() })
+    }
+
+    /// Returns the memory that the request for `received` needs. A large payload is sent one chunk at a time.
+    pub(crate) fn memory_bytes(received: &v1::ReceivedMessage) -> usize {
+        let chunk_bytes = if received.large.is_some() { u64::from(PAYLOAD_CHUNK_BYTES) } else { 0 };
+        usize::try_from(CONNECTION_BYTES + COPIES * (received_bytes(received) + chunk_bytes))
+            .unwrap_or(usize::MAX)
+    }
+
+    /// Reserves memory for a request, unless the principal has used up its share.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Reservation> {
+        self.webhooks.memory.try_reserve(self.share, bytes)
+    }
+
+    /// Waits until [`Self::try_reserve`] succeeds.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Reservation {
+        self.webhooks.memory.reserve(self.share, bytes).await
+    }
+
+    /// Sends delivery number `attempt` of a message, and waits up to `limit` for a 2xx status.
+    pub(crate) async fn post(
+        &self,
+        received: &v1::ReceivedMessage,
+        attempt: u32,
+        limit: Duration,
+    ) -> Result<(), Failure> {
+        let (started, is_unreadable) = (Instant::now(), Arc::new(AtomicBool::new(false)));
+        let result = match timeout(limit, self.exchange(received, attempt, &is_unreadable)).await {
+            Ok(Ok(200..=299)) => Ok(()),
+            Ok(Ok(status)) => Err(Failure::Status(status)),
+            Ok(Err(failure)) => Err(failure),
+            Err(_) => Err(Failure::Timeout(limit)),
+        };
+        let result = match result {
+            Err(Failure::Connection(_)) if is_unreadable.load(Ordering::Relaxed) => Err(Failure::Unreadable),
+            result => result,
+        };
+        self.webhooks.metrics.record_request(&result, started.elapsed());
+        result
+    }
+
+    /// Waits until the oldest unused connection has expired, and closes it. Pending if there is none. Cancel safe.
+    pub(crate) async fn close_idle(&self) {
+        let oldest = self.idle().front().map(|oldest| oldest.until);
+        let Some(until) = oldest else { return std::future::pending().await };
+        sleep_until(until).await;
+        self.idle().retain(|idle| idle.until > until);
+    }
+
+    /// Sends one request, and returns its HTTP status. Sets `is_unreadable` if the download of a large payload fails.
+    async fn exchange(
+        &self,
+        received: &v1::ReceivedMessage,
+        attempt: u32,
+        is_unreadable: &Arc<AtomicBool>,
+    ) -> Result<u16, Failure> {
+        let newest = self.idle().pop_back().map(|idle| idle.connection);
+        if let Some(connection) = newest {
+            let request = self.request(received, attempt, is_unreadable)?;
+            // The endpoint may have closed the unused connection. That must not cost the message an attempt.
+            if let Ok(response) = connection.post(request).await {
+                return Ok(self.finish(response));
+            }
+        }
+        let connection = self.connect().await?;
+        let request = self.request(received, attempt, is_unreadable)?;
+        Ok(self.finish(connection.post(request).await?))
+    }
+
+    /// Keeps the connection of `response` if there is room for it, and returns the HTTP status.
+    fn finish(&self, HttpResponse { status, connection }: HttpResponse) -> u16 {
+        if let Some(connection) = connection
+            && let Some(counted) = self.webhooks.idle_connections.try_reserve(self.share, 1)
+        {
+            self.idle().push_back(IdleConnection {
+                connection,
+                until: Instant::now() + IDLE_TIMEOUT,
+                _counted: counted,
+            });
+        }
+        status
+    }
+
+    /// Connects to the first allowed address of the host that accepts the connection. This is the only place that opens one.
+    async fn connect(&self) -> Result<Box<dyn HttpConnection>, Failure> {
+        let mut allowed = VecDeque::new();
+        for address in self.resolve().await {
+            allowed.extend(self.webhooks.destinations.admit(address, self.url.port));
+        }
+        let last = allowed.pop_back().ok_or(Failure::NoAddress)?;
+        let tls_host = self.url.has_tls.then(|| self.url.host.clone());
+        for address in allowed {
+            if let Ok(Ok(connection)) =
+                timeout(FALLBACK_AFTER, self.ports.transport.connect(address, tls_host.clone())).await
+            {
+                return Ok(connection);
+            }
+        }
+        Ok(self.ports.transport.connect(last, tls_host).await?)
+    }
+
+    /// Returns the addresses of the host, or none if the lookup fails.
+    async fn resolve(&self) -> Vec<IpAddr> {
+        if let Some(address) = self.url.address() {
+            return vec![address];
+        }
+        let counted = self.webhooks.lookups.reserve(self.share, 1).await;
+        let (lookup, (sender, addresses)) =
+            (self.ports.transport.resolve(self.url.host.clone()), oneshot::channel());
+        // A lookup keeps its thread when its request times out, so a task counts it until it ends.
+        self.webhooks.peers.ctx().process.spawn("webhook-lookup", async move {
+            let found = lookup.await;
+            drop(counted);
+            // The request may have timed out.
+            let _ = sender.send(found.unwrap_or_default());
+        });
+        addresses.await.unwrap_or_default()
+    }
+
+    fn request(
+        &self,
+        received: &v1::ReceivedMessage,
+        attempt: u32,
+        is_unreadable: &Arc<AtomicBool>,
+    ) -> io::Result<HttpRequest> {
+        let WebhookSettings { webhook, owner, has_dead_letter_policy } = &self.settings;
+        let (topic, consumer) = (self.topic.as_str(), self.key.consumer.as_str());
+        let framing = match webhook.format() {
+            v1::WebhookFormat::Unspecified | v1::WebhookFormat::Raw => {
+                request::raw_framing(topic, consumer, received, attempt)
+            }
+            format => {
+                self.ports.pubsub.frame(format, consumer, received, has_dead_letter_policy.then_some(attempt))
+            }
+        };
+        let audience = if webhook.audience.is_empty() { &webhook.url } else { &webhook.audience };
+        let principal = Some(owner.as_str()).filter(|name| !name.is_empty());
+        // Any tenant can choose the audience. Only the subject shows which subscription has sent the request.
+        let token = self.ports.transport.token(audience, &format!("{topic}/{consumer}"), principal)?;
+        let own = Headers::from([
+            ("host".to_owned(), self.url.authority.clone()),
+            ("authorization".to_owned(), format!("Bearer {token}")),
+            ("user-agent".to_owned(), "trunkline".to_owned()),
+        ]);
+        let payload = match received.large {
+            Some(_) => self.download(received.message_id, is_unreadable.clone()),
+            None => request::once(
+                received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default(),
+            ),
+        };
+        Ok(request::build(self.url.target.clone(), own, framing, received, payload))
+    }
+
+    fn download(&self, message_id: u64, is_unreadable: Arc<AtomicBool>) -> Chunks {
+        let location = MessageAddress { topic_id: self.key.topic.0, message_id };
+        let download = Download::new(self.webhooks.peers.clone(), location);
+        let chunks =
+            stream::try_unfold((download, is_unreadable), |(mut download, is_unreadable)| async move {
+                let next = download.next().await;
+                is_unreadable.store(next.is_err(), Ordering::Relaxed);
+                let chunk = next.map_err(|error| io::Error::other(error.to_string()))?;
+                Ok::<_, io::Error>(chunk.map(|chunk| (chunk, (download, is_unreadable))))
+            });
+        chunks.boxed()
+    }
+
+    fn idle(&self) -> MutexGuard<'_, VecDeque<IdleConnection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,355 @@
+//! The sender of a subscription's webhook.
+//!
+//! It is a task that pops from its own worker like a client, and acks or nacks each message by its HTTP status. Retries,
+//! dead letters, filters and seeks therefore need no code of their own. It ends with the worker, so the fencing token that
+//! allows one dispatcher also allows one sender.
+
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+use trunkline_api::convert::duration::to_std;
+use trunkline_api::v1::{self, StallReason};
+use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport};
+use trunkline_delivery::token::Token;
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{Caller, Reservation};
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
+use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
+use trunkline_wire::internal::StoredSubscription;
+
+use super::commands::WorkerHandle;
+use super::context::{Dispatched, WorkerContext};
+use super::reply::Reply;
+use crate::calls::access::copied_bytes;
+use crate::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::calls::validate;
+use crate::error::PopError;
+use crate::positions::SubscriptionKey;
+use crate::webhooks::WebhookSettings;
+use crate::webhooks::endpoint::{Endpoint, Failure};
+
+/// The name of the sender in the subscription's list of clients.
+const CLIENT_ID: &str = "webhook";
+/// How long one pop waits for a message.
+const WAIT: Duration = Duration::from_secs(20);
+/// Deadline of a call to the worker, including the wait.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after the stores or the position group have failed.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long before its ack deadline a request times out, so that the delivery ends with a nack that has the cause.
+const NACK_MARGIN: Duration = Duration::from_millis(100);
+/// The number of consecutive failures from which the sender pauses between requests. See [`Progress::pause`].
+const FAILURES_BEFORE_PAUSES: u32 = 10;
+const LONG_PAUSE: Duration = Duration::from_millis(250);
+const SHORT_PAUSE: Duration = Duration::from_millis(10);
+
+/// The worker's end of its subscription's webhook, if there is one.
+pub(super) struct WebhookTask {
+    running: Option<Running>,
+    /// Whether the subscription has a webhook, in the latest options that the worker has seen.
+    is_set: bool,
+}
+
+struct Running {
+    settings: WebhookSettings,
+    progress: Arc<Mutex<Progress>>,
+    _task: TaskGuard,
+}
+
+impl WebhookTask {
+    /// Starts the sender if the subscription has a webhook. `worker` is the handle of the calling worker.
+    pub(super) fn start(of: &Dispatched, acquired: &StoredSubscription, worker: WorkerHandle) -> Self {
+        let Some(settings) = WebhookSettings::of(acquired) else {
+            return Self { running: None, is_set: false };
+        };
+        let Dispatched { context, topic, key, .. } = of;
+        let (owner, progress) =
+            (context.webhooks.access.owner(&settings.owner), Arc::<Mutex<Progress>>::default());
+        let endpoint =
+            Endpoint::new(context.webhooks.clone(), settings.clone(), &owner, topic.clone(), key.clone());
+        // If the destination is not allowed, the worker only rejects the pops of clients until it is idle.
+        let Ok(endpoint) = endpoint else { return Self { running: None, is_set: true } };
+        let origin = ClientOrigin {
+            principal: settings.owner.clone(),
+            address: String::new(),
+            datacenter: context.ctx.identity.datacenter.0.clone(),
+        };
+        let sender = Sender {
+            context: context.clone(),
+            topic: topic.clone(),
+            key: key.clone(),
+            worker,
+            owner,
+            origin: Arc::new(origin),
+            endpoint,
+            concurrency_max: settings.webhook.concurrency_max as usize,
+            progress: progress.clone(),
+        };
+        let task = context.ctx.process.spawn("webhook", sender.run()).abort_on_drop();
+        Self { running: Some(Running { settings, progress, _task: task }), is_set: true }
+    }
+
+    pub(super) fn is_set(&self) -> bool {
+        self.is_set
+    }
+
+    /// Returns whether the worker can continue with updated options. If not, the sender has stopped.
+    pub(super) fn configure(&mut self, current: &StoredSubscription) -> bool {
+        let settings = WebhookSettings::of(current);
+        let was_set = std::mem::replace(&mut self.is_set, settings.is_some());
+        self.running = self.running.take().filter(|running| Some(&running.settings) == settings.as_ref());
+        self.running.is_some() || !(was_set || self.is_set)
+    }
+
+    /// Rewords a stall that the dispatcher attributes to a client, because the client is this sender.
+    pub(super) fn explain(&self, stall: Option<v1::Stall>) -> Option<v1::Stall> {
+        let (Some(running), Some(reported)) = (&self.running, &stall) else { return stall };
+        if matches!(
+            reported.reason(),
+            StallReason::DeadLetterFailing | StallReason::ReadsFailing | StallReason::CommitsFailing
+        ) {
+            return stall;
+        }
+        let (progress, to) = (lock(&running.progress), running.settings.webhook.destination());
+        let (reason, cause, advice) = match (progress.waits_for, &progress.last_failure) {
+            (Some(Limit::Rate), _) => (
+                StallReason::Throttled,
+                "Messages wait, but the principal that set the webhook exceeds its rate quota.".to_owned(),
+                "Raise the quota with `trunkline quota set`, or wait.",
+            ),
+            (Some(Limit::Memory), _) => (
+                StallReason::Throttled,
+                "Messages wait, but the webhooks of the principal have used up their share of the server's memory.".to_owned(),
+                "Lower the concurrency of its slow webhooks, or raise the setting pop.webhook-bytes-max.",
+            ),
+            (None, Some(failure)) => (
+                StallReason::WebhookFailing,
+                format!("The webhook at {to} does not accept the oldest message. Its latest failure: {failure}."),
+                "Fix the endpoint, or set failing messages aside with `trunkline subscriptions update --dead-letter`.",
+            ),
+            (None, None) => (
+                StallReason::WebhookFailing,
+                format!("The webhook at {to} has not responded to the oldest message."),
+                "Check the endpoint. The request fails at the subscription's ack deadline.",
+            ),
+        };
+        Some(v1::Stall { reason: reason.into(), cause, advice: advice.to_owned() })
+    }
+}
+
+/// The recent results of a sender.
+#[derive(Default)]
+struct Progress {
+    /// The number of failures since the last success.
+    failures: u32,
+    last_failure: Option<Failure>,
+    waits_for: Option<Limit>,
+}
+
+#[derive(Clone, Copy)]
+enum Limit {
+    Rate,
+    Memory,
+}
+
+impl Progress {
+    fn record(&mut self, result: &Result<(), Failure>) {
+        match result {
+            Ok(()) => self.failures = 0,
+            Err(failure) => {
+                (self.failures, self.last_failure) = (self.failures.saturating_add(1), Some(failure.clone()))
+            }
+        }
+    }
+
+    /// Returns the pause after the start of a request for delivery number `attempt` of its message.
+    ///
+    /// The retry policy delays each message, but a backlog has many. The pause is short after the redelivery of a rejected
+    /// message, because redeliveries come first, and would otherwise keep new messages from a healthy endpoint.
+    fn pause(&self, attempt: u32) -> Option<Duration> {
+        let failure = self.last_failure.as_ref().filter(|_| self.failures >= FAILURES_BEFORE_PAUSES)?;
+        Some(if attempt > 1 && failure.is_rejection() { SHORT_PAUSE } else { LONG_PAUSE })
+    }
+}
+
+fn lock(progress: &Mutex<Progress>) -> MutexGuard<'_, Progress> {
+    progress.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A delivery that may be sent now.
+struct Job {
+    received: v1::ReceivedMessage,
+    attempt: u32,
+    token: Token,
+    /// The subscription's ack deadline.
+    timeout: Duration,
+}
+
+struct Sender {
+    context: WorkerContext,
+    topic: TopicName,
+    key: SubscriptionKey,
+    worker: WorkerHandle,
+    /// The caller that has set the webhook.
+    owner: Caller,
+    origin: Arc<ClientOrigin>,
+    endpoint: Endpoint,
+    concurrency_max: usize,
+    progress: Arc<Mutex<Progress>>,
+}
+
+impl Sender {
+    /// Sends messages while the owner may consume them and this server can commit. Then releases the subscription, so that
+    /// the cancelled requests do not count as failed attempts.
+    async fn run(self) {
+        let (access, mut maps) = (&self.context.webhooks.access, self.context.ctx.map.clone());
+        // A client's call can acquire a blocked subscription. Releasing it would make that call acquire it again.
+        while access.check(&self.owner, Permission::Consume, &self.topic).is_err() {
+            if maps.changed().await.is_err() {
+                return;
+            }
+        }
+        tokio::select! {
+            biased;
+            // Another datacenter is about to take over, and this one would not learn of a revocation.
+            () = self.context.positions.wait_until_cut_off(&self.key) => {}
+            _ = access.while_consuming(&self.owner, &self.topic, Box::pin(self.send_all())) => {}
+        }
+        self.worker.release().await;
+    }
+
+    /// Returns when the worker has ended.
+    async fn send_all(&self) -> Result<(), PopError> {
+        let mut next = pin!(self.next_job(0));
+        let mut requests = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                biased;
+                Some(()) = requests.next() => {}
+                () = self.endpoint.close_idle() => {}
+                job = &mut next, if requests.len() < self.concurrency_max => {
+                    let Some((job, memory)) = job else { return Ok(()) };
+                    next.set(self.next_job(job.attempt));
+                    requests.push(self.send(job, memory));
+                }
+            }
+        }
+    }
+
+    /// Waits for a message that the owner's limits admit. Returns `None` if the worker has ended.
+    ///
+    /// The sender holds no delivery while it waits, so a limit cannot cost a message an attempt or outlast its TTL.
+    async fn next_job(&self, previous_attempt: u32) -> Option<(Job, Reservation)> {
+        let pause = lock(&self.progress).pause(previous_attempt);
+        if let Some(pause) = pause {
+            sleep(pause).await;
+        }
+        let quotas = self.context.webhooks.access.stream_quotas();
+        // The memory for which the previous round has waited, and its size.
+        let mut reserved: Option<(usize, Reservation)> = None;
+        loop {
+            self.wait_for(Limit::Rate, quotas.wait(&self.owner)).await;
+            let job = match self.pop().await {
+                Reply::Response(response) => self.accept(response).await,
+                Reply::Rejected(error) => {
+                    tracing::debug!(topic = %self.topic, %error, "a webhook cannot pop; retrying");
+                    sleep(RETRY_DELAY).await;
+                    None
+                }
+                Reply::NotDispatcher(_) => return None,
+            };
+            let Some(job) = job else {
+                reserved = None;
+                continue;
+            };
+            let bytes = Endpoint::memory_bytes(&job.received);
+            let sufficient = reserved.take().filter(|(size, _)| *size >= bytes).map(|(_, memory)| memory);
+            if let Some(memory) = sufficient.or_else(|| self.endpoint.try_reserve(bytes)) {
+                quotas.charge(&self.owner, [copied_bytes(&job.received)]);
+                return Some((job, memory));
+            }
+            let token = job.token;
+            drop(job);
+            self.settle(AckOp::Release(vec![token])).await;
+            reserved = Some((bytes, self.wait_for(Limit::Memory, self.endpoint.reserve(bytes)).await));
+        }
+    }
+
+    async fn wait_for<T>(&self, limit: Limit, wait: impl Future<Output = T>) -> T {
+        lock(&self.progress).waits_for = Some(limit);
+        let output = wait.await;
+        lock(&self.progress).waits_for = None;
+        output
+    }
+
+    /// Pops one message. The dispatcher returns the next one of its key only after this one is settled.
+    async fn pop(&self) -> Reply<v1::PopResponse> {
+        let request = v1::PopRequest {
+            client_id: CLIENT_ID.to_owned(),
+            max_messages: 1,
+            wait: WAIT.try_into().ok(),
+            ..Default::default()
+        };
+        let call = validate::pop_call(&request, None, 0, &self.key, Instant::now() + CALL_TIMEOUT);
+        let report = ClientReport { origin: Some(self.origin.clone()), ..ClientReport::default() };
+        let call = PopCall { report, is_for_webhook: true, ..call.expect("the request is valid") };
+        self.worker.pop(call, true).await
+    }
+
+    /// Acknowledges the expired ranges of `response`, which an endpoint cannot receive, and returns its delivery.
+    async fn accept(&self, mut response: v1::PopResponse) -> Option<Job> {
+        for range in response.expired {
+            let messages = range.to - range.from;
+            tracing::warn!(
+                topic = %self.topic, consumer = %self.key.consumer, first = range.from, messages,
+                "retention removed messages before a webhook accepted them"
+            );
+            self.context.webhooks.metrics.expired_messages.inc_by(messages);
+            self.settle(AckOp::AckUnconfirmed(vec![decode(&range.token)])).await;
+        }
+        let delivery = response.deliveries.pop()?;
+        let mut received = delivery.message?;
+        if let Some(message) = &mut received.message {
+            // The payload shares the buffer of a whole read, which a slow endpoint must not keep in memory.
+            message.payload = Bytes::copy_from_slice(&message.payload);
+        }
+        let timeout = response.ack_deadline.and_then(to_std).unwrap_or(ACK_DEADLINE_DEFAULT);
+        Some(Job { received, attempt: delivery.attempt, token: decode(&delivery.token), timeout })
+    }
+
+    /// Sends one message, and settles its delivery.
+    async fn send(&self, Job { received, attempt, token, timeout }: Job, _memory: Reservation) {
+        let result = self.endpoint.post(&received, attempt, timeout.saturating_sub(NACK_MARGIN)).await;
+        lock(&self.progress).record(&result);
+        let op = match result {
+            Ok(()) => AckOp::AckUnconfirmed(vec![token]),
+            Err(Failure::Unreadable) => {
+                sleep(RETRY_DELAY).await;
+                AckOp::Release(vec![token])
+            }
+            Err(failure) => nack(token, &failure),
+        };
+        self.settle(op).await;
+    }
+
+    async fn settle(&self, op: AckOp) {
+        // After a failure, the message is delivered again at its ack deadline, or by the next dispatcher.
+        drop(self.worker.ack(AckCall { op, principal: None, deadline: Instant::now() + CALL_TIMEOUT }).await);
+    }
+}
+
+/// Returns the nack of a delivery whose request has failed. The retry policy decides its delay.
+fn nack(token: Token, failure: &Failure) -> AckOp {
+    tracing::debug!(%failure, "a webhook's request failed");
+    AckOp::Nack(vec![(token, None)])
+}
+
+fn decode(token: &[u8]) -> Token {
+    Token::decode(token).expect("the worker has encoded it")
+}
