@@ -5,6 +5,7 @@
 //! `docs/reference/google-pubsub.md` describes the mapping, and ADR 25 the reasons for it.
 //!
 //! - `topics` and `publish` run in push servers. `subscriptions`, `pull` and `acks` run in pop servers.
+//! - `push` converts between `push_config` and a webhook, and gives its requests their form.
 //! - `names` converts resource names, and `native` calls the public API.
 //! - `rest` translates REST requests to the gRPC calls.
 
@@ -15,6 +16,7 @@ mod names;
 mod native;
 mod publish;
 mod pull;
+mod push;
 mod rest;
 mod subscriptions;
 mod topics;
@@ -30,6 +32,7 @@ use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, Backpressure, CallClass, Declaration, Limits, Needs, Process, Router};
 use trunkline_types::limits::PUBSUB_FRAME_BYTES_MAX;
 
+pub use push::PushFramer;
 pub use rest::Rest;
 pub use trunkline_api::pubsub::DESCRIPTORS;
 
@@ -137,6 +140,8 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
         subscriber::UPDATE_SUBSCRIPTION => subscriptions.update, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| r.subscription.as_ref().map(|new| target("name", &new.name)).unwrap_or_default());
         subscriber::DELETE_SUBSCRIPTION => subscriptions.delete, Limits::SHORT, Needs::MANAGE,
+            Audit::Target(|r| target("name", &r.subscription));
+        subscriber::MODIFY_PUSH_CONFIG => subscriptions.modify_push_config, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| target("name", &r.subscription));
         subscriber::SEEK => subscriptions.seek, Limits::SHORT, Needs::MANAGE,
             Audit::Target(|r| target("name", &r.subscription));

@@ -15,7 +15,7 @@ use trunkline_types::limits::PAGE_SIZE_MAX;
 const QUOTA_JITTER: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(25));
 
 /// The paths of native fields, each with its path in the Google API. The first two are fields of `messages[N]`.
-const FIELDS: [(&str, &str); 13] = [
+const FIELDS: [(&str, &str); 15] = [
     ("payload", "data"),
     ("key", "ordering_key"),
     ("options.retention_age", "message_retention_duration"),
@@ -28,6 +28,8 @@ const FIELDS: [(&str, &str); 13] = [
     ("options.dead_letter.attempts", "dead_letter_policy.max_delivery_attempts"),
     ("options.filter", "filter"),
     ("options.labels", "labels"),
+    ("options.webhook.url", "push_config.push_endpoint"),
+    ("options.webhook.audience", "push_config.oidc_token.audience"),
     ("to.time", "time"),
 ];
 
@@ -129,7 +131,7 @@ pub(crate) fn is_permanent(error: &Status) -> bool {
     matches!(
         error.code(),
         Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::Unauthenticated
-    )
+    ) || Cause::of(error) == Cause::HasWebhook
 }
 
 /// Fails with `UNIMPLEMENTED` if a request sets one of `fields`, which are given as (name, is set).

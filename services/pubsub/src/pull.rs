@@ -25,6 +25,7 @@ use trunkline_types::limits::{
 };
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
+use crate::names::Names;
 use crate::native::{admitted, is_permanent, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
@@ -295,7 +296,7 @@ impl Puller {
         if let Some(source) =
             received.provenance.filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
         {
-            self.add_dead_letter_source(&source.consumer, &mut attributes);
+            self.subscriptions.names.add_dead_letter_source(&source.consumer, &mut attributes);
         }
         let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
         pubsub::ReceivedMessage {
@@ -310,11 +311,13 @@ impl Puller {
             delivery_attempt: attempt.map_or(0, |attempt| attempt.try_into().unwrap_or(i32::MAX)),
         }
     }
+}
 
+impl Names {
     /// Adds the attributes with which Google describes a message that has failed in the subscription of `consumer`.
-    fn add_dead_letter_source(&self, consumer: &str, attributes: &mut BTreeMap<String, String>) {
+    pub(crate) fn add_dead_letter_source(&self, consumer: &str, attributes: &mut BTreeMap<String, String>) {
         let name = consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(consumer);
-        let Some((project, id)) = self.subscriptions.names.split(name) else { return };
+        let Some((project, id)) = self.split(name) else { return };
         let attempts = attributes.get("trunkline-dead-letter-attempts").cloned().unwrap_or_default();
         let source =
             [("DeliveryCount", attempts), ("Subscription", id), ("SubscriptionProject", project.to_owned())];

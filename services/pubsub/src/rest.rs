@@ -16,7 +16,7 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 /// The HTTP method, the URL after `/v1/projects/PROJECT/`, the gRPC method, and the request field that gets the resource
 /// name from the URL.
-const ROUTES: [(&str, &str, &str, &str); 18] = [
+const ROUTES: [(&str, &str, &str, &str); 19] = [
     ("GET", "topics", publisher::LIST_TOPICS.path(), "project"),
     ("PUT", "topics/*", publisher::CREATE_TOPIC.path(), "name"),
     ("GET", "topics/*", publisher::GET_TOPIC.path(), "topic"),
@@ -33,6 +33,7 @@ const ROUTES: [(&str, &str, &str, &str); 18] = [
     ("POST", "subscriptions/*:pull", subscriber::PULL.path(), "subscription"),
     ("POST", "subscriptions/*:acknowledge", subscriber::ACKNOWLEDGE.path(), "subscription"),
     ("POST", "subscriptions/*:modifyAckDeadline", subscriber::MODIFY_ACK_DEADLINE.path(), "subscription"),
+    ("POST", "subscriptions/*:modifyPushConfig", subscriber::MODIFY_PUSH_CONFIG.path(), "subscription"),
     ("POST", "subscriptions/*:seek", subscriber::SEEK.path(), "subscription"),
     ("GET", "snapshots", subscriber::LIST_SNAPSHOTS.path(), "project"),
 ];

@@ -20,6 +20,7 @@ use crate::names::{self, Names};
 use crate::native::{
     Native, admitted, mask_paths, not_updatable, page_size, reject_unsupported, seconds, within,
 };
+use crate::push;
 
 const LABEL_PREFIX: &str = "pubsub/";
 const EXACTLY_ONCE_LABEL: &str = "pubsub/enable-exactly-once-delivery";
@@ -166,6 +167,8 @@ impl Subscriptions {
         let (new, mask) = (request.subscription.unwrap_or_default(), mask_paths(request.update_mask)?);
         let current = self.find(&context, "subscription.name", &new.name).await?;
         let (topic, consumer) = (current.topic.clone(), current.consumer.clone());
+        let webhook = current.options.as_ref().and_then(|options| options.webhook.as_ref());
+        let concurrency_max = webhook.map_or(0, |webhook| webhook.concurrency_max);
         let mut merged = self.to_resource(current);
         // As at Google, the filter is immutable, because the request cannot state from which message a new one applies.
         if mask.iter().any(|path| path == "filter") && new.filter != merged.filter {
@@ -175,13 +178,33 @@ impl Subscriptions {
             ));
         }
         let paths = mask.iter().map(|path| copy_field(path, &new, &mut merged).map(String::from));
-        let update_mask = Some(prost_types::FieldMask { paths: paths.collect::<Result<_, _>>()? });
-        let options = Some(self.to_options(&merged)?);
+        let mut paths: Vec<String> = paths.collect::<Result<_, _>>()?;
+        if paths.iter().any(|path| path == "webhook") {
+            // The labels hold a part of `push_config`.
+            paths.push("labels".to_owned());
+        }
+        let mut options = self.to_options(&merged)?;
+        // This API has no field for the concurrency.
+        options.webhook = options.webhook.take().map(|webhook| v1::Webhook { concurrency_max, ..webhook });
+        let (options, update_mask) = (Some(options), Some(prost_types::FieldMask { paths }));
         let update =
             v1::UpdateSubscriptionRequest { topic, consumer, options, update_mask, filter_from: None };
         let response = self.native.call(&context, pop_service::UPDATE_SUBSCRIPTION, update).await?;
         self.bindings.on_changed(&new.name);
         Ok(self.to_resource(response.subscription.unwrap_or_default()))
+    }
+
+    pub(crate) async fn modify_push_config(
+        &self,
+        context: CallContext,
+        pubsub::ModifyPushConfigRequest { subscription: name, push_config }: pubsub::ModifyPushConfigRequest,
+    ) -> Result<pubsub::Empty, Status> {
+        self.names.consumer("subscription", &name)?;
+        let request = pubsub::UpdateSubscriptionRequest {
+            subscription: Some(pubsub::Subscription { name, push_config, ..Default::default() }),
+            update_mask: Some(prost_types::FieldMask { paths: vec!["push_config".to_owned()] }),
+        };
+        self.update(context, request).await.map(|_| pubsub::Empty {})
     }
 
     pub(crate) async fn delete(
@@ -218,10 +241,6 @@ impl Subscriptions {
 
     fn to_options(&self, subscription: &pubsub::Subscription) -> Result<v1::SubscriptionOptions, Status> {
         reject_unsupported(&[
-            (
-                "push_config",
-                subscription.push_config.as_ref().is_some_and(|push| !push.push_endpoint.is_empty()),
-            ),
             ("bigquery_config", subscription.bigquery_config.is_some()),
             ("bigtable_config", subscription.bigtable_config.is_some()),
             ("cloud_storage_config", subscription.cloud_storage_config.is_some()),
@@ -255,6 +274,7 @@ impl Subscriptions {
                 .map_or(Some(EXPIRATION_DEFAULT), |policy| policy.ttl),
             key_delivery: if is_ordered { KeyDelivery::OneAtATime } else { KeyDelivery::Unordered }.into(),
             labels: to_labels(subscription)?,
+            webhook: push::to_webhook(subscription)?,
             ..v1::SubscriptionOptions::default()
         })
     }
@@ -266,6 +286,8 @@ impl Subscriptions {
         // The native API can store any text in this label.
         let retention = labels.get(RETENTION_LABEL).and_then(|text| text.parse().ok()).filter(is_retention);
         let retain_acked_messages = labels.contains_key(RETAIN_ACKED_LABEL);
+        let push_config =
+            options.webhook.map(|webhook| push::to_config(webhook, &labels)).unwrap_or_default();
         labels.retain(|name, _| !name.starts_with(LABEL_PREFIX));
         let topic = |name: String| self.names.topic_resource(&name).unwrap_or(name);
         pubsub::Subscription {
@@ -289,7 +311,7 @@ impl Subscriptions {
                 .map(|retry| pubsub::RetryPolicy { minimum_backoff: retry.min, maximum_backoff: retry.max }),
             retain_acked_messages,
             message_retention_duration: retention.or(Some(RETENTION_DEFAULT)),
-            push_config: Some(pubsub::PushConfig::default()),
+            push_config: Some(push_config),
             state: pubsub::State::Active.into(),
             ..pubsub::Subscription::default()
         }
@@ -345,7 +367,10 @@ fn to_labels(subscription: &pubsub::Subscription) -> Result<BTreeMap<String, Str
         (RETAIN_ACKED_LABEL, flag(subscription.retain_acked_messages)),
         (RETENTION_LABEL, retention.map(|time| time.to_string())),
     ];
-    let stored = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
+    let stored = fields
+        .into_iter()
+        .chain(push::to_labels(subscription))
+        .filter_map(|(name, value)| Some((name.to_owned(), value?)));
     Ok(subscription.labels.clone().into_iter().chain(stored).collect())
 }
 
@@ -386,7 +411,12 @@ fn copy_field(
             to.dead_letter_policy.get_or_insert_default().max_delivery_attempts =
                 dead_letter.max_delivery_attempts;
         }
-        ("push_config", _) => to.push_config.clone_from(&from.push_config),
+        ("push_config", "") => to.push_config.clone_from(&from.push_config),
+        ("push_config", _) => {
+            let from = from.push_config.clone().unwrap_or_default();
+            push::copy_field(part, from, to.push_config.get_or_insert_default())
+                .ok_or_else(|| not_updatable(path))?;
+        }
         ("bigquery_config", _) => to.bigquery_config = from.bigquery_config,
         ("bigtable_config", _) => to.bigtable_config = from.bigtable_config,
         ("cloud_storage_config", _) => to.cloud_storage_config = from.cloud_storage_config,
@@ -399,6 +429,7 @@ fn copy_field(
         "expiration_policy" => "delete_after_idle",
         "retry_policy" => "retry",
         "dead_letter_policy" => "dead_letter",
+        "push_config" => "webhook",
         "labels"
         | "enable_exactly_once_delivery"
         | "retain_acked_messages"

@@ -186,14 +186,12 @@ def test_missing_features_are_unimplemented(pubsub):
     topic, subscription = pubsub.pair()
     snapshot = "projects/trunkline/snapshots/s"
     for call in [
-        lambda: pubsub.subscription(topic, push_config={"push_endpoint": "https://example.com/"}),
         lambda: pubsub.subscription(topic, bigquery_config={"table": "t"}),
         lambda: pubsub.subscription(topic, cloud_storage_config={"bucket": "b"}),
         lambda: pubsub.topic(schema_settings={"schema": "s"}),
         lambda: pubsub.topic(kms_key_name="k"),
         lambda: pubsub.subscriber.create_snapshot(name=snapshot, subscription=subscription),
         lambda: pubsub.subscriber.seek({"subscription": subscription, "snapshot": snapshot}),
-        lambda: pubsub.subscriber.modify_push_config(subscription=subscription, push_config={}),
         lambda: pubsub.publisher.detach_subscription({"subscription": subscription}),
         lambda: pubsub.publisher.get_iam_policy({"resource": topic}),
     ]:
