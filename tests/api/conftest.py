@@ -9,6 +9,7 @@ import pytest
 pytest.register_assert_rewrite("client", "cluster")
 
 from cluster import Dev, Processes  # noqa: E402
+from receiver import Receiver  # noqa: E402
 
 
 @pytest.hookimpl(wrapper=True)
@@ -23,13 +24,13 @@ def pytest_runtest_makereport():
 @pytest.fixture(scope="session")
 def shared_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("shared")) as cluster:
-        yield cluster.launch(wan="none")
+        yield cluster.launch("none", "--allow-webhooks")
 
 
 @pytest.fixture(scope="session")
 def secured_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("secured")) as cluster:
-        yield cluster.launch("none", "--secure").start_edge()
+        yield cluster.launch("none", "--secure", "--allow-webhooks").start_edge()
 
 
 def checked(cluster):
@@ -83,6 +84,13 @@ def small_disk(tmp_path):
         pytest.skip("needs permission to mount a tmpfs")
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+@pytest.fixture
+def receiver():
+    """An HTTP endpoint for webhooks."""
+    with Receiver() as endpoint:
+        yield endpoint
 
 
 @pytest.fixture

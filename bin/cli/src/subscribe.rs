@@ -18,6 +18,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders preview --delete-after-idle 1d
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
   trunkline subscribe orders billing --dead-letter orders-dead --attempts 10
+  trunkline subscribe orders mail --webhook https://example.com/orders
   trunkline subscribe orders europe --filter 'attributes.region = \"eu\"'";
 
 /// The arguments of `trunkline subscribe`.
@@ -28,7 +29,7 @@ pub struct Args {
     /// The consumer's name. One that starts with @ is global, and also names a Google Cloud Pub/Sub subscription
     consumer: String,
     #[command(flatten)]
-    options: CreateFlags,
+    options: Box<CreateFlags>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -56,7 +57,9 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     } else {
         let next = subscription.position + 1;
         writeln!(context.stdout, "{} is subscribed to {} from message {next}", args.consumer, args.topic)?;
-        writeln!(context.stdout, "next: trunkline pop {} {}", args.topic, args.consumer)?;
+        let has_webhook = subscription.options.is_some_and(|options| options.webhook.is_some());
+        let command = if has_webhook { "subscriptions describe" } else { "pop" };
+        writeln!(context.stdout, "next: trunkline {command} {} {}", args.topic, args.consumer)?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! The flags that set subscription options, for `trunkline subscribe` and `trunkline subscriptions update`.
 
 use trunkline_client::api::{
-    AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, StartPosition, SubscriptionOptions,
+    AckMode, DeadLetterPolicy, KeyDelivery, RetryPolicy, StartPosition, SubscriptionOptions, Webhook,
+    WebhookFormat,
 };
 use trunkline_delivery::filter::{Filter, FilterError};
 
@@ -37,6 +38,18 @@ struct ChangeableFlags {
     /// Deliver only the messages whose attributes match this filter, and skip the others. '' selects all messages
     #[arg(long, value_name = "FILTER", value_parser = filter, allow_hyphen_values = true)]
     filter: Option<String>,
+    /// Make the server send each message to this URL. An update replaces the whole webhook
+    #[arg(long, value_name = "URL")]
+    webhook: Option<String>,
+    /// The maximum number of the webhook's requests in flight [default: 16]
+    #[arg(long, value_name = "N", requires = "webhook", value_parser = clap::value_parser!(u32).range(1..))]
+    webhook_concurrency: Option<u32>,
+    /// The form of the webhook's requests [default: raw]
+    #[arg(long, value_enum, value_name = "FORMAT", requires = "webhook")]
+    webhook_format: Option<WebhookFormatArg>,
+    /// The audience of the webhook's tokens [default: its URL]
+    #[arg(long, value_name = "TEXT", requires = "webhook")]
+    webhook_audience: Option<String>,
     /// Set a label; can be repeated. An update replaces all existing labels
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
     labels: Vec<(String, String)>,
@@ -53,6 +66,7 @@ impl ChangeableFlags {
             ("processing_time_max", self.processing_time_max.is_some()),
             ("delete_after_idle", self.delete_after_idle.is_some()),
             ("filter", self.filter.is_some()),
+            ("webhook", self.webhook.is_some()),
             ("labels", !self.labels.is_empty()),
         ];
         options.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| name.to_owned()).collect()
@@ -72,6 +86,12 @@ impl ChangeableFlags {
             processing_time_max: self.processing_time_max,
             delete_after_idle: self.delete_after_idle,
             filter: self.filter.unwrap_or_default(),
+            webhook: self.webhook.map(|url| Webhook {
+                url,
+                concurrency_max: self.webhook_concurrency.unwrap_or_default(),
+                format: self.webhook_format.map_or(WebhookFormat::Unspecified, WebhookFormat::from).into(),
+                audience: self.webhook_audience.unwrap_or_default(),
+            }),
             labels: self.labels.into_iter().collect(),
             ..SubscriptionOptions::default()
         }
@@ -112,6 +132,9 @@ pub struct UpdateFlags {
     /// Keep the subscription however long it is idle
     #[arg(long, conflicts_with = "delete_after_idle")]
     keep_when_idle: bool,
+    /// Remove the webhook, so that clients can pop the messages
+    #[arg(long, conflicts_with = "webhook")]
+    no_webhook: bool,
     /// The first message to which the new filter applies: earliest, latest, a message ID, a timestamp, or an age such as
     /// 2h. Messages that the old filter has skipped from there on are delivered if they match [default: latest]
     #[arg(long, value_name = "ID|TIME", requires = "filter")]
@@ -128,6 +151,7 @@ impl UpdateFlags {
     pub(crate) fn into_update(self) -> (SubscriptionOptions, Vec<String>) {
         let mut paths = self.changeable.paths();
         paths.extend(self.keep_when_idle.then(|| "delete_after_idle".to_owned()));
+        paths.extend(self.no_webhook.then(|| "webhook".to_owned()));
         (self.changeable.into_options(), paths)
     }
 }
@@ -168,6 +192,29 @@ impl From<KeyDeliveryArg> for KeyDelivery {
             KeyDeliveryArg::InOrder => Self::InOrder,
             KeyDeliveryArg::OneAtATime => Self::OneAtATime,
             KeyDeliveryArg::Unordered => Self::Unordered,
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum WebhookFormatArg {
+    /// The payload, with the other fields in headers
+    Raw,
+    /// The JSON of a push subscription in Google Cloud Pub/Sub
+    Pubsub,
+    /// Only the payload, like Google's no_wrapper
+    PubsubUnwrapped,
+    /// Like Google's no_wrapper with write_metadata
+    PubsubUnwrappedWithMetadata,
+}
+
+impl From<WebhookFormatArg> for WebhookFormat {
+    fn from(format: WebhookFormatArg) -> Self {
+        match format {
+            WebhookFormatArg::Raw => Self::Raw,
+            WebhookFormatArg::Pubsub => Self::Pubsub,
+            WebhookFormatArg::PubsubUnwrapped => Self::PubsubUnwrapped,
+            WebhookFormatArg::PubsubUnwrappedWithMetadata => Self::PubsubUnwrappedWithMetadata,
         }
     }
 }

@@ -172,6 +172,9 @@ async fn update(
 fn format_options(mut options: SubscriptionOptions) -> String {
     options.filter.clear();
     let mut text = options.summary(|time| humantime::format_duration(time).to_string());
+    if let Some(webhook) = &options.webhook {
+        text += &format!(", webhook URL {}", webhook.url);
+    }
     for (name, value) in &options.labels {
         text += &format!(", label {}={}", output::escape(name), output::escape(value));
     }

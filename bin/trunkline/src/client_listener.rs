@@ -59,6 +59,7 @@ impl ClientListener {
         let policies = Policies::default();
         let protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         let routes = crate::gateways::starting_routes();
+        let routes = crate::webhooks::publish_keys(routes, env.webhooks.as_ref());
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
             policies,

@@ -7,7 +7,7 @@ mod secure;
 mod welcome;
 
 use std::io::{IsTerminal as _, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
+use trunkline_auth::WebhookKeys;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::{Guard, RELOAD_TARGET};
@@ -35,6 +36,7 @@ use crate::node_query::NodeInfo;
 use crate::options::Options;
 use crate::signals::{Signals, hangups};
 use crate::startup_error::StartupError;
+use crate::webhooks::WebhookFiles;
 
 const BASE_PORT: u16 = 7100;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,6 +56,8 @@ const EXAMPLES: &str = "Examples:
   trunkline dev
   # with TLS, tokens and an audit log
   trunkline dev --secure
+  # with webhooks to this machine
+  trunkline dev --allow-webhooks
   # a second cluster on the same machine
   trunkline dev --base-port 8100 --data /tmp/trunkline-second";
 
@@ -84,6 +88,10 @@ pub struct Dev {
     /// token `admin.token` and the audit log `audit.log` to the data directory.
     #[arg(long)]
     secure: bool,
+    /// Let webhooks connect to these addresses, as the setting `pop.webhook-allow` does. Without a value, to those of
+    /// this machine's loopback interface. Writes the signing key `webhook.key` to the data directory.
+    #[arg(long, value_name = "NETWORK", num_args = 0.., value_delimiter = ',', default_missing_value = "loopback")]
+    allow_webhooks: Vec<String>,
     /// Use small caches and direct I/O, to simulate data that is far larger than memory. For benchmarks.
     #[arg(long, hide = true)]
     small_caches: bool,
@@ -136,6 +144,7 @@ impl Dev {
         options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
         crate::serve::limit_open_files(&mut options.storage, databases);
+        allow_webhooks(&mut options.pop, self.allow_webhooks, &layout.data)?;
         options.probe.endpoints = layout.endpoints();
         options.probe.ca = certs.as_ref().map(|certs| certs.probe_file("ca.pem"));
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
@@ -185,6 +194,21 @@ fn options(small_caches: bool, record_cache_bytes: ByteSize) -> Options {
     options
 }
 
+/// Lets webhooks connect to `networks`. If there are any, creates a signing key in the directory `data`.
+fn allow_webhooks(
+    options: &mut trunkline_pop::Options,
+    networks: Vec<String>,
+    data: &Path,
+) -> Result<(), StartupError> {
+    if networks.is_empty() {
+        return Ok(());
+    }
+    let key = data.join("webhook.key");
+    (options.webhook_allow, options.webhook_key) = (networks, Some(key.clone()));
+    options.validate().map_err(StartupError::new)?;
+    WebhookKeys::create_if_missing(&key).map_err(StartupError::new)
+}
+
 /// The running nodes and listeners of the development cluster.
 struct Cluster {
     layout: Layout,
@@ -207,6 +231,7 @@ impl Cluster {
             seeds: layout.seeds(),
             memory: SharedMemory::new(&options.storage),
             probe_credentials: options.probe.credentials(None),
+            webhooks: WebhookFiles::load(&options.pop, CLUSTER)?,
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),

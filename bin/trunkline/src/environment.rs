@@ -18,6 +18,7 @@ use crate::map_cache::RoundTrips;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::security::ProcessSecurity;
+use crate::webhooks::WebhookFiles;
 
 /// The settings that are specific to one node.
 #[derive(Clone, Debug)]
@@ -57,6 +58,8 @@ pub(crate) struct Environment {
     pub(crate) audit: Option<AuditLog>,
     /// `None` if the process has no certificate.
     pub(crate) security: Option<Arc<ProcessSecurity>>,
+    /// `None` if the process sends no webhooks.
+    pub(crate) webhooks: Option<WebhookFiles>,
     /// The setting `console.hosts`.
     pub(crate) hosts: Arc<[String]>,
     /// The credentials with which a probe calls the client listeners.

@@ -53,6 +53,7 @@ pub mod startup_error;
 mod stateless_nodes;
 mod token;
 mod traced;
+mod webhooks;
 
 pub use command::Trunkline;
 pub use startup_error::StartupError;

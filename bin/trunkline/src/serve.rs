@@ -153,6 +153,7 @@ impl Server {
             newest_map: None,
             audit: Some(AuditLog::default()),
             security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
+            webhooks: config.load_webhooks(roles)?,
             hosts: config.console.hosts.as_slice().into(),
             probe_credentials: config.probe_credentials(),
         };

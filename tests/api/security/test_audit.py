@@ -84,6 +84,18 @@ def test_automatic_creation_has_a_record(secured, tenant):
     assert user.topic in record["resource"] and record["outcome"] == "Ok"
 
 
+def test_record_names_the_destination_of_a_webhook_without_its_secret(secured, tenant):
+    user, webhook = tenant.user("consume,manage"), {"url": "https://example.com:8443/hook-secret?hook-secret"}
+    user.CreateTopic(), user.subscribe()
+    # By default, a cluster allows no destination.
+    assert outcome(lambda: user.using(consumer="d").subscribe(webhook=webhook)) == "FAILED_PRECONDITION"
+    assert outcome(lambda: user.UpdateSubscription(options={"webhook": webhook})) == "FAILED_PRECONDITION"
+    wait_until(lambda: secured.records(principal=user.name, action="PopService/UpdateSubscription"))
+    records = secured.records(principal=user.name, outcome="FailedPrecondition")
+    assert [record["resource"].split()[-1] for record in records] == ["webhook=https://example.com:8443"] * 2
+    assert "hook-secret" not in secured.log("nyc-front")
+
+
 def test_records_name_the_dead_letter_topic(secured, tenant):
     user, first, second = tenant.user("push,consume,manage"), f"{tenant.prefix}first", f"{tenant.prefix}second"
     user.subscribe(dead_letter={"topic": first})

@@ -110,6 +110,7 @@ def requests(name, token=b"", receipt=""):
         "Subscriber/StreamingPull": subscription | {"stream_ack_deadline_seconds": 1},
         "Subscriber/Acknowledge": ack_ids,
         "Subscriber/ModifyAckDeadline": ack_ids,
+        "Subscriber/ModifyPushConfig": {"subscription": f"{subscriptions}-edited", "push_config": {}},
         "Subscriber/Seek": {"subscription": f"{subscriptions}-edited", "time": {"seconds": 1}},
         "Subscriber/ListSnapshots": {"project": PROJECT},
     }

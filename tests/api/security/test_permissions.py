@@ -169,7 +169,8 @@ def test_manage_alone_cannot_copy_or_probe_messages(secured, tenant, neighbor):
     tenant.admin.subscribe()
     operator = tenant.user("manage")
     secured.change_policy(f"acl grant {operator.name} push,consume,manage --prefix {neighbor.prefix}")
-    for options in ({"dead_letter": {"topic": neighbor.topic, "ttl_expired": True}}, {"filter": "attributes:salary"}):
+    copies = [{"dead_letter": {"topic": neighbor.topic, "ttl_expired": True}}, {"webhook": {"url": "http://127.0.0.1/"}}]
+    for options in (*copies, {"filter": "attributes:salary"}):
         with fails(*DENIED) as raised:
             operator.UpdateSubscription(options=options)
         assert "consume permission" in raised.value.message

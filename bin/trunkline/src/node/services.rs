@@ -44,7 +44,13 @@ impl ServiceDeps<'_> {
             }
             Role::Pop => {
                 let superusers = self.env.security.as_ref().map(|security| security.superusers().to_vec());
-                trunkline_pop::start(ctx, self.env.options.pop.clone(), superusers, shutdown, self.registry)
+                let options = &self.env.options;
+                let webhooks = self
+                    .env
+                    .webhooks
+                    .as_ref()
+                    .map(|files| files.ports(&ctx.process, &options.pubsub.project));
+                trunkline_pop::start(ctx, options.pop.clone(), superusers, webhooks, shutdown, self.registry)
                     .await?
             }
             Role::MessageStore => {

@@ -21,6 +21,7 @@ use crate::environment::NodeSpec;
 use crate::options::{Clients, Options};
 use crate::security::{ProcessSecurity, Tls, TlsMode};
 use crate::startup_error::StartupError;
+use crate::webhooks::WebhookFiles;
 
 const ENVIRONMENT: &str = "TRUNKLINE_";
 /// Upper limits of all tuning settings. They are far above any useful value, and low enough that no deadline, sum or
@@ -225,6 +226,7 @@ impl Config {
         trunkline_telemetry::check(&self.telemetry)
             .map_err(|error| StartupError::new(format!("{error:#}")))?;
         self.load_security(roles, None)?;
+        self.load_webhooks(roles)?;
         if let Some(ca) = self.console_options(roles).ca.filter(|_| self.console.enabled) {
             let invalid = |error| StartupError::new(format!("console.ca: {error}"));
             trunkline_tls::ClientTls::load(Some(ca), None).map_err(invalid)?;
@@ -253,6 +255,11 @@ impl Config {
         let security =
             |tls| ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &self.auth, cluster, key_cache);
         tls.map(security).transpose()
+    }
+
+    /// Loads the files of webhooks. Returns `None` if a process with `roles` sends none.
+    pub(crate) fn load_webhooks(&self, roles: &[Role]) -> Result<Option<WebhookFiles>, StartupError> {
+        if roles.contains(&Role::Pop) { WebhookFiles::load(&self.pop, &self.cluster.name) } else { Ok(None) }
     }
 
     /// Returns the credentials with which a probe calls the client listeners.

@@ -145,6 +145,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 dt { (format::capitalized(name)) }
                 dd { @if name == DEAD_LETTERS { a href=(urls::dead_letters(topic, consumer)) { (value) } } @else { (value) } }
             }
+            @if let Some(webhook) = &options.webhook { dt { "Webhook URL" } dd { code { (webhook.url) } } }
             @if subscription.filter_from > 0 {
                 dt { "Filter changed" } dd { "from message " (subscription.filter_from) }
             }
