@@ -79,6 +79,16 @@ loadBalancers:
   #   networking.gke.io/internal-load-balancer-allow-global-access: "true"
   annotations: {}
 
+# Webhooks are off unless `allow` has an entry: docs/operations/security.md.
+webhooks:
+  # The settings pop.webhook-allow and pop.webhook-hosts. Example: allow: ["public:443"]
+  allow: []
+  hosts: []
+  # NetworkPolicy egress rules that allow the pop nodes to connect to the endpoints.
+  egress:
+    - to: [{ ipBlock: { cidr: 0.0.0.0/0, except: [10.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16] } }]
+      ports: [{ port: 443 }]
+
 # A CronJob that backs up the cluster: docs/operations/backup.md.
 backup:
   # The location, such as s3://bucket/prefix. Without it, there is no CronJob.

@@ -148,6 +148,8 @@ def keys(datacenter):
     """Each pod has the key of its own role and no other, mounted so that it follows a renewal."""
     for workload, pod, container in datacenter.workloads((*WORKLOADS, "Job")):
         wanted = {"trust", f"{certificate(workload)}-tls"} | EXTRA_SECRETS.get(certificate(workload), set())
+        if "webhook-key" in (datacenter.config(pod, container) or {}).get("pop", {}):
+            wanted.add("webhook-key")
         if secrets(pod) != wanted:
             yield f"{named(workload)}: has the Secrets {sorted(secrets(pod))}, but needs {sorted(wanted)}"
         if {"name": "certs", "mountPath": CERTS, "readOnly": True} not in container["volumeMounts"]:

@@ -24,6 +24,7 @@ loadBalancers: { nodes: true, annotations: { example.com/internal: "true" } }
 monitoring: { enabled: true, labels: { release: prometheus } }
 certManager: { enabled: true }
 backup: { url: "s3://bucket/prefix" }
+webhooks: { allow: ["public:443"] }
 image: { pullSecrets: [{ name: registry }] }
 network: { namespaces: [trunkline, other], extraEgress: [{ ports: [{ port: 443 }] }] }
 roles: { message-store: { nodeSelector: { disk: large }, tolerations: [{ key: storage, operator: Exists }] } }
@@ -151,6 +152,12 @@ class Manifests(unittest.TestCase):
         self.assertEqual(trunkline(*pod["containers"][0]["args"], "--help").stderr, "")
         for role, port, wanted in (("edge", "clients", True), ("edge", "operators", True), ("message-store", "nodes", False)):
             self.assertEqual(rules.allows(nyc, job, workload(nyc, role)[0], port), wanted, port)
+
+    def test_only_allowed_webhooks_get_a_key_and_a_network_policy(self):
+        for nyc, is_on in ((render("nyc"), False), (render("nyc", OPTIONS), True)):
+            holders = [rules.named(found) for found, pod, _ in nyc.workloads() if "webhook-key" in rules.secrets(pod)]
+            self.assertEqual(holders, ["nyc-pop"] if is_on else [])
+            self.assertEqual("nyc-webhooks" in map(rules.named, nyc.of_kind("NetworkPolicy")), is_on)
 
     def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]

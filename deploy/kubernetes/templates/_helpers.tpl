@@ -82,6 +82,8 @@ volumes:
         - secret: { name: {{ last . }}-tls, items: [{ key: tls.crt, path: tls.crt }, { key: tls.key, path: tls.key }] }
         {{- if eq $role "probe" }}
         - secret: { name: probe-token }
+        {{- else if and (eq $role "pop") $root.Values.webhooks.allow }}
+        - secret: { name: webhook-key }
         {{- end }}
   {{- if has $role (list "push" "pop") }}
   # Holds a copy of the cluster map, so that the container can restart while no message-id node is reachable.
@@ -156,6 +158,10 @@ volumeMounts:
 {{- else if eq $role "message-id" }}
 {{- /* The web console uses the probe's endpoints by default. */}}
 {{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints)) }}
+{{- end }}
+{{- $webhooks := $root.Values.webhooks }}
+{{- if and (eq $role "pop") $webhooks.allow }}
+{{- $_ := set $config "pop" (dict "webhook-allow" $webhooks.allow "webhook-hosts" $webhooks.hosts "webhook-key" "/etc/trunkline-certs/webhook.key") }}
 {{- end }}
 {{- $own := (get $root.Values.roles $role).config | default dict }}
 {{- range $section, $settings := mergeOverwrite $config (deepCopy $root.Values.config) (deepCopy $own) }}

@@ -73,3 +73,14 @@ spec:
   ingress:
     - from: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
       ports: [{ port: clients }, { port: admin }]
+{{- if .Values.webhooks.allow }}
+---
+# The pop nodes connect to the endpoints of webhooks.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "trunkline.metadata" (list . "webhooks") | nindent 2 }}
+spec:
+  podSelector: { matchLabels: { app.kubernetes.io/name: pop } }
+  policyTypes: [Egress]
+  egress: {{ toJson .Values.webhooks.egress }}
+{{- end }}
