@@ -61,6 +61,7 @@ impl ClientListener {
         let labels = [("datacenter".into(), datacenter.to_owned().into())];
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
         let routes = crate::gateways::starting_routes(&mut registry);
+        let routes = crate::webhooks::publish_keys(routes, env.webhooks.as_ref());
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),
             policies,

@@ -34,6 +34,7 @@ const ROUTES: &[(&str, &str, &str, &str)] = &[
     ("POST", "subscriptions/*:pull", subscriber::PULL.path(), "subscription"),
     ("POST", "subscriptions/*:acknowledge", subscriber::ACKNOWLEDGE.path(), "subscription"),
     ("POST", "subscriptions/*:modifyAckDeadline", subscriber::MODIFY_ACK_DEADLINE.path(), "subscription"),
+    ("POST", "subscriptions/*:modifyPushConfig", subscriber::MODIFY_PUSH_CONFIG.path(), "subscription"),
     ("POST", "subscriptions/*:seek", subscriber::SEEK.path(), "subscription"),
     ("POST", "subscriptions/*:testIamPermissions", iam_policy::TEST_IAM_PERMISSIONS.path(), "resource"),
     ("GET", "snapshots", subscriber::LIST_SNAPSHOTS.path(), "project"),
