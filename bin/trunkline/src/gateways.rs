@@ -13,6 +13,7 @@ use crate::options::Options;
 pub(crate) fn starting_routes(registry: &mut Registry) -> Routes {
     Routes::starting(Router::new())
         .with_http_api(trunkline_http::Gateway::new(registry))
+        .with_public_document(trunkline_http::DOCUMENT_PATH, || trunkline_http::document().into())
         .with_reflection(trunkline_pubsub::DESCRIPTORS)
         .with_rest(trunkline_pubsub::Rest)
 }

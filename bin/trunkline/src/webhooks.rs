@@ -60,5 +60,5 @@ impl WebhookFiles {
 /// Adds the public keys to the `routes` of a client listener, if the process sends webhooks.
 pub(crate) fn publish_keys(routes: Routes, files: Option<&WebhookFiles>) -> Routes {
     let Some(keys) = files.map(|files| files.keys.clone()) else { return routes };
-    routes.with_public_document(KEYS_PATH, move || keys.jwks())
+    routes.with_public_document(KEYS_PATH, move || keys.jwks().into())
 }

@@ -115,13 +115,8 @@ mod tests {
 
         fs::write(&jwks, first.jwks()).unwrap();
         let issuer = IssuerOptions {
-            name: "hooks".into(),
-            issuer: "trunkline-webhooks:test".into(),
-            audience: "https://example.com/".into(),
             jwks_file: Some(jwks),
-            jwks_url: None,
-            ca: None,
-            subject_claim: "sub".into(),
+            ..IssuerOptions::new("hooks", "trunkline-webhooks:test", "https://example.com/")
         };
         let token = keys.token(&issuer.audience, "orders/billing", None).unwrap();
         let receiver =

@@ -41,7 +41,7 @@ pub trait HttpApi: fmt::Debug + Send + Sync {
 /// The way in which a request is served.
 #[allow(missing_debug_implementations, reason = "it can hold a ticket")]
 pub enum HttpRoute {
-    /// With a response that needs no credential, because it reveals nothing about the cluster.
+    /// With a response that needs no credential, because it reveals nothing about the cluster, such as 404 for an unknown path.
     Public(HttpResponse),
     /// As a call.
     Call(HttpCall),

@@ -1,5 +1,6 @@
 //! The table of methods that a listener serves.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -23,7 +24,7 @@ pub struct Routes {
 #[derive(Clone)]
 struct PublicDocument {
     path: &'static str,
-    content: Arc<dyn Fn() -> String + Send + Sync>,
+    content: Arc<dyn Fn() -> Cow<'static, str> + Send + Sync>,
 }
 
 impl fmt::Debug for PublicDocument {
@@ -55,7 +56,8 @@ impl Routes {
         self
     }
 
-    /// Also serves `api` on a listener for clients, and applies CORS to all requests other than gRPC calls.
+    /// Also serves `api` on a listener for clients, with the anonymous endpoints, and applies CORS to all requests other
+    /// than gRPC calls.
     #[must_use]
     pub fn with_http_api(mut self, api: impl HttpApi + 'static) -> Self {
         self.http_api = Some(Arc::new(api));
@@ -69,20 +71,20 @@ impl Routes {
         self
     }
 
-    /// Also responds to `GET path` with the JSON that `content` returns. Anyone may request it, so it must be small, cheap
-    /// and not secret.
+    /// Also responds to `GET path` with the JSON that `content` returns, on a listener with an
+    /// [HTTP API](Self::with_http_api). Anyone may request it, so it must not be secret, and must be constant or small.
     #[must_use]
     pub fn with_public_document(
         mut self,
         path: &'static str,
-        content: impl Fn() -> String + Send + Sync + 'static,
+        content: impl Fn() -> Cow<'static, str> + Send + Sync + 'static,
     ) -> Self {
         self.documents.push(PublicDocument { path, content: Arc::new(content) });
         self
     }
 
     /// Returns the [public document](Self::with_public_document) at `path`, if there is one.
-    pub(crate) fn public_document(&self, path: &str) -> Option<String> {
+    pub(crate) fn public_document(&self, path: &str) -> Option<Cow<'static, str>> {
         self.documents.iter().find(|document| document.path == path).map(|document| (document.content)())
     }
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use http::request::Parts;
-use http::{HeaderValue, Method, StatusCode, header};
+use http::{HeaderValue, StatusCode, header};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -43,7 +43,8 @@ use native::Native;
 use request::Request;
 use routes::{Action, ROUTES, Route};
 
-const DOCUMENT_PATH: &str = "/openapi.json";
+/// The path at which the listener must publish the OpenAPI [`document`].
+pub const DOCUMENT_PATH: &str = "/openapi.json";
 
 /// The HTTP API of one listener.
 #[derive(Clone, Debug)]
@@ -116,12 +117,6 @@ async fn serve(
 impl HttpApi for Gateway {
     fn route(&self, head: &Parts) -> Option<HttpRoute> {
         let path = head.uri.path();
-        if path == DOCUMENT_PATH {
-            return Some(HttpRoute::Public(match head.method == Method::GET {
-                true => response::whole(response::JSON, document().as_bytes().into()),
-                false => method_not_allowed("GET"),
-            }));
-        }
         if !routes::is_own_path(path) {
             return None;
         }

@@ -315,7 +315,11 @@ impl Puller {
 
 impl Names {
     /// Adds the attributes with which Google describes a message that has failed in a subscription.
-    pub(crate) fn add_dead_letter_source(&self, failed: &v1::Provenance, attributes: &mut BTreeMap<String, String>) {
+    pub(crate) fn add_dead_letter_source(
+        &self,
+        failed: &v1::Provenance,
+        attributes: &mut BTreeMap<String, String>,
+    ) {
         let name = failed.consumer.strip_prefix(ConsumerName::GLOBAL_MARKER).unwrap_or(&failed.consumer);
         let Some((project, id)) = self.split(name) else { return };
         let attempts = attributes.get("trunkline-dead-letter-attempts").cloned().unwrap_or_default();

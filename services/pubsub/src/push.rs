@@ -149,7 +149,7 @@ impl WebhookFramer for PushFramer {
         if let Some(source) =
             received.provenance.as_ref().filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
         {
-            self.names.add_dead_letter_source(&source.consumer, &mut attributes);
+            self.names.add_dead_letter_source(source, &mut attributes);
         }
         let message = PushedMessage {
             subscription: self.names.subscription_resource(consumer).unwrap_or_else(|| consumer.to_owned()),

@@ -5,7 +5,7 @@
 //!
 //! The format is `CLAIMS.SIGNATURE.CERTIFICATE[.INTERMEDIATE…]`, with each part in URL-safe base64.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -20,7 +20,8 @@ use trunkline_types::limits::TICKET_TTL_MAX;
 
 use super::{NOT_BEFORE_LEEWAY, TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 use crate::clock::{self, unix_seconds};
-use crate::error::TokenError;
+use crate::error::{Quoted, TokenError};
+use crate::key_set::Key;
 
 const EXPIRED: TokenError = TokenError::Ticket("has expired");
 const UNKNOWN_KEY: TokenError =
@@ -99,7 +100,7 @@ impl TokenVerifier {
     /// Verifies a ticket against the CAs of `tls`.
     ///
     /// # Errors
-    /// [`TokenError::Ticket`], whose message never contains a part of the ticket.
+    /// [`TokenError::Ticket`], whose message never contains a part of the ticket, or [`TokenError::KeysOutdated`].
     pub fn verify_ticket(&self, ticket: &str, tls: &NodeTls) -> Result<VerifiedTicket, TokenError> {
         let malformed = || TokenError::Ticket("is malformed");
         let changes = Mutex::new(tls.changes());
@@ -113,19 +114,32 @@ impl TokenVerifier {
         if expires_at > unix_seconds(clock::now() + TICKET_TTL_MAX + NOT_BEFORE_LEEWAY) {
             return Err(TokenError::Ticket("lasts longer than an hour by this server's clock"));
         }
-        let mut key_sets = self.0.issuers.iter().filter_map(|issuer| issuer.keys.keys());
-        let Some(key) =
-            key_sets.find_map(|keys| keys.iter().find(|key| key.fingerprint() == token_key).cloned())
-        else {
-            for issuer in &self.0.issuers {
-                issuer.keys.refresh_wanted.notify_one();
-            }
-            return Err(UNKNOWN_KEY);
-        };
         let expires_at = UNIX_EPOCH + Duration::from_secs(expires_at);
+        if expires_at <= clock::now() {
+            return Err(EXPIRED);
+        }
+        let key = self.token_key_of(ticket, token_key)?;
         let token = VerifiedToken { principal: self.principal(principal), expires_at, key };
         let verified = VerifiedTicket { token, scope, signer: signature.chain, tls: tls.clone(), changes };
         verified.check().map(|()| verified)
+    }
+
+    /// Returns the key with `fingerprint`, which `ticket` names. As for a token, only current keys prove that there is none.
+    fn token_key_of(&self, ticket: &str, fingerprint: u64) -> Result<Arc<Key>, TokenError> {
+        let find = || {
+            let mut key_sets = self.0.issuers.iter().filter_map(|issuer| issuer.keys.keys());
+            key_sets.find_map(|keys| keys.iter().find(|key| key.fingerprint() == fingerprint).cloned())
+        };
+        if let Some(key) = find() {
+            return Ok(key);
+        }
+        let mut error = UNKNOWN_KEY;
+        for issuer in &self.0.issuers {
+            if !issuer.source.refresh_for(ticket, &issuer.keys) {
+                error = TokenError::KeysOutdated { issuer: Quoted::new(&issuer.options.issuer) };
+            }
+        }
+        find().ok_or(error)
     }
 }
 
@@ -225,6 +239,22 @@ mod tests {
             cluster.certs.rotate_token_key(step).unwrap();
         }
         assert_eq!(cluster.verify(&ticket).unwrap_err(), UNKNOWN_KEY);
+    }
+
+    #[test]
+    fn first_ticket_of_a_new_token_key_is_not_rejected() {
+        let cluster = Cluster::new();
+        let (verifier, tls) = (cluster.verifier(), cluster.tls(Role::Push));
+        for step in [Step::Start, Step::Switch] {
+            cluster.certs.rotate_token_key(step).unwrap();
+        }
+        let (ticket, file) = (cluster.ticket(Role::Pop), cluster.files.path().join("jwks.json"));
+        let keys = std::fs::read(&file).unwrap();
+        // The file is being copied.
+        std::fs::write(&file, "").unwrap();
+        assert!(verifier.verify_ticket(&ticket, &tls).unwrap_err().is_transient());
+        std::fs::write(&file, keys).unwrap();
+        verifier.verify_ticket(&ticket, &tls).unwrap();
     }
 
     #[test]

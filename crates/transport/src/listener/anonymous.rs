@@ -3,14 +3,19 @@
 //! - `GET /` is a health check, for load balancers and containers.
 //! - `POST /token` exchanges an assertion for an access token (RFC 7523). Some of Google's clients do this with their key
 //!   file. No server can sign a token, so the access token is the assertion itself, which every server can verify.
+//! - `GET` returns each [public document](Routes::with_public_document), such as the OpenAPI document.
+//!
+//! They answer under any host name and to any origin, because they reveal no secret and change nothing.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
@@ -23,6 +28,7 @@ use trunkline_rpc::ResponseMeter as _;
 
 use super::headers::forwarded_for;
 use crate::admission::{Connection, Peer};
+use crate::routes::Routes;
 
 const GRANT_TYPE: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 const BODY_BYTES_MAX: usize = 2 * TOKEN_BYTES_MAX;
@@ -33,7 +39,16 @@ const READERS_MAX: usize = 1_024;
 /// Answers the anonymous requests of one listener.
 pub(super) struct AnonymousEndpoints {
     healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+    routes: Routes,
     readers: Readers,
+}
+
+/// The endpoint that answers a request.
+pub(super) enum Endpoint {
+    Health,
+    Token,
+    /// A public document, with its current content.
+    Document(Cow<'static, str>),
 }
 
 /// An error of the token endpoint (RFC 6749, section 5.2).
@@ -46,35 +61,48 @@ enum Rejection {
 }
 
 impl AnonymousEndpoints {
-    pub(super) fn new(healthy: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
-        Self { healthy, readers: Readers::default() }
+    pub(super) fn new(routes: Routes, healthy: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
+        Self { healthy, routes, readers: Readers::default() }
     }
 
-    /// Returns whether `request` is for one of these endpoints.
-    pub(super) fn serves(peer: &Peer, request: &Request<Incoming>) -> bool {
-        let target = (request.method().as_str(), request.uri().path());
-        matches!(target, ("GET" | "HEAD", "/") | ("POST", TOKEN_PATH)) && !peer.lacks_tls()
+    /// Returns the endpoint of a request, if it has one. A listener that requires TLS has none in plaintext.
+    pub(super) fn find(&self, peer: &Peer, head: &Parts) -> Option<Endpoint> {
+        match (head.method.as_str(), head.uri.path()) {
+            _ if peer.lacks_tls() => None,
+            ("POST", TOKEN_PATH) => Some(Endpoint::Token),
+            ("GET" | "HEAD", "/") => Some(Endpoint::Health),
+            ("GET" | "HEAD", path) => self.routes.public_document(path).map(Endpoint::Document),
+            _ => None,
+        }
     }
 
     pub(super) async fn handle(
-        &self,
-        connection: &Arc<Connection>,
-        request: Request<Incoming>,
+        self: Arc<Self>,
+        endpoint: Endpoint,
+        connection: Arc<Connection>,
+        head: Parts,
+        body: Incoming,
     ) -> Response<Body> {
-        let (_activity, (head, body)) = (connection.start_call(), request.into_parts());
-        let (status, content) = if head.uri.path() == TOKEN_PATH {
-            match self.exchange(connection.peer(), &head, body).await {
-                Ok(token) => (StatusCode::OK, token),
-                Err(rejection) => rejection.describe(),
+        let _activity = connection.start_call();
+        let (status, content): (StatusCode, Cow<'static, str>) = match endpoint {
+            Endpoint::Document(content) => (StatusCode::OK, content),
+            Endpoint::Health if (self.healthy)() => (StatusCode::OK, r#"{"status":"SERVING"}"#.into()),
+            Endpoint::Health => (StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"NOT_SERVING"}"#.into()),
+            Endpoint::Token => {
+                let outcome = self.exchange(connection.peer(), &head, body).await;
+                let (status, content) =
+                    outcome.map_or_else(Rejection::describe, |token| (StatusCode::OK, token));
+                (status, content.to_string().into())
             }
-        } else if (self.healthy)() {
-            (StatusCode::OK, json!({"status": "SERVING"}))
-        } else {
-            (StatusCode::SERVICE_UNAVAILABLE, json!({"status": "NOT_SERVING"}))
         };
-        // HTTP/2 does not drop the body of a response to HEAD.
-        let content = if head.method == http::Method::HEAD { String::new() } else { content.to_string() };
-        let mut response = Response::new(Body::new(Full::new(connection.count(content.into()))));
+        let content = match content {
+            // HTTP/2 does not drop the body of a response to HEAD.
+            _ if head.method == http::Method::HEAD => Bytes::new(),
+            // A constant takes no memory, however many responses are unread.
+            Cow::Borrowed(text) => Bytes::from_static(text.as_bytes()),
+            Cow::Owned(text) => connection.count(Bytes::from(text)),
+        };
+        let mut response = Response::new(Body::new(Full::new(content)));
         *response.status_mut() = status;
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

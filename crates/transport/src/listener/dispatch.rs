@@ -22,7 +22,6 @@ use trunkline_types::limits::STREAM_QUEUE_MAX;
 
 use crate::admission::{Connection, Credential, InFlight, Peer, TLS_REQUIRED};
 use crate::bounds::NO_DEADLINE_TIMEOUT;
-use crate::listener::anonymous::AnonymousEndpoints;
 use crate::listener::framing::{self, RequestReader};
 use crate::listener::headers::{HEALTH_PAGE, check_host, check_page, has_grpc_type};
 use crate::listener::health::{Health, WATCH};
@@ -80,7 +79,6 @@ pub(super) struct RequestDispatcher {
     lingering: Option<Lingering>,
     /// Set if the listener is for clients and has an HTTP API.
     plain_http: Option<PlainHttp>,
-    anonymous: AnonymousEndpoints,
     routes: Routes,
 }
 
@@ -91,15 +89,14 @@ impl RequestDispatcher {
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         process: Process,
     ) -> Self {
-        let anonymous = AnonymousEndpoints::new(healthy.clone());
-        let health = BoxCloneSyncService::new(Health::new(routes.clone(), healthy).into_service());
+        let health = BoxCloneSyncService::new(Health::new(routes.clone(), healthy.clone()).into_service());
         let (pages, reflection) = match kind {
             ListenerKind::Internal => (None, None),
             ListenerKind::Clients(_) => (None, Some(reflection(&routes.descriptors))),
             ListenerKind::Admin(pages) => (Some(pages), None),
         };
         let lingering = reflection.is_some().then(Lingering::new);
-        let plain_http = lingering.clone().and_then(|lingering| PlainHttp::new(&routes, lingering));
+        let plain_http = lingering.clone().and_then(|lingering| PlainHttp::new(&routes, healthy, lingering));
         Self {
             process,
             pages,
@@ -108,7 +105,6 @@ impl RequestDispatcher {
             reflection,
             lingering,
             plain_http,
-            anonymous,
             routes,
         }
     }
@@ -129,15 +125,6 @@ impl RequestDispatcher {
         self.serves_pages() || self.plain_http.is_some() || !self.routes.transcoders.is_empty()
     }
 
-    /// Returns the endpoints that answer `request` in place of [`Self::handle`], if it needs no credential.
-    pub(super) fn anonymous_for(
-        &self,
-        peer: &Peer,
-        request: &http::Request<Incoming>,
-    ) -> Option<&AnonymousEndpoints> {
-        (self.is_for_clients() && AnonymousEndpoints::serves(peer, request)).then_some(&self.anonymous)
-    }
-
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
     pub(super) fn dispatch(
         &self,
@@ -154,19 +141,13 @@ impl RequestDispatcher {
         }
     }
 
-    /// Handles a request that is not for the HTTP API.
+    /// Handles a request that is neither for the HTTP API nor for an anonymous endpoint.
     fn handle(
         &self,
         connection: Arc<Connection>,
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
         let (mut head, body) = request.into_parts();
-        if head.method == http::Method::GET
-            && !connection.peer().lacks_tls()
-            && let Some(json) = self.routes.public_document(head.uri.path())
-        {
-            return Either::Left(Either::Left(ready(json_response(json.into()))));
-        }
         let rest = RestCall::new(&self.routes.transcoders, &head);
         if let Some(rest) = &rest
             && let Err(error) = rest.route(connection.peer(), &mut head)

@@ -1,4 +1,5 @@
-//! The requests to a listener for clients that are not gRPC calls: CORS for all of them, and the calls of its [`HttpApi`].
+//! The requests to a listener for clients that are not gRPC calls: CORS for all of them, the [`AnonymousEndpoints`], and
+//! the calls of its [`HttpApi`].
 //!
 //! A call passes through the layers with the path of a public method in place of its URL. Neither the audit log nor a
 //! trace can therefore contain the URL, which may have a ticket.
@@ -24,6 +25,7 @@ use trunkline_rpc::http_api::{HttpApi, HttpBackend, HttpCall, HttpResponse, Http
 use trunkline_rpc::{Handler, Limits, RawStream};
 use trunkline_types::access::TicketScope;
 
+use super::anonymous::AnonymousEndpoints;
 use super::framing::RequestReader;
 use super::headers::{Ticket, check_site, foreign_origin, is_grpc_type};
 use super::layers::{self, Arrival};
@@ -44,17 +46,24 @@ pub(super) fn is_plain(request: &http::Request<Incoming>) -> bool {
 /// Handles the requests of one listener that are not gRPC calls.
 pub(super) struct PlainHttp {
     api: Arc<dyn HttpApi>,
+    anonymous: Arc<AnonymousEndpoints>,
     routes: Routes,
     lingering: Lingering,
 }
 
 impl PlainHttp {
     /// Returns `None` if `routes` has no HTTP API.
-    pub(super) fn new(routes: &Routes, lingering: Lingering) -> Option<Self> {
-        Some(Self { api: routes.http_api.clone()?, routes: routes.clone(), lingering })
+    pub(super) fn new(
+        routes: &Routes,
+        healthy: Arc<dyn Fn() -> bool + Send + Sync>,
+        lingering: Lingering,
+    ) -> Option<Self> {
+        let api = routes.http_api.clone()?;
+        let anonymous = Arc::new(AnonymousEndpoints::new(routes.clone(), healthy));
+        Some(Self { api, anonymous, routes: routes.clone(), lingering })
     }
 
-    /// Handles one request. `other` receives it if it is neither a CORS preflight nor for the API.
+    /// Handles one request. `other` receives it unless it is a CORS preflight, or for an anonymous endpoint or the API.
     pub(super) fn handle(
         &self,
         connection: Arc<Connection>,
@@ -66,11 +75,15 @@ impl PlainHttp {
             head.headers.get(header::ORIGIN).filter(|origin| peer.is_allowed_origin(origin.as_bytes()));
         // A clone would keep the connection's read buffer allocated.
         let origin = origin.and_then(|origin| HeaderValue::from_bytes(origin.as_bytes()).ok());
-        let response = match self.route(peer, &head, origin.is_some()) {
-            Ok(None) => other(connection, http::Request::from_parts(head, body)),
-            Ok(Some(HttpRoute::Call(call))) => self.admit(connection, head, body, call),
-            Ok(Some(HttpRoute::Public(response))) => ready(to_response(response)).boxed(),
-            Err(error) => ready(to_response(self.api.reject(&error))).boxed(),
+        let response = if let Some(endpoint) = self.anonymous.find(peer, &head) {
+            self.anonymous.clone().handle(endpoint, connection, head, body).boxed()
+        } else {
+            match self.route(peer, &head, origin.is_some()) {
+                Ok(None) => other(connection, http::Request::from_parts(head, body)),
+                Ok(Some(HttpRoute::Call(call))) => self.admit(connection, head, body, call),
+                Ok(Some(HttpRoute::Public(response))) => ready(to_response(response)).boxed(),
+                Err(error) => ready(to_response(self.api.reject(&error))).boxed(),
+            }
         };
         response
             .map(move |mut response| {

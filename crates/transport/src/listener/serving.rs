@@ -46,11 +46,7 @@ pub(super) async fn serve(
         move |request: http::Request<Incoming>| {
             let (dispatcher, accepted) = (dispatcher.clone(), accepted.clone());
             async move {
-                let anonymous = dispatcher.anonymous_for(accepted.peer(), &request);
-                let mut response = match anonymous {
-                    Some(endpoints) => Box::pin(endpoints.handle(&accepted, request)).await,
-                    None => dispatcher.dispatch(accepted.clone(), request).await,
-                };
+                let mut response = dispatcher.dispatch(accepted.clone(), request).await;
                 count_head(&mut response, &accepted);
                 Ok::<_, Infallible>(response)
             }
