@@ -150,7 +150,7 @@ fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
     Handler::Unary(Arc::new(|_, _| {
         let message = "this process does not run the message-id role, so its certificate may not change the cluster; \
                        pass the admin address of a message-id process to --admin";
-        Box::pin(std::future::ready(Err(status::not_stored(&status::unavailable(reason::REFUSED, message)))))
+        Box::pin(std::future::ready(Err(status::wrong_address(reason::REFUSED, message))))
     }))
 }
 

@@ -74,7 +74,8 @@ pub mod reason {
     /// `UNAVAILABLE`: The topic is being restored or imported. It can be used once that is complete. If the
     /// restore was interrupted, repeat it or delete the topic.
     pub const TOPIC_RESTORING: &str = "TOPIC_RESTORING";
-    /// `UNAVAILABLE`: The server is shutting down. Use another one.
+    /// `UNAVAILABLE`: The server is shutting down. Use another one. If `ErrorInfo.metadata` has `wrong_address = "yes"`,
+    /// its datacenter is not part of the cluster instead, so a retry at this address does not help.
     pub const DRAINING: &str = "DRAINING";
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
@@ -172,6 +173,17 @@ pub fn throttled(message: impl Into<String>, retry_after: Duration) -> Status {
 /// Returns the retry delay of an error that is marked as [`throttled`].
 pub fn throttle_delay(status: &Status) -> Option<Duration> {
     metadata_of(status, "throttled").and_then(|_| retry_after(status))
+}
+
+/// Returns `UNAVAILABLE` with `stored = "no"` and `wrong_address = "yes"`, for a call that another server can handle, but
+/// this one only after an operator has changed the cluster.
+pub fn wrong_address(reason: &str, message: impl Into<String>) -> Status {
+    with_metadata(&not_stored(&unavailable(reason, message)), "wrong_address", "yes")
+}
+
+/// Returns whether the error comes from [`wrong_address`].
+pub fn is_wrong_address(status: &Status) -> bool {
+    metadata_of(status, "wrong_address").is_some()
 }
 
 /// Returns `UNAVAILABLE` with reason `TOPIC_RESTORING`, a retry delay of 1 s and `stored = "no"`.

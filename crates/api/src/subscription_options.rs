@@ -108,7 +108,7 @@ impl SubscriptionOptions {
         let time =
             |time: Option<prost_types::Duration>| format(time.and_then(duration::to_std).unwrap_or_default());
         let ack_mode = match self.ack_mode() {
-            AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
+            AckMode::Unspecified | AckMode::OnNextPop => "on-next-pop",
             AckMode::Explicit => "explicit",
             AckMode::Immediate => "immediate",
         };
@@ -119,7 +119,7 @@ impl SubscriptionOptions {
             processing_time_max.filter(|&max| Some(max) != whole_ms(PROCESSING_TIME_DEFAULT));
         let keys = match self.key_delivery() {
             KeyDelivery::Unspecified | KeyDelivery::InOrder => None,
-            KeyDelivery::OneAtATime => Some("one at a time"),
+            KeyDelivery::OneAtATime => Some("one-at-a-time"),
             KeyDelivery::Unordered => Some("unordered"),
         };
         let all = [
@@ -259,7 +259,7 @@ mod tests {
         assert_eq!(
             normalized.summary(duration::format),
             "ack deadline 30 s, ack mode explicit, retry 2 s..2 s, dead letters to dead after 5 attempts or the TTL, \
-             filter attributes:a, processing time at most 2 h, deleted after 5.5 s without use, keys one at a time"
+             filter attributes:a, processing time at most 2 h, deleted after 5.5 s without use, keys one-at-a-time"
         );
         assert_eq!(normalized.clone().normalize().unwrap(), normalized);
     }

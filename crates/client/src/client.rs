@@ -44,6 +44,8 @@ pub struct Client {
     trace: Option<Arc<str>>,
     /// Whether messages without a producer ID are assigned one.
     pub(crate) assigns_producer_ids: bool,
+    /// Whether pushes fail instead of creating their topic.
+    pub(crate) requires_topic: bool,
 }
 
 /// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
@@ -80,6 +82,7 @@ impl Client {
             producer: Arc::default(),
             trace: None,
             assigns_producer_ids: options.producers,
+            requires_topic: false,
         }
     }
 
@@ -116,6 +119,12 @@ impl Client {
     #[must_use]
     pub fn without_producer_ids(&self) -> Self {
         Self { assigns_producer_ids: false, ..self.clone() }
+    }
+
+    /// Returns a client whose pushes to a missing topic fail with `NOT_FOUND` instead of creating it.
+    #[must_use]
+    pub fn without_topic_creation(&self) -> Self {
+        Self { requires_topic: true, ..self.clone() }
     }
 
     /// Returns the transport options for a call. A `deadline` of `None` is for streams, which may stay open

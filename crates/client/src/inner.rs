@@ -37,7 +37,7 @@ struct State {
     failovers: u64,
     /// For each endpoint, whether a ping or a call has ever succeeded there.
     has_responded: Vec<bool>,
-    /// For each endpoint, whether its last failed ping could not open a socket.
+    /// For each endpoint, whether its last failed ping was refused; see [`Inner::record_failed_ping`].
     refuses: Vec<bool>,
 }
 
@@ -82,7 +82,8 @@ impl Inner {
         state.has_responded[endpoint] = true;
     }
 
-    /// Records a failed ping. `is_refused` is true if no socket could be opened.
+    /// Records a failed ping. `is_refused` is true if no socket could be opened, or if the endpoint's datacenter is
+    /// not part of the cluster.
     pub(crate) fn record_failed_ping(&self, endpoint: usize, is_refused: bool) {
         self.record_failure(endpoint);
         self.state().refuses[endpoint] = is_refused;

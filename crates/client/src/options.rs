@@ -16,8 +16,8 @@ pub struct Options {
     /// If true, endpoints are preferred in configuration order instead of by latency. Failed endpoints are
     /// still tried last. Defaults to false.
     pub prefer_configured_order: bool,
-    /// If true, calls and streams fail without further retries if every endpoint refuses connections and none has
-    /// ever responded. This suits interactive tools. Defaults to false.
+    /// If true, calls and streams fail without further retries if every endpoint refuses connections or belongs to a
+    /// removed datacenter, and none has ever served a call. This suits interactive tools. Defaults to false.
     pub fail_without_server: bool,
     /// If true, the default, a call that exceeds the principal's quota on a rate or on open streams waits for as long as
     /// necessary, and [`Options::deadline`] starts again after each wait. If false, it waits only within the deadline.

@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
+use trunkline_api::status::is_wrong_address;
 use trunkline_api::v1::{GetReceiptRequest, push_service};
 use trunkline_api::{Code, Status};
 use trunkline_channel::is_connect_failure;
@@ -80,7 +81,7 @@ async fn ping(inner: &Inner, endpoint: usize) -> Result<(), Status> {
     match response {
         Err(error) if error.code() != Code::InvalidArgument => {
             tracing::debug!(datacenter = inner.datacenter(endpoint), "ping failed");
-            inner.record_failed_ping(endpoint, is_connect_failure(&error));
+            inner.record_failed_ping(endpoint, is_connect_failure(&error) || is_wrong_address(&error));
             Err(error)
         }
         _ => {

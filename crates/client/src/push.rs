@@ -85,8 +85,12 @@ impl Client {
             self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }
         let kind = RetrySafety::for_push(&messages);
-        let mut request =
-            PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
+        let mut request = PushRequest {
+            topic: topic.to_owned(),
+            messages,
+            ack_level: level.into(),
+            require_topic: self.requires_topic,
+        };
         let params = CallParams {
             class: TrafficClass::Records,
             kind,

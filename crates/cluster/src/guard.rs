@@ -70,7 +70,7 @@ impl Guard for ClientGuard {
             "datacenter {} has been removed from the cluster, or is still being added; use another datacenter",
             self.datacenter
         );
-        Err(status::not_stored(&status::unavailable(reason::DRAINING, message)))
+        Err(status::wrong_address(reason::DRAINING, message))
     }
 
     fn check_admin(&self, caller: &Caller) -> Result<(), Status> {

@@ -220,7 +220,7 @@ async fn any_voter_creates_acquires_and_commits() {
         (differs.code(), status::reason_of(&differs).as_deref()),
         (Code::FailedPrecondition, Some(reason::OPTIONS_DIFFER))
     );
-    let suffix = "already, with other options: start latest, ack deadline 30 s, ack mode on next pop";
+    let suffix = "already, with other options: start latest, ack deadline 30 s, ack mode on-next-pop";
     assert!(differs.message().ends_with(suffix), "{}", differs.message());
 
     let acquired = cluster.call(1, ACQUIRE, &cluster.acquire(0, 11)).await.unwrap();

@@ -410,7 +410,7 @@ impl Worker {
             ack_level: if first { self.options.level } else { AckLevel::Unspecified }.into(),
             large,
             chunk: None,
-            ..Default::default()
+            require_topic: self.client.requires_topic,
         };
         let chunk_bytes = self.client.inner.options.chunk_bytes;
         stream.sending = Some(Box::pin(async move {
