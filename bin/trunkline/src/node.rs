@@ -254,7 +254,7 @@ async fn launch(
         datacenter: spec.datacenter.clone(),
         own_address: Some(spec.advertise.clone()),
         seeds: env.seeds.clone(),
-        caller: stateless_nodes::announcement(&ctx.identity),
+        caller: Some(stateless_nodes::announcement(&ctx.identity)),
     };
     process.process().spawn("follow map", follow_map(poller, cache.clone()));
 

@@ -68,7 +68,7 @@ impl NodeService for NodeServer {
 
     async fn get_map(&self, context: CallContext, request: GetMapRequest) -> Result<GetMapResponse, Status> {
         if let Some(caller) = &request.caller {
-            self.stateless.record(caller);
+            self.stateless.record(caller, &self.ctx.map());
         }
         Ok(serve_poll(self.cache.watch(), &*self.is_ready, request, context.deadline).await)
     }
@@ -98,7 +98,8 @@ impl NodeService for NodeServer {
         _: CallContext,
         _: QueryStatelessNodesRequest,
     ) -> Result<QueryStatelessNodesResponse, Status> {
-        Ok(QueryStatelessNodesResponse { nodes: self.stateless.query(&self.ctx.network).await })
+        let map = self.ctx.map();
+        Ok(QueryStatelessNodesResponse { nodes: self.stateless.query(&self.ctx.network, &map).await })
     }
 
     async fn get_status(

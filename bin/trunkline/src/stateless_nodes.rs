@@ -1,7 +1,8 @@
-//! Finds the push, pop and probe nodes, which are not in the cluster map.
+//! Finds the nodes that are not in the cluster map: push, pop and probe nodes, and stores and voters that are still empty
+//! because they have not been added.
 //!
-//! Every node polls its nearest message-id node for the cluster map. A stateless node names itself in each poll, and
-//! the message-id node remembers it for a while. This needs no extra traffic and no service discovery.
+//! Every node polls its nearest message-id node for the cluster map, and names itself in each poll. The message-id node
+//! remembers it for a while, unless it is in the map. This needs no extra traffic and no service discovery.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,7 +12,7 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use trunkline_ports::Identity;
 use trunkline_rpc::Network;
-use trunkline_types::{NodeId, Role};
+use trunkline_types::{ClusterMap, NodeId, Role};
 use trunkline_wire::internal::{NodeStatus, StatelessNode};
 
 use crate::node_query::{NodeInfo, query_node};
@@ -24,36 +25,43 @@ const NODES_MAX: usize = 256;
 /// The limit for the name, datacenter and address of a node together.
 const NODE_BYTES_MAX: usize = 1_024;
 
-/// Returns the value with which a node names itself in its polls, or `None` if it is in the cluster map.
-pub(crate) fn announcement(identity: &Identity) -> Option<StatelessNode> {
-    (!identity.role.is_stateful()).then(|| StatelessNode {
+/// Returns the value with which a node names itself in its polls.
+pub(crate) fn announcement(identity: &Identity) -> StatelessNode {
+    StatelessNode {
         name: identity.name.clone(),
         role: identity.role.as_str().to_owned(),
         datacenter: identity.datacenter.0.clone(),
         address: identity.address.clone(),
-    })
+        node: if identity.role.is_stateful() { identity.node.0 } else { 0 },
+    }
 }
 
-/// The stateless nodes that have polled this node recently, and the time of their last poll, by address.
+/// Returns whether `map` lists the node `id` as a member or as retired.
+pub(crate) fn is_in_map(map: &ClusterMap, id: NodeId) -> bool {
+    map.member(id).is_some() || map.replaced.iter().any(|retired| retired.node == id)
+}
+
+/// The nodes outside the map that have polled this node recently, and the time of their last poll, by address.
 #[derive(Debug, Default)]
 pub(crate) struct StatelessNodes(Mutex<BTreeMap<String, (NodeInfo, Instant)>>);
 
 impl StatelessNodes {
     /// Records a poll. Ignores a caller that is invalid or exceeds a limit, because it must still receive the map.
-    pub(crate) fn record(&self, caller: &StatelessNode) {
-        let StatelessNode { name, role, datacenter, address } = caller;
-        let Some(role) = role.parse::<Role>().ok().filter(|role| !role.is_stateful()) else { return };
+    pub(crate) fn record(&self, caller: &StatelessNode, map: &ClusterMap) {
+        let (StatelessNode { name, role, datacenter, address, .. }, id) = (caller, NodeId(caller.node));
+        let Some(role) = role.parse::<Role>().ok().filter(|_| !is_in_map(map, id)) else { return };
         let mut nodes = self.recent();
         let has_room = nodes.len() < NODES_MAX || nodes.contains_key(address);
         if has_room && name.len() + datacenter.len() + address.len() <= NODE_BYTES_MAX {
             let (name, datacenter) = (name.clone(), datacenter.as_str().into());
-            let node = NodeInfo { name, address: address.clone(), role, datacenter, id: NodeId(0) };
+            let node = NodeInfo { name, address: address.clone(), role, datacenter, id };
             nodes.insert(address.clone(), (node, Instant::now()));
         }
     }
 
     /// Queries all nodes concurrently.
-    pub(crate) async fn query(&self, network: &Network) -> Vec<NodeStatus> {
+    pub(crate) async fn query(&self, network: &Network, map: &ClusterMap) -> Vec<NodeStatus> {
+        self.recent().retain(|_, (node, _)| !is_in_map(map, node.id));
         let nodes: Vec<NodeInfo> = self.recent().values().map(|(node, _)| node.clone()).collect();
         let deadline = Instant::now() + QUERY_TIMEOUT;
         join_all(nodes.into_iter().map(|node| query_node(network, node, deadline))).await
@@ -68,11 +76,13 @@ impl StatelessNodes {
 
 #[cfg(test)]
 mod tests {
+    use trunkline_testkit::MapBuilder;
+
     use super::*;
 
     fn caller(name: &str, role: &str, port: usize) -> StatelessNode {
         let (datacenter, address) = ("nyc".to_owned(), format!("host:{port}"));
-        StatelessNode { name: name.to_owned(), role: role.to_owned(), datacenter, address }
+        StatelessNode { name: name.to_owned(), role: role.to_owned(), datacenter, address, node: 0 }
     }
 
     fn names(nodes: &StatelessNodes) -> Vec<String> {
@@ -81,11 +91,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn node_is_listed_while_it_polls() {
-        let nodes = StatelessNodes::default();
-        nodes.record(&caller("stopped", "push", 1));
-        nodes.record(&caller("old name", "pop", 2));
+        let (nodes, map) = (StatelessNodes::default(), ClusterMap::default());
+        nodes.record(&caller("stopped", "push", 1), &map);
+        nodes.record(&caller("old name", "pop", 2), &map);
         tokio::time::advance(RETENTION / 2).await;
-        nodes.record(&caller("new name", "pop", 2));
+        nodes.record(&caller("new name", "pop", 2), &map);
         assert_eq!(names(&nodes), ["stopped", "new name"]);
         tokio::time::advance(RETENTION / 2).await;
         assert_eq!(names(&nodes), ["new name"]);
@@ -93,11 +103,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn list_is_bounded() {
-        let nodes = StatelessNodes::default();
-        nodes.record(&caller("stateful", "message-store", 1));
-        nodes.record(&caller(&"x".repeat(NODE_BYTES_MAX), "push", 1));
+        let (nodes, map) = (StatelessNodes::default(), ClusterMap::default());
+        nodes.record(&caller("unknown", "no role", 1), &map);
+        nodes.record(&caller(&"x".repeat(NODE_BYTES_MAX), "push", 1), &map);
         assert!(names(&nodes).is_empty());
-        (0..2 * NODES_MAX).for_each(|port| nodes.record(&caller("push", "push", port)));
+        (0..2 * NODES_MAX).for_each(|port| nodes.record(&caller("push", "push", port), &map));
         assert_eq!(names(&nodes).len(), NODES_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn store_is_listed_only_if_the_map_lacks_it() {
+        let (nodes, map) = (StatelessNodes::default(), MapBuilder::three_datacenters().build());
+        let member = map.nodes_of(Role::MessageStore).next().expect("the map has stores").id;
+        nodes.record(&StatelessNode { node: member.0, ..caller("member", "message-store", 1) }, &map);
+        nodes.record(&StatelessNode { node: u64::MAX, ..caller("new", "message-store", 2) }, &map);
+        assert_eq!(names(&nodes), ["new"]);
     }
 }

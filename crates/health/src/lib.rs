@@ -23,9 +23,9 @@ pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 /// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
 /// that `trunkline status` and the console show.
 ///
-/// It reads the fields `nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`, `replication`, and
-/// each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has the bucket sizes
-/// of the [`stores_to_poll`] that have responded.
+/// It reads the fields `nodes`, `waiting_nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`,
+/// `replication`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
+/// the bucket sizes of the [`stores_to_poll`] that have responded.
 pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
         node.state = summary::node_state(node, map).into();

@@ -60,6 +60,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
         problems.extend(leaderless);
     }
     problems.extend(cluster.change());
+    problems.extend(cluster.waiting());
     problems.extend(imbalances(map, polls));
     problems.extend([cluster.backup(), cluster.slos(), cluster.versions()].into_iter().flatten());
     problems.sort_by_key(|problem| Reverse(problem.severity));
@@ -203,6 +204,28 @@ impl<'a> Cluster<'a> {
         let next_step = "Wait if a node has just started. Otherwise, its log shows what it is waiting for.";
         let summary = format!("{} {} not ready", list(&names), inflect(&names, "is", "are"));
         (!names.is_empty()).then(|| problem(Warning, "node_not_ready", summary, next_step))
+    }
+
+    /// Reports the new nodes that are not in the map yet, with the command that adds them.
+    fn waiting(&self) -> Option<Problem> {
+        let nodes = &self.response.waiting_nodes;
+        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+        let are_stores = reports(nodes).all(|(_, status)| {
+            status.role == Role::MessageStore.as_str()
+                && self.map.datacenter(&status.datacenter.as_str().into()).is_some()
+        });
+        let command = if are_stores {
+            let addresses: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
+            format!("stores add {}", addresses.join(" "))
+        } else {
+            "cluster apply --map FILE".to_owned()
+        };
+        let summary =
+            format!("{} {} to be added to the cluster", list(&names), inflect(&names, "waits", "wait"));
+        let next_step = format!(
+            "Run `trunkline {command}`. To take the place of a lost node, use `trunkline nodes replace`."
+        );
+        (!names.is_empty()).then(|| problem(Notice, "node_waiting", summary, next_step))
     }
 
     fn missing(&self, role: Role, datacenter: &Datacenter) -> Option<Problem> {

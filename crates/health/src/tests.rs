@@ -130,6 +130,17 @@ fn healthy_cluster_has_no_problem() {
 }
 
 #[test]
+fn waiting_store_is_a_notice_with_its_command() {
+    let mut fixture = Fixture::seen_from("nyc");
+    let (role, datacenter) = (Role::MessageStore.to_string(), "nyc".to_owned());
+    let status = Some(GetStatusResponse { role, datacenter, ..GetStatusResponse::default() });
+    let (name, address) = ("new".to_owned(), "host:9".to_owned());
+    fixture.response.waiting_nodes.push(NodeStatus { name, address, status, ..NodeStatus::default() });
+    fixture.assert_problems(&["Notice: new waits to be added to the cluster"]);
+    assert!(fixture.assessed().problems[0].next_step.starts_with("Run `trunkline stores add host:9`."));
+}
+
+#[test]
 fn uninitialized_cluster_is_not_healthy() {
     let mut response = StatusResponse::default();
     assess(&mut response, &ClusterMap::default(), &[]);

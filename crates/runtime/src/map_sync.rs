@@ -45,7 +45,7 @@ pub struct MapPoller {
     pub own_address: Option<String>,
     /// Addresses to poll after the voters in the map.
     pub seeds: Vec<String>,
-    /// This node, if it is not in the map. The sources remember it for `trunkline status`.
+    /// This node. If it is not in the map, the sources remember it for `trunkline status`.
     pub caller: Option<StatelessNode>,
 }
 

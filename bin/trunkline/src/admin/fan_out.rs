@@ -9,7 +9,7 @@ use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_runtime::map_sync::encode;
 use trunkline_runtime::respond_by;
 use trunkline_transport::WanBytes;
-use trunkline_types::{ClusterMap, Role};
+use trunkline_types::{ClusterMap, NodeId, Role};
 use trunkline_wire::internal::{
     GetChangeResponse, GetSlosResponse, NodeStatus, PollStoreRequest, PollStoreResponse, ProbeStatus,
     QueryStatelessNodesRequest, StatusResponse, WanLinkStatus, node_service, store_change_service,
@@ -18,6 +18,7 @@ use trunkline_wire::internal::{
 use super::state::AdminState;
 use super::{change, pages};
 use crate::node_query::{NodeInfo, query_node};
+use crate::stateless_nodes::is_in_map;
 
 /// Timeout of the request to one node. It may include a TLS handshake across the WAN.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -25,7 +26,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the cluster's problems and the status of every node.
 pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusResponse {
     let map = state.map.borrow().clone();
-    let (mut nodes, (change, polls)) =
+    let ((mut nodes, waiting_nodes), (change, polls)) =
         tokio::join!(query_nodes(state, &map, |_| true, deadline), query_resizing(state, &map, deadline));
     // `trunkline dev` runs all nodes in this process, so its usage is reported once, with the first node.
     if state.wan.is_some()
@@ -42,6 +43,7 @@ pub(super) async fn status(state: &AdminState, deadline: Instant) -> StatusRespo
         map: encode(&map.without_policy()).into(),
         datacenter: state.datacenter.0.clone(),
         change,
+        waiting_nodes,
         ..StatusResponse::default()
     };
     trunkline_health::assess(&mut response, &map, &polls);
@@ -79,7 +81,7 @@ async fn query_resizing(
 /// Returns the report of every probe.
 pub(super) async fn slos(state: &AdminState, deadline: Instant) -> GetSlosResponse {
     let map = state.map.borrow().clone();
-    let nodes = query_nodes(state, &map, |role| role == Role::Probe, deadline).await;
+    let (nodes, _) = query_nodes(state, &map, |role| role == Role::Probe, deadline).await;
     let probe = |node: NodeStatus| {
         let status = node.status.filter(|status| status.role == Role::Probe.as_str())?;
         let is_starting = node.error.is_empty() && status.slo.is_none();
@@ -90,13 +92,13 @@ pub(super) async fn slos(state: &AdminState, deadline: Instant) -> GetSlosRespon
 }
 
 /// Queries the nodes of the map and of this process whose role is `wanted`, and all stateless nodes that the message-id
-/// nodes know. The result is sorted by name.
+/// nodes know. Returns separately the running stores and voters that wait to be added. Both lists are sorted by name.
 async fn query_nodes(
     state: &AdminState,
     map: &ClusterMap,
     wanted: fn(Role) -> bool,
     deadline: Instant,
-) -> Vec<NodeStatus> {
+) -> (Vec<NodeStatus>, Vec<NodeStatus>) {
     let mut known: Vec<NodeInfo> = map.members().map(NodeInfo::from).collect();
     for node in state.nodes.iter() {
         let is_retired = map.replaced.iter().any(|retired| retired.node == node.id);
@@ -119,9 +121,13 @@ async fn query_nodes(
         (node.status.as_ref().map(|status| status.datacenter.clone()), node.address.clone())
     };
     let mut listed: BTreeSet<_> = nodes.iter().map(key).collect();
-    for node in stateless {
-        if listed.insert(key(&node)) {
-            nodes.push(node);
+    let mut waiting = Vec::new();
+    for node in stateless.into_iter().filter(|node| listed.insert(key(node))) {
+        let stateful = node.status.as_ref().filter(|status| status.role.parse().is_ok_and(Role::is_stateful));
+        match stateful.map(|status| NodeId(status.node)) {
+            None => nodes.push(node),
+            Some(id) if node.error.is_empty() && map.version > 0 && !is_in_map(map, id) => waiting.push(node),
+            Some(_) => {}
         }
     }
     // Push and pop servers serve no clients before their datacenter has joined, or after it has been removed.
@@ -131,7 +137,8 @@ async fn query_nodes(
         !is_stateless || map.version == 0 || map.datacenter(&status.datacenter.as_str().into()).is_some()
     });
     nodes.sort_by(|a, b| a.name.cmp(&b.name));
-    nodes
+    waiting.sort_by(|a, b| a.name.cmp(&b.name));
+    (nodes, waiting)
 }
 
 /// Returns the status of the stateless nodes that `voter` knows, or nothing if `voter` is unreachable.
