@@ -61,16 +61,14 @@ pub enum Error {
     /// The name is taken by a topic that does not come from the same restore.
     #[error("topic {0} already exists; delete it, or use another name")]
     TopicExists(String),
-    /// Several names are taken by topics that do not come from the same restore.
+    /// Names in a whole backup are taken by topics that do not come from the same restore.
     #[error(
-        "{count} topics of the backup already exist, such as {first}; restore into a new cluster, or select a topic with --topic"
+        "nothing was restored, because a topic already exists with each of these names: {}. A push or a subscription \
+         creates its topic unless the settings push.auto-create-topics and pop.auto-create-topics are off. Delete \
+         these topics, or add --skip-existing to restore only the others",
+        .0.join(", ")
     )]
-    TopicsExist {
-        /// The number of names that are taken.
-        count: usize,
-        /// One of those names.
-        first: String,
-    },
+    TopicsExist(Vec<String>),
     /// The location belongs to another cluster.
     #[error(
         "the location holds the backups of another cluster ({saved:016x}, not {current:016x}); use a new location"

@@ -28,6 +28,8 @@ pub struct RestoreOptions {
     pub topic: Option<String>,
     /// The name under which `topic` is restored. Ignored without `topic`.
     pub rename: Option<String>,
+    /// Leaves out the topics whose names are taken when the restore starts, instead of failing.
+    pub skip_existing: bool,
     /// Leaves the access policy alone.
     pub skip_policy: bool,
     /// Restores all saved grants and quotas, even those that may have been revoked or changed since.
@@ -47,6 +49,8 @@ pub struct RestoreReport {
     pub started: SystemTime,
     /// The topics, sorted by name.
     pub topics: Vec<RestoredTopic>,
+    /// The topics that [`RestoreOptions::skip_existing`] has left out, sorted.
+    pub skipped_topics: Vec<String>,
     /// Whether the restore includes the grants and quotas, apart from `withheld`.
     pub policy: bool,
     /// Describes the saved grants and quotas that were not restored, because a later policy lacks them.
@@ -73,16 +77,21 @@ pub async fn restore(
     options: &RestoreOptions,
     progress: OnProgress<'_>,
 ) -> Result<RestoreReport, Error> {
-    let selection =
+    let mut selection =
         Selection::new(location, options.backup, options.topic.as_deref(), options.rename.as_deref()).await?;
+    let mut skipped_topics = Vec::new();
+    if options.skip_existing {
+        skipped_topics = taken_names(&selection.topics, &existing_topics(cluster).await?);
+        selection.skip(&skipped_topics);
+    }
     let Selection { backup, topics, .. } = &selection;
     // The names come first, because verification can take hours.
-    check_names(cluster, topics).await?;
+    check_names(cluster, topics, options).await?;
     let damaged = verify_topics(location, topics, progress).await?;
     if !damaged.is_empty() {
         return Err(Error::Damaged(damaged));
     }
-    let existing = check_names(cluster, topics).await?;
+    let existing = check_names(cluster, topics, options).await?;
     check_repetition(cluster, location, topics, &existing).await?;
 
     let mut plan = PolicyPlan::default();
@@ -99,6 +108,7 @@ pub async fn restore(
         backup: backup.number,
         started: backup.started,
         topics: Vec::new(),
+        skipped_topics,
         policy: plan.add.is_some(),
         withheld: plan.withheld,
         missing: selection.missing.clone(),
@@ -136,20 +146,31 @@ pub async fn restore(
 /// The topics of a cluster, by name.
 type Existing = BTreeMap<String, v1::Topic>;
 
-/// Returns the cluster's topics. Fails if a name is taken by a topic that does not come from an earlier attempt of the
-/// same restore.
-async fn check_names(cluster: &impl Cluster, topics: &[TopicEntry]) -> Result<Existing, Error> {
-    let existing: Existing =
-        cluster.list_topics().await?.into_iter().map(|topic| (topic.name.clone(), topic)).collect();
+async fn existing_topics(cluster: &impl Cluster) -> Result<Existing, Error> {
+    Ok(cluster.list_topics().await?.into_iter().map(|topic| (topic.name.clone(), topic)).collect())
+}
+
+/// Returns the names of `topics` that are taken by a topic that does not come from an earlier attempt of the same restore.
+fn taken_names(topics: &[TopicEntry], existing: &Existing) -> Vec<String> {
     let is_taken = |entry: &&TopicEntry| {
         let found = existing.get(&entry.name).map(v1::Topic::restore);
         found.is_some_and(|restore| restore.is_none_or(|restore| restore.restore_id != restore_id(entry)))
     };
-    let mut taken: Vec<String> = topics.iter().filter(is_taken).map(|entry| entry.name.clone()).collect();
-    match taken.len() {
-        0 => Ok(existing),
-        1 => Err(Error::TopicExists(taken.remove(0))),
-        count => Err(Error::TopicsExist { count, first: taken.remove(0) }),
+    topics.iter().filter(is_taken).map(|entry| entry.name.clone()).collect()
+}
+
+/// Returns the cluster's topics. Fails if there are [`taken_names`].
+async fn check_names(
+    cluster: &impl Cluster,
+    topics: &[TopicEntry],
+    options: &RestoreOptions,
+) -> Result<Existing, Error> {
+    let existing = existing_topics(cluster).await?;
+    let mut taken = taken_names(topics, &existing);
+    match (taken.is_empty(), &options.topic) {
+        (true, _) => Ok(existing),
+        (false, Some(_)) => Err(Error::TopicExists(taken.remove(0))),
+        (false, None) => Err(Error::TopicsExist(taken)),
     }
 }
 

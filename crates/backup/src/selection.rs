@@ -44,6 +44,12 @@ impl Selection {
         Ok(Self { backup: root.summary, topics, others, missing, policy: (policy, root.contents.name) })
     }
 
+    /// Moves the topics called `names` to those that the restore leaves.
+    pub(crate) fn skip(&mut self, names: &[String]) {
+        self.others.extend(self.topics.extract_if(.., |entry| names.contains(&entry.name)));
+        self.missing.retain(|gap| !names.contains(&gap.topic));
+    }
+
     /// Returns the saved grants and quotas.
     pub(crate) fn policy(&self) -> Result<AccessPolicy, Error> {
         let (json, object) = &self.policy;

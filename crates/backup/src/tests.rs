@@ -471,12 +471,22 @@ async fn taken_name_and_dry_run_change_nothing() {
     assert_eq!(report.topics.len(), 2);
     target.topic("orders");
     let result = restore(&target, &location, &RestoreOptions::default(), QUIET).await;
-    assert!(matches!(result, Err(Error::TopicExists(name)) if name == "orders"));
+    assert!(matches!(result, Err(Error::TopicsExist(names)) if names == ["orders"]));
     for topic in report.topics.iter().filter(|topic| topic.name != "orders") {
         target.topic(&topic.name);
     }
     let result = restore(&target, &location, &RestoreOptions::default(), QUIET).await;
-    assert!(matches!(result, Err(Error::TopicsExist { count: 2, .. })));
+    assert!(matches!(result, Err(Error::TopicsExist(names)) if names.len() == 2));
+}
+
+#[tokio::test]
+async fn taken_name_can_be_skipped() {
+    let ((_, _, location), target) = (backed_up().await, FakeCluster::new(2));
+    target.topic("orders");
+    let options = RestoreOptions { skip_existing: true, ..Default::default() };
+    let report = restore(&target, &location, &options, QUIET).await.unwrap();
+    assert_eq!(report.skipped_topics, ["orders"]);
+    assert!(matches!(&report.topics[..], [other] if other.name != "orders" && other.topic_id > 0));
 }
 
 #[tokio::test]
