@@ -1,7 +1,7 @@
 //! `trunkline acl`: grants, revokes and lists permissions.
 
 use clap::ValueEnum;
-use serde_json::json;
+use serde::Serialize;
 use trunkline_types::access::{Permission, PrincipalName};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
@@ -12,8 +12,8 @@ use crate::admin::{call, read};
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
 use crate::policy::{TopicsArgs, describe_topics, note_stale, print_change};
+use crate::printer::Listing;
 
 /// The subcommands of `trunkline acl`.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -93,7 +93,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let response = call(context, &connection, access_service::GRANT, &request).await?;
             let verb = if response.changed { "now has" } else { "already has" };
             let text = format!("{principal} {verb} {}", describe(&request.permissions, &request.prefix));
-            print_change(context, &connection, &response, &text)
+            print_change(context, &response, &text)
         }
         Command::Revoke { principal, permissions, topics, all, connection } => {
             let ends_pushes = all
@@ -107,7 +107,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 true => format!("{principal} no longer has {grants}"),
                 false => format!("nothing was revoked: {principal} has no such grant"),
             };
-            print_change(context, &connection, &response, &text)?;
+            print_change(context, &response, &text)?;
             for AccessGrant { permission, prefix, .. } in &response.overlapping {
                 context.note(&format!("warning: {principal} still has {}", describe(&[*permission], prefix)));
             }
@@ -145,6 +145,13 @@ fn grant_request(
     Ok(GrantRequest { principal: principal.to_string(), permissions, prefix: prefix.to_owned() })
 }
 
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    principal: &'a str,
+    permission: String,
+    prefix: &'a str,
+}
+
 async fn list(
     principal: Option<PrincipalName>,
     connection: &AdminConnection,
@@ -154,26 +161,15 @@ async fn list(
     let response =
         read(context, connection, access_service::LIST_GRANTS, &request, |listed| !listed.stale).await?;
     note_stale(context, response.stale);
-    let mut table = output::table(&["principal", "permission", "topic prefix"], &[]);
+    let mut table = Listing::new(&["principal", "permission", "topic prefix"], &[]);
     for AccessGrant { principal, permission, prefix } in &response.grants {
-        let permission = permission_name(*permission);
-        if connection.json {
-            output::json(
-                context,
-                &json!({ "principal": principal, "permission": permission, "prefix": prefix }),
-            )?;
-        } else {
-            table.add_row([
-                principal.as_str(),
-                &permission,
-                if prefix.is_empty() { "(all topics)" } else { prefix },
-            ]);
-        }
+        let line = Line { principal, permission: permission_name(*permission), prefix };
+        context.out.add_row(&mut table, &line, |line| {
+            let prefix = if line.prefix.is_empty() { "(all topics)" } else { line.prefix };
+            vec![line.principal.to_owned(), line.permission.clone(), prefix.to_owned()]
+        })?;
     }
-    if !connection.json {
-        output::print(context, &table)?;
-    }
-    Ok(())
+    Ok(context.out.print_listing(&table)?)
 }
 
 fn permission_name(number: i32) -> String {

@@ -1,13 +1,16 @@
 //! The commands `cut`, `heal`, `stop` and `start`, and helpers for calling AdminService.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::Serialize;
 use tokio::time::Instant;
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
+use trunkline_api::status::is_wrong_address;
+use trunkline_client::Status;
 use trunkline_client::status::is_connect_failure;
-use trunkline_client::{Code, Status};
 use trunkline_health::reaches_quorum;
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
 use trunkline_wire::internal::{
@@ -56,40 +59,38 @@ pub struct NodeArgs {
 pub(crate) async fn cut(args: DatacenterArgs, context: &mut Context) -> Result<(), Failure> {
     let request = CutRequest { datacenter: args.datacenter.clone() };
     call(context, &args.connection, admin_service::CUT, &request).await?;
-    print_result(context, &args.connection, "cut", &args.datacenter, "is cut off from the others")
+    print_result(context, "cut", &args.datacenter, "is cut off from the others")
 }
 
 pub(crate) async fn heal(args: DatacenterArgs, context: &mut Context) -> Result<(), Failure> {
     let request = HealRequest { datacenter: args.datacenter.clone() };
     call(context, &args.connection, admin_service::HEAL, &request).await?;
-    print_result(context, &args.connection, "healed", &args.datacenter, "reaches the others again")
+    print_result(context, "healed", &args.datacenter, "reaches the others again")
 }
 
 pub(crate) async fn stop(args: NodeArgs, context: &mut Context) -> Result<(), Failure> {
     let request = StopNodeRequest { node: args.node.clone() };
     call(context, &args.connection, admin_service::STOP_NODE, &request).await?;
-    print_result(context, &args.connection, "stopped", &args.node, "is stopped")
+    print_result(context, "stopped", &args.node, "is stopped")
 }
 
 pub(crate) async fn start(args: NodeArgs, context: &mut Context) -> Result<(), Failure> {
     let request = StartNodeRequest { node: args.node.clone() };
     call(context, &args.connection, admin_service::START_NODE, &request).await?;
-    print_result(context, &args.connection, "started", &args.node, "is started")
+    print_result(context, "started", &args.node, "is started")
 }
 
-fn print_result(
-    context: &mut Context,
-    connection: &AdminConnection,
-    json_key: &str,
-    name: &str,
-    description: &str,
-) -> Result<(), Failure> {
-    if connection.json {
-        crate::output::json(context, &serde_json::json!({ json_key: name }))?;
-    } else {
-        writeln!(context.stdout, "{name} {description}")?;
-    }
-    Ok(())
+/// The JSON form of a change in `trunkline dev`, such as `{"cut": "sea", "message": "sea is cut off from the others"}`.
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    #[serde(flatten)]
+    change: BTreeMap<&'a str, &'a str>,
+    message: String,
+}
+
+fn print_result(context: &mut Context, change: &str, name: &str, description: &str) -> Result<(), Failure> {
+    let line = Line { change: BTreeMap::from([(change, name)]), message: format!("{name} {description}") };
+    Ok(context.out.print(&line, |line, out| writeln!(out, "{}", line.message))?)
 }
 
 /// Calls `method` on the first reachable admin address of `connection`.
@@ -181,8 +182,7 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
             Ok(response) if is_current(&response) => return Ok((index, response)),
             Ok(response) => outdated = outdated.or(Some((index, response))),
             Err(error) if is_local_fault(&error) => {
-                // A node that has responded explains more than an address at which nothing listens.
-                if !is_connect_failure(&error) || last_error.code() == Code::InvalidArgument {
+                if relevance(&error) > relevance(&last_error) {
                     last_error = error;
                 }
             }
@@ -190,6 +190,17 @@ pub(crate) async fn call_each<Q: Message, A: Message + Default>(
         }
     }
     outdated.ok_or(last_error)
+}
+
+/// Ranks the errors of several addresses. A node that has responded explains more than an address at which nothing
+/// listens, and an error that can pass must not be hidden by one that cannot.
+fn relevance(error: &Status) -> u8 {
+    match error {
+        _ if !is_local_fault(error) => 0,
+        _ if is_connect_failure(error) => 1,
+        _ if is_wrong_address(error) => 2,
+        _ => 3,
+    }
 }
 
 /// Returns whether a call that has failed with `error` can succeed at another address.

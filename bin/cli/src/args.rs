@@ -89,7 +89,7 @@ impl fmt::Debug for CredentialArgs {
     }
 }
 
-/// The flags that select a cluster's client endpoints, the credentials and the output format.
+/// The flags that select a cluster's client endpoints and the credentials.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Client addresses of the datacenters: one HOST:PORT, or a list such as nyc=HOST:PORT,sea=HOST:PORT [default: those of `trunkline dev`]
@@ -101,9 +101,6 @@ pub struct Connection {
     /// If no server is listening yet, keep trying for about 10 s instead of failing at once
     #[arg(long)]
     pub wait_for_server: bool,
-    /// Print one JSON object per line
-    #[arg(long)]
-    pub json: bool,
     /// The CA, and the token or certificate
     #[command(flatten)]
     pub credentials: CredentialArgs,
@@ -122,14 +119,11 @@ impl Connection {
     }
 }
 
-/// The flags that select a cluster's admin addresses, the credentials and the output format.
+/// The flags that select a cluster's admin addresses and the credentials.
 #[derive(Clone, Debug, Args)]
 pub struct AdminConnection {
     #[command(flatten)]
     pub(crate) admin: Admin,
-    /// Print one JSON object per line
-    #[arg(long)]
-    pub(crate) json: bool,
     /// The client endpoints. If they are set, the admin addresses must be set too
     #[arg(long, env = "TRUNKLINE_ENDPOINTS", hide = true)]
     endpoints: Option<String>,

@@ -5,11 +5,13 @@ mod create;
 pub(crate) mod lines;
 
 use std::cell::Cell;
+use std::io::{self, Write};
 use std::time::{Duration, SystemTime};
 
-use serde_json::json;
+use serde::Serialize;
 use trunkline_backup::{
-    Error, Gap, Location, Progress, PruneOptions, RestoreOptions, RestoreReport, RestoredTopic, Stage,
+    Error, Gap, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport, RestoredTopic,
+    Stage, VerifyReport,
 };
 use trunkline_types::ByteSize;
 
@@ -18,6 +20,7 @@ use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, count};
+use crate::printer::Listing;
 use cluster::RemoteCluster;
 
 /// The subcommands of `trunkline backup`.
@@ -73,9 +76,6 @@ pub struct Source {
     /// The location: a directory, or a URL that starts with s3://, gs:// or az://
     #[arg(long, value_name = "URL")]
     from: String,
-    /// Print one JSON object per line
-    #[arg(long)]
-    json: bool,
 }
 
 /// The arguments of `trunkline backup restore`.
@@ -93,6 +93,9 @@ pub struct RestoreArgs {
     /// Restore the topic under this name
     #[arg(long = "as", value_name = "NAME", requires = "topic")]
     rename: Option<String>,
+    /// Leave out the topics whose names are taken, instead of restoring nothing
+    #[arg(long, conflicts_with = "topic")]
+    skip_existing: bool,
     /// Do not restore grants and quotas
     #[arg(long)]
     no_acls: bool,
@@ -204,46 +207,49 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
         return Err(Error::NoBackup.into());
     }
     let mut table =
-        output::table(&["backup", "started", "topics", "messages", "size", "new", "state"], &[0, 2, 3, 4, 5]);
+        Listing::new(&["backup", "started", "topics", "messages", "size", "new", "state"], &[0, 2, 3, 4, 5]);
     for backup in &backups {
-        if source.json {
-            output::json(context, backup)?;
-        }
-        table.add_row([
-            backup.number.to_string(),
-            humantime::format_rfc3339_seconds(backup.started).to_string(),
-            backup.topics.to_string(),
-            backup.messages.to_string(),
-            ByteSize(backup.bytes).to_string(),
-            ByteSize(backup.new_bytes).to_string(),
-            state(&backup.missing).to_owned(),
-        ]);
+        context.out.add_row(&mut table, backup, |backup| {
+            vec![
+                backup.number.to_string(),
+                humantime::format_rfc3339_seconds(backup.started).to_string(),
+                backup.topics.to_string(),
+                backup.messages.to_string(),
+                ByteSize(backup.bytes).to_string(),
+                ByteSize(backup.new_bytes).to_string(),
+                state(&backup.missing).to_owned(),
+            ]
+        })?;
     }
-    if !source.json {
-        output::print(context, &table)?;
-    }
-    Ok(())
+    Ok(context.out.print_listing(&table)?)
+}
+
+#[derive(Debug, Serialize)]
+struct TopicLine {
+    topic: String,
+    topic_id: u64,
+    first_id: u64,
+    last_id: u64,
 }
 
 async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
-    let mut table = output::table(&["topic", "id", "first message", "last message"], &[1, 2, 3]);
+    let mut table = Listing::new(&["topic", "id", "first message", "last message"], &[1, 2, 3]);
     let (summary, topics) =
         trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await?;
     note_gaps(context, backup, &summary.missing);
     for topic in topics {
-        let (name, topic_id, first_id, last_id) = (topic.name, topic.topic_id, topic.first_id, topic.last_id);
-        if source.json {
-            let line =
-                json!({ "topic": name, "topic_id": topic_id, "first_id": first_id, "last_id": last_id });
-            output::json(context, &line)?;
-        }
-        let id = |id: u64| if last_id < first_id { "-".to_owned() } else { id.to_string() };
-        table.add_row([output::escape(&name).into_owned(), topic_id.to_string(), id(first_id), id(last_id)]);
+        let (topic_id, first_id, last_id) = (topic.topic_id, topic.first_id, topic.last_id);
+        context.out.add_row(
+            &mut table,
+            &TopicLine { topic: topic.name, topic_id, first_id, last_id },
+            |line| {
+                let id = |id: u64| if line.last_id < line.first_id { "-".to_owned() } else { id.to_string() };
+                let name = output::escape(&line.topic).into_owned();
+                vec![name, line.topic_id.to_string(), id(line.first_id), id(line.last_id)]
+            },
+        )?;
     }
-    if !source.json {
-        output::print(context, &table)?;
-    }
-    Ok(())
+    Ok(context.out.print_listing(&table)?)
 }
 
 async fn verify(
@@ -263,27 +269,9 @@ async fn verify(
     let (mut is_damaged, mut is_incomplete, mut printed) = (false, false, Ok(()));
     for backup in selected {
         let report = trunkline_backup::verify(&location, backup, &progress(context)).await?;
-        let (backup, topics, messages, bytes) = (report.backup, report.topics, report.messages, report.bytes);
         is_damaged |= !report.damaged.is_empty();
         is_incomplete |= !report.missing.is_empty();
-        let result = if source.json {
-            let line = json!({
-                "backup": backup,
-                "topics": topics,
-                "messages": messages,
-                "bytes": bytes,
-                "damaged": report.damaged,
-                "missing": report.missing,
-            });
-            output::json(context, &line)
-        } else if report.damaged.is_empty() && report.missing.is_empty() {
-            writeln!(context.stdout, "backup {backup} is intact: {}", contents(topics, messages, bytes))
-        } else {
-            let damaged = report.damaged.iter().map(|damage| format!("backup {backup}: {damage}"));
-            let missing = report.missing.iter().map(|gap| format!("backup {backup} is incomplete: {gap}"));
-            damaged.chain(missing).try_for_each(|line| writeln!(context.stdout, "{line}"))
-        };
-        printed = printed.and(result);
+        printed = printed.and(context.out.print(&report, write_verified));
     }
     // The exit code must report damage even if standard output is closed.
     if is_damaged {
@@ -295,6 +283,15 @@ async fn verify(
         return Err(Failure::Failed(problem.to_owned()));
     }
     Ok(printed?)
+}
+
+fn write_verified(report: &VerifyReport, out: &mut dyn Write) -> io::Result<()> {
+    let VerifyReport { backup, topics, messages, bytes, damaged, missing } = report;
+    if damaged.is_empty() && missing.is_empty() {
+        return writeln!(out, "backup {backup} is intact: {}", contents(*topics, *messages, *bytes));
+    }
+    damaged.iter().try_for_each(|damage| writeln!(out, "backup {backup}: {damage}"))?;
+    missing.iter().try_for_each(|gap| writeln!(out, "backup {backup} is incomplete: {gap}"))
 }
 
 /// Returns a phrase such as `3 topics, 900 messages, 4.5 MiB`.
@@ -314,13 +311,14 @@ async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure
         backup: args.backup,
         topic: args.topic,
         rename: args.rename,
+        skip_existing: args.skip_existing,
         skip_policy: args.no_acls,
         force_policy: args.force_acls,
         rate: args.rate,
         dry_run: args.dry_run,
     };
     let report = trunkline_backup::restore(&cluster, &location, &options, &progress(context)).await?;
-    let printed = print_restore(context, args.connection.json, args.dry_run, &report);
+    let printed = print_restore(context, args.dry_run, &report);
     note_omissions(context, &report);
     // Next to the original topic, its global names are expected to be taken.
     let is_skipping =
@@ -333,35 +331,25 @@ async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure
     Ok(printed?)
 }
 
-fn print_restore(
-    context: &mut Context,
-    json: bool,
-    dry_run: bool,
-    report: &RestoreReport,
-) -> std::io::Result<()> {
+fn print_restore(context: &mut Context, dry_run: bool, report: &RestoreReport) -> io::Result<()> {
     for topic in &report.topics {
-        print_restored(context, json, Some(report.backup), topic)?;
+        context.out.print(&RestoredLine::new(Some(report.backup), topic), RestoredLine::write_text)?;
     }
     let changed: Vec<_> = report.topics.iter().filter(|topic| !topic.already_restored).collect();
-    if !json {
-        let verb = if dry_run { "would restore" } else { "restored" };
-        let policy = if report.policy { ", the grants and the quotas" } else { "" };
-        let topics = count(changed.len() as u64, "topic");
-        writeln!(context.stdout, "{verb} {topics}{policy} from backup {}", report.backup)?;
-    }
+    let verb = if dry_run { "would restore" } else { "restored" };
+    let policy = if report.policy { ", the grants and the quotas" } else { "" };
+    let topics = count(changed.len() as u64, "topic");
+    context.out.summarize(&format!("{verb} {topics}{policy} from backup {}", report.backup))?;
     let started = humantime::format_rfc3339_seconds(report.started);
-    let mut warnings = Vec::new();
     if changed.iter().any(|topic| topic.subscriptions > 0) {
-        warnings.push(format!("messages that were acknowledged after {started} may be delivered again"));
+        context
+            .out
+            .summarize(&format!("messages that were acknowledged after {started} may be delivered again"))?;
     }
     if report.policy {
-        warnings.push(format!("repeat the revocations that were made after {started}"));
+        context.out.summarize(&format!("repeat the revocations that were made after {started}"))?;
     }
-    for warning in warnings {
-        // With --json, standard output has one object per topic and nothing else.
-        if json { context.note(&warning) } else { writeln!(context.stdout, "{warning}")? }
-    }
-    context.stdout.flush()
+    context.out.flush()
 }
 
 /// Prints everything that a restore has left out to standard error.
@@ -373,6 +361,12 @@ fn note_omissions(context: &mut Context, report: &RestoreReport) {
                 "{name}: skipped the subscription {consumer}, because another topic has that global name"
             ));
         }
+    }
+    for topic in &report.skipped_topics {
+        context.note(&format!(
+            "warning: skipped topic {topic}, because that name is taken; restore it with --backup {number} --topic \
+             {topic} --as NAME"
+        ));
     }
     for topic in &report.absent_dead_letter_topics {
         context.note(&format!(
@@ -390,58 +384,64 @@ fn note_omissions(context: &mut Context, report: &RestoreReport) {
     note_gaps(context, number, &report.missing);
 }
 
-/// Prints a restored or imported topic. Its topic ID is 0 in a dry run.
-fn print_restored(
-    context: &mut Context,
-    json: bool,
+/// The JSON form of a restored or imported topic.
+#[derive(Debug, Serialize)]
+struct RestoredLine<'a> {
+    topic: &'a str,
+    /// `None` for an import.
     backup: Option<u64>,
-    topic: &RestoredTopic,
-) -> std::io::Result<()> {
-    let RestoredTopic {
-        name,
-        topic_id,
-        source_topic_id,
-        first_id,
-        last_id,
-        subscriptions,
-        has_delayed,
-        skipped_consumers,
-        already_restored,
-    } = topic;
-    let topic_id = Some(*topic_id).filter(|&id| id > 0);
-    if json {
-        let line = json!({
-            "topic": name,
-            "backup": backup,
-            "topic_id": topic_id,
-            "source_topic_id": source_topic_id,
-            "first_id": first_id,
-            "last_id": last_id,
-            "subscriptions": subscriptions,
-            "skipped_consumers": skipped_consumers,
-            "already_restored": already_restored,
-        });
-        return output::json(context, &line);
+    /// `None` in a dry run.
+    topic_id: Option<u64>,
+    source_topic_id: u64,
+    first_id: u64,
+    last_id: u64,
+    has_delayed: bool,
+    subscriptions: u64,
+    skipped_consumers: &'a [String],
+    already_restored: bool,
+}
+
+impl<'a> RestoredLine<'a> {
+    fn new(backup: Option<u64>, topic: &'a RestoredTopic) -> Self {
+        Self {
+            topic: &topic.name,
+            backup,
+            topic_id: Some(topic.topic_id).filter(|&id| id > 0),
+            source_topic_id: topic.source_topic_id,
+            first_id: topic.first_id,
+            last_id: topic.last_id,
+            has_delayed: topic.has_delayed,
+            subscriptions: topic.subscriptions,
+            skipped_consumers: &topic.skipped_consumers,
+            already_restored: topic.already_restored,
+        }
     }
-    if *already_restored {
-        return writeln!(
-            context.stdout,
-            "{}: already restored, so nothing was changed",
-            output::escape(name)
-        );
+
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let name = output::escape(self.topic);
+        if self.already_restored {
+            return writeln!(out, "{name}: already restored, so nothing was changed");
+        }
+        let identity = self.topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
+        let messages = id_range(self.first_id, self.last_id);
+        let messages = match (self.has_delayed, self.last_id < self.first_id) {
+            (true, true) => "only delayed messages".to_owned(),
+            (true, false) => messages + " and delayed messages",
+            (false, _) => messages,
+        };
+        writeln!(out, "{name}: {messages}, {}{identity}", count(self.subscriptions, "subscription"))
     }
-    let identity = topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
-    let (messages, subscriptions) = (id_range(*first_id, *last_id), count(*subscriptions, "subscription"));
-    let messages = match (has_delayed, last_id < first_id) {
-        (true, true) => "only delayed messages".to_owned(),
-        (true, false) => messages + " and delayed messages",
-        (false, _) => messages,
-    };
-    writeln!(context.stdout, "{}: {messages}, {subscriptions}{identity}", output::escape(name))
 }
 
 fn id_range(first_id: u64, last_id: u64) -> String {
     if last_id < first_id { "no messages".to_owned() } else { format!("messages {first_id} to {last_id}") }
+}
+
+#[derive(Debug, Serialize)]
+struct PruneLine {
+    #[serde(flatten)]
+    report: PruneReport,
+    dry_run: bool,
 }
 
 async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
@@ -456,16 +456,19 @@ async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
         }
     }
     let report = trunkline_backup::prune(&location, &options(args.dry_run)).await?;
-    if args.source.json {
-        return Ok(output::json(context, &report)?);
-    }
-    let verb = if args.dry_run { "would delete" } else { "deleted" };
-    let retained = count(report.retained.len() as u64, "backup");
-    Ok(writeln!(context.stdout, "{verb} {}; {retained} retained", describe_prune(&report))?)
+    context.out.print(
+        &PruneLine { report, dry_run: args.dry_run },
+        |PruneLine { report, dry_run }, out| {
+            let verb = if *dry_run { "would delete" } else { "deleted" };
+            let retained = count(report.retained.len() as u64, "backup");
+            writeln!(out, "{verb} {}; {retained} retained", describe_prune(report))
+        },
+    )?;
+    Ok(())
 }
 
 /// Returns a phrase such as `2 backups (4, 5) and 1.5 GiB of data`.
-fn describe_prune(report: &trunkline_backup::PruneReport) -> String {
+fn describe_prune(report: &PruneReport) -> String {
     let numbers: Vec<String> = report.removed.iter().map(u64::to_string).collect();
     let list = if numbers.is_empty() { String::new() } else { format!(" ({})", numbers.join(", ")) };
     format!("{}{list} and {} of data", count(numbers.len() as u64, "backup"), ByteSize(report.bytes))

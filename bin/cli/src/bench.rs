@@ -134,10 +134,9 @@ impl Args {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let json = args.connection.json;
     let mut interrupted = (context.interrupted)();
     let report = run_load(&args.load(), context, &mut interrupted).await?;
-    report.print(context, json)?;
+    report.print(context)?;
     match report.problems() {
         problems if problems.is_empty() => Ok(()),
         problems => Err(Failure::Failed(problems.join("; "))),

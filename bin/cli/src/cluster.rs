@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::json;
+use serde::Serialize;
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
@@ -12,10 +12,9 @@ use trunkline_wire::internal::{
 
 use crate::args::AdminConnection;
 use crate::confirm::Confirm;
-use crate::context::{Context, Exit};
-use crate::failure::Failure;
-use crate::output;
-use crate::resize::report::{self, Outcome, Report};
+use crate::context::Context;
+use crate::failure::{Exit, Failure};
+use crate::resize::report::{Outcome, Progress, Report};
 use crate::resize::watch::{Goal, Timeout, watch};
 use crate::resize::{self, ChangeArgs, ChangeClient, rate};
 
@@ -120,7 +119,7 @@ pub async fn run_cluster(
     mut context: Context,
 ) -> Exit {
     let result = run(command, read_map, &mut context).await;
-    context.finish(result)
+    context.out.finish(result)
 }
 
 async fn run(
@@ -162,7 +161,7 @@ async fn status(
         result = watched.outcome.to_result(status.change_id);
         status = watched.last.unwrap_or(status);
     }
-    report::print_status(&status, connection.json, context)?;
+    context.out.print(&Progress::new(&status), Progress::write_text)?;
     result
 }
 
@@ -183,18 +182,28 @@ async fn cancel(
     confirm.ask(context, &consequences)?;
     let map_version =
         client.call(admin_service::CANCEL_CHANGE, &CancelChangeRequest { change_id }).await?.map_version;
-    let mut report = Report { outcome: Outcome::Started, change_id, map_version, copied_bytes, plan: None };
+    let mut report = Report {
+        outcome: Outcome::Started,
+        change_id,
+        map_version,
+        copied_bytes,
+        plan: None,
+        message: String::new(),
+    };
     if let Some(timeout) = wait {
         report.update(&watch(&client, &Goal::Change(change_id), map_version, timeout, context).await?);
     }
-    if connection.json {
-        report.print_json(context)?;
-    } else if report.outcome == Outcome::Cancelled {
-        writeln!(context.stdout, "change {change_id} is cancelled")?;
-    } else {
-        writeln!(context.stdout, "change {change_id} is being cancelled")?;
-    }
+    let state = if report.outcome == Outcome::Cancelled { "cancelled" } else { "being cancelled" };
+    report.message = format!("change {change_id} is {state}");
+    context.out.print(&report, Report::write_text)?;
     if report.outcome == Outcome::Cancelled { Ok(()) } else { report.outcome.to_result(change_id) }
+}
+
+#[derive(Debug, Serialize)]
+struct RateLine {
+    change_id: u64,
+    rate_limit: u64,
+    map_version: u64,
 }
 
 async fn set_rate(
@@ -206,18 +215,10 @@ async fn set_rate(
     let change_id = running_change(&client).await?.change_id;
     let request = SetChangeRateRequest { change_id, rate_limit };
     let map_version = client.call(admin_service::SET_CHANGE_RATE, &request).await?.map_version;
-    if connection.json {
-        output::json(
-            context,
-            &json!({ "change_id": change_id, "rate_limit": rate_limit, "map_version": map_version }),
-        )?;
-    } else {
-        writeln!(
-            context.stdout,
-            "change {change_id} now copies at most {}/s from each store",
-            ByteSize(rate_limit)
-        )?;
-    }
+    context.out.print(&RateLine { change_id, rate_limit, map_version }, |line, out| {
+        let rate = ByteSize(line.rate_limit);
+        writeln!(out, "change {} now copies at most {rate}/s from each store", line.change_id)
+    })?;
     Ok(())
 }
 

@@ -26,16 +26,17 @@ impl Confirm {
         if self.yes {
             return Ok(());
         }
-        context.note(consequences);
         // The user must be able to read the question, and piped data must not count as an answer.
         let has_terminal = context.interactive && context.stdin_is_terminal;
         let Some(input) = context.stdin.as_mut().filter(|_| has_terminal) else {
+            context.note(consequences);
             let problem = "nothing was changed, because there is no terminal to ask on; add --yes to confirm";
             return Err(Failure::Usage(problem.to_owned()));
         };
         let mut answer = Vec::new();
-        write!(context.stderr, "Continue? [y/N] ")
-            .and_then(|()| context.stderr.flush())
+        context
+            .out
+            .prompt(&format!("{consequences}\nContinue? [y/N] "))
             .and_then(|()| input.read_until(b'\n', &mut answer))
             .map_err(|error| Failure::Failed(format!("cannot ask for confirmation: {error}")))?;
         match answer.trim_ascii().to_ascii_lowercase().as_slice() {

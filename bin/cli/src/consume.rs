@@ -1,12 +1,13 @@
 //! `trunkline consume`: prints a subscription's messages from a stream and acknowledges them.
 
 use tokio::time::Instant;
+use trunkline_api::status::deadline_exceeded;
 use trunkline_client::api::{AckMode, ExpiredRange, KeyShard};
 use trunkline_client::{Acked, Client, ConsumeOptions, Delivery, Event};
 
 use crate::args::Connection;
 use crate::context::Context;
-use crate::failure::{Failure, describe};
+use crate::failure::Failure;
 use crate::messages;
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -16,6 +17,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 The command acknowledges each message after it has printed the whole payload. When it exits, it returns to the
 subscription any messages that it has received but not printed. Without --json, a binary payload is printed in Base64.
+A message that has waited is not printed if its delivery has ended or its TTL has passed.
 
 If the output is a pipe, a message is acknowledged only after the next program has read it. A program that reads ahead,
 such as the grep in `| grep x | head`, can still discard messages. Use --max to receive an exact number.
@@ -96,8 +98,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             }
             Some(Ok(Event::Expired { from, to })) => {
                 let range = ExpiredRange { from, to, ..ExpiredRange::default() };
-                messages::print_expired(context, args.connection.json, &args.topic, &range)
-                    .map_err(Failure::from)
+                messages::print_expired(context, &args.topic, &range).map_err(Failure::from)
             }
             Some(Err(status)) => Err(status.into()),
             None => break Ok(()),
@@ -133,11 +134,10 @@ async fn print(
     context: &mut Context,
     delivery: &Delivery,
 ) -> Result<(), Failure> {
-    let json = args.connection.json;
     let fetch = client.fetch(&args.topic, delivery.id()).for_delivery(&args.consumer, delivery.token());
-    let message = messages::with_whole_payload(fetch, delivery.received(), !json).await?;
-    messages::print(context, json, &args.topic, &message, Some(delivery.attempt()))?;
-    Ok(context.stdout.flush()?)
+    let message = messages::with_whole_payload(fetch, delivery.received()).await?;
+    messages::print_whole(context, &args.topic, &message, delivery.attempt())?;
+    Ok(context.out.flush()?)
 }
 
 /// Waits for the acknowledgements, and returns whether all of them were committed.
@@ -147,14 +147,13 @@ async fn wait_for_acks(context: &mut Context, acks: Vec<Acked>) -> bool {
     for acked in acks {
         match tokio::time::timeout_at(until, acked).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => failed = Some(describe(&error)),
-            Err(_) => failed = Some("no response".to_owned()),
+            Ok(Err(error)) => failed = Some(error),
+            Err(_) => failed = Some(deadline_exceeded()),
         }
     }
-    if let Some(why) = &failed {
-        context.note(&format!("trunkline: printed messages may be redelivered: {why}"));
-    }
-    failed.is_none()
+    let Some(error) = failed else { return true };
+    context.out.report(&Failure::from(error).with_hint("The printed messages may be redelivered."));
+    false
 }
 
 #[cfg(test)]

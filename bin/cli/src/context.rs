@@ -1,7 +1,7 @@
-//! The environment of a command: the network, the standard streams and the exit code.
+//! The environment of a command: the network and the standard streams.
 
 use std::fmt;
-use std::io::{BufRead, Write};
+use std::io::BufRead;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -12,43 +12,7 @@ use trunkline_rpc::{Network, Process};
 
 use crate::args::{Connection, CredentialArgs};
 use crate::failure::Failure;
-
-/// The outcome of a command, which determines the exit code of the process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exit {
-    /// Exit code 0: the command succeeded, or its standard output was closed.
-    Done,
-    /// Exit code 1: the command failed, in whole or in part.
-    Failed,
-    /// Exit code 2: an argument is invalid.
-    Usage,
-    /// Exit code 3: the timeout has passed, and the change of the cluster continues.
-    StillRunning,
-    /// Exit code 4: the change of the cluster was cancelled.
-    Cancelled,
-    /// Exit code 130: the command cleaned up and stopped after Ctrl-C or SIGTERM.
-    Interrupted,
-}
-
-impl Exit {
-    /// Returns the numeric exit code.
-    pub const fn code(self) -> u8 {
-        match self {
-            Self::Done => 0,
-            Self::Failed => 1,
-            Self::Usage => 2,
-            Self::StillRunning => 3,
-            Self::Cancelled => 4,
-            Self::Interrupted => 130,
-        }
-    }
-}
-
-impl From<Exit> for std::process::ExitCode {
-    fn from(exit: Exit) -> Self {
-        exit.code().into()
-    }
-}
+use crate::printer::Printer;
 
 /// The I/O resources of a command. The binary supplies real ones, and tests supply buffers and a simulated
 /// network.
@@ -57,10 +21,8 @@ pub struct Context {
     pub network: Network,
     /// Task spawning, the wall clock and randomness.
     pub process: Process,
-    /// The destination of results.
-    pub stdout: Box<dyn Write + Send>,
-    /// The destination of errors and notes.
-    pub stderr: Box<dyn Write + Send>,
+    /// Standard output and standard error.
+    pub out: Printer,
     /// Standard input. The command that reads it takes it.
     pub stdin: Option<Box<dyn BufRead + Send>>,
     /// Whether standard input is a terminal, on which the user can answer a question.
@@ -105,7 +67,9 @@ impl Context {
     /// Like [`Self::client`], for a command that makes other calls over the same `network`.
     pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
         let options = Options { fail_without_server: !connection.wait_for_server, ..Options::default() };
-        let client = Client::with_network(network, self.process.clone(), &connection.endpoints, options);
+        // The other datacenters must not keep the client retrying. For an unknown name, `only` returns the error.
+        let endpoints = connection.selected_endpoints().unwrap_or_else(|_| connection.endpoints.clone());
+        let client = Client::with_network(network, self.process.clone(), &endpoints, options);
         match &connection.datacenter {
             Some(datacenter) => Ok(client.only(datacenter)?),
             None => Ok(client),
@@ -124,26 +88,9 @@ impl Context {
         bar
     }
 
-    /// Prints an informational line to standard error.
+    /// Prints a warning, a hint or a line of progress to standard error.
     pub fn note(&mut self, text: &str) {
-        // There is nowhere to report a failure to write to standard error.
-        let _ = writeln!(self.stderr, "{text}");
-    }
-
-    /// Flushes the output, prints the error if there is one, and returns the exit code.
-    pub fn finish(&mut self, result: Result<(), Failure>) -> Exit {
-        let flushed = result.and(self.stdout.flush().map_err(Failure::from));
-        let (exit, message) = match flushed {
-            Ok(()) | Err(Failure::OutputClosed) => return Exit::Done,
-            Err(Failure::AlreadyReported) => return Exit::Failed,
-            Err(Failure::Interrupted) => return Exit::Interrupted,
-            Err(Failure::Usage(message)) => (Exit::Usage, message),
-            Err(Failure::Failed(message)) => (Exit::Failed, message),
-            Err(Failure::StillRunning(message)) => (Exit::StillRunning, message),
-            Err(Failure::Cancelled(message)) => (Exit::Cancelled, message),
-        };
-        self.note(&format!("trunkline: {message}"));
-        exit
+        self.out.note(text);
     }
 }
 
@@ -155,7 +102,7 @@ pub(crate) mod testing {
 
     use trunkline_testkit::{Random, SimulatedNetwork};
 
-    use super::Context;
+    use super::{Context, Printer};
 
     #[derive(Clone, Debug, Default)]
     pub(crate) struct Buffer(Arc<Mutex<Vec<u8>>>);
@@ -175,20 +122,19 @@ pub(crate) mod testing {
     }
 
     /// Returns a context on a network without servers, and its standard output.
-    pub(crate) fn buffered() -> (Context, Buffer) {
-        let (context, out, _) = on(&SimulatedNetwork::new(&Random::new(1)));
+    pub(crate) fn buffered(json: bool) -> (Context, Buffer) {
+        let (context, out, _) = on(&SimulatedNetwork::new(&Random::new(1)), json);
         (context, out)
     }
 
     /// Returns a context on `network`, its standard output and its standard error.
-    pub(crate) fn on(network: &SimulatedNetwork) -> (Context, Buffer, Buffer) {
+    pub(crate) fn on(network: &SimulatedNetwork, json: bool) -> (Context, Buffer, Buffer) {
         let process = network.process("cli", &"nyc".into());
         let (out, err) = (Buffer::default(), Buffer::default());
         let context = Context {
             network: network.network(&process),
             process: process.process(),
-            stdout: Box::new(out.clone()),
-            stderr: Box::new(err.clone()),
+            out: Printer::new(out.clone(), err.clone(), json),
             stdin: None,
             stdin_is_terminal: false,
             interactive: false,

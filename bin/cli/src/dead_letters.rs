@@ -1,5 +1,7 @@
 //! `trunkline dead-letters`: lists the dead letters of a subscription, and returns them to it.
 
+use std::io::{self, Write};
+
 use serde::Serialize;
 use trunkline_client::Status;
 use trunkline_client::api::{DeadLetter, ListDeadLettersRequest, RedriveDeadLettersRequest};
@@ -10,6 +12,7 @@ use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::preview;
+use crate::printer::Listing;
 use crate::{messages, output};
 
 const LIST_EXAMPLES: &str = "Examples:
@@ -97,15 +100,49 @@ struct ListLine<'a> {
     attempts: u32,
     reason: &'a str,
     state: &'static str,
+    /// On the last line that `--max` allows, the value for `--page-token` if there may be more.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_page_token: Option<&'a str>,
 }
 
-/// The JSON form of the result of a redrive. Each field has IDs in the dead-letter topic.
+impl ListLine<'_> {
+    fn cells(&self) -> Vec<String> {
+        vec![
+            self.message.message_id.to_string(),
+            self.original_id.to_string(),
+            self.attempts.to_string(),
+            preview(&output::escape(self.reason)),
+            self.message.push_time.clone(),
+            self.state.to_owned(),
+            preview(&output::escape(self.message.key)),
+            preview(&self.message.payload()),
+        ]
+    }
+}
+
+/// The JSON form of the result of a redrive. The lists have IDs in the dead-letter topic.
 #[derive(Debug, Serialize)]
-struct RedriveLine {
+struct RedriveLine<'a> {
+    topic: &'a str,
+    consumer: &'a str,
     redriven: Vec<u64>,
     already_redriven: Vec<u64>,
     unverified: Vec<u64>,
     not_found: Vec<u64>,
+}
+
+impl RedriveLine<'_> {
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let count = output::count(self.redriven.len() as u64, "dead letter");
+        write!(out, "returned {count} to {}", self.consumer)?;
+        if !self.already_redriven.is_empty() {
+            write!(out, "; {} had already been redriven", self.already_redriven.len())?;
+        }
+        if !self.unverified.is_empty() {
+            write!(out, "; {} unverified and not returned", self.unverified.len())?;
+        }
+        writeln!(out)
+    }
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
@@ -126,45 +163,38 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
         page_token: args.page_token,
     };
     let headings = ["id", "original id", "attempts", "reason", "time", "state", "key", "payload"];
-    let mut table = output::table(&headings, &[0, 1, 2]);
-    let mut remaining = args.max.unwrap_or(u64::MAX);
+    let mut table = Listing::new(&headings, &[0, 1, 2]);
+    let max = args.max.unwrap_or(u64::MAX);
+    let mut remaining = max;
     while remaining > 0 {
         request.page_size = u32::try_from(remaining.min(PAGE_SIZE_MAX as u64)).unwrap_or(u32::MAX);
         let page = client.list_dead_letters(&request).await.map_err(failure)?;
         for dead_letter in page.dead_letters.iter().filter(|one| !(args.hide_redriven && one.redriven)) {
             let Some(received) = &dead_letter.message else { continue };
-            let (original_id, attempts, state) =
-                (dead_letter.original_id, dead_letter.attempts, state(dead_letter));
-            if args.connection.json {
-                let (message, reason) =
-                    (messages::Line::new(&page.dead_letter_topic, received), &dead_letter.reason);
-                output::json(context, &ListLine { message, original_id, attempts, reason, state })?;
-            } else {
-                table.add_row([
-                    received.message_id.to_string(),
-                    original_id.to_string(),
-                    attempts.to_string(),
-                    preview(&output::escape(&dead_letter.reason)),
-                    messages::time(received.push_time.as_ref()),
-                    state.to_owned(),
-                    preview(&output::escape(&messages::content(received).key)),
-                    preview(&messages::payload(received)),
-                ]);
-            }
             remaining -= 1;
+            let line = ListLine {
+                message: messages::Line::new(&page.dead_letter_topic, received),
+                original_id: dead_letter.original_id,
+                attempts: dead_letter.attempts,
+                reason: &dead_letter.reason,
+                state: state(dead_letter),
+                next_page_token: Some(page.next_page_token.as_str())
+                    .filter(|token| remaining == 0 && !token.is_empty()),
+            };
+            context.out.add_row(&mut table, &line, ListLine::cells)?;
         }
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             break;
         }
     }
-    if !table.is_empty() {
-        output::print(context, &table)?;
-    } else if !args.connection.json {
-        writeln!(context.stdout, "no dead letters")?;
+    if remaining < max {
+        context.out.print_listing(&table)?;
+    } else {
+        context.out.summarize("no dead letters")?;
     }
     if !request.page_token.is_empty() {
-        context.stdout.flush()?;
+        context.out.flush()?;
         context.note(&format!("there may be more; continue with --page-token {}", request.page_token));
     }
     Ok(())
@@ -181,28 +211,17 @@ async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure
         client.redrive_dead_letters(&request).await
     };
     let response = result.map_err(failure)?;
-    let (redriven, already_redriven) = (response.redriven, response.already_redriven);
+    let (topic, consumer) = (request.topic.as_str(), request.consumer.as_str());
     let line = RedriveLine {
-        redriven,
-        already_redriven,
+        topic,
+        consumer,
+        redriven: response.redriven,
+        already_redriven: response.already_redriven,
         unverified: response.unverified,
         not_found: response.not_found,
     };
-    let (topic, consumer) = (&request.topic, &request.consumer);
-    if args.connection.json {
-        output::json(context, &line)?;
-    } else {
-        let count = output::count(line.redriven.len() as u64, "dead letter");
-        write!(context.stdout, "returned {count} to {consumer}")?;
-        if !line.already_redriven.is_empty() {
-            write!(context.stdout, "; {} had already been redriven", line.already_redriven.len())?;
-        }
-        if !line.unverified.is_empty() {
-            write!(context.stdout, "; {} unverified and not returned", line.unverified.len())?;
-        }
-        writeln!(context.stdout)?;
-    }
-    context.stdout.flush()?;
+    context.out.print(&line, RedriveLine::write_text)?;
+    context.out.flush()?;
     if !line.unverified.is_empty() {
         context.note(&format!(
             "not redriven, because unverified: {}. These dead letters belong to an earlier topic or subscription with \

@@ -8,6 +8,7 @@ use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{count, preview};
+use crate::printer::Listing;
 use crate::{losses, messages, output};
 
 const LIST_EXAMPLES: &str = "Examples:
@@ -69,6 +70,21 @@ struct ListLine<'a> {
     message: messages::Line<'a>,
 }
 
+impl ListLine<'_> {
+    fn cells(&self) -> Vec<String> {
+        let Self { delay_id, message } = self;
+        // `trunkline fetch` cannot download the payload yet.
+        let payload = message.large.as_ref().map(|large| format!("<{} bytes>", large.bytes));
+        vec![
+            delay_id.to_string(),
+            message.due_time.clone().unwrap_or_default(),
+            message.push_time.clone(),
+            preview(&output::escape(message.key)),
+            payload.unwrap_or_else(|| preview(&message.payload())),
+        ]
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct CancelLine<'a> {
     topic: &'a str,
@@ -86,26 +102,17 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
 async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
     let mut request = ListDelayedMessagesRequest { topic: args.topic, ..Default::default() };
-    let mut table = output::table(&["delay id", "due", "pushed", "key", "payload"], &[0]);
+    let mut table = Listing::new(&["delay id", "due", "pushed", "key", "payload"], &[0]);
     let (max, mut listed) = (args.max.unwrap_or(u64::MAX), 0);
     let last_page = loop {
         let page = client.list_delayed_messages(&request).await?;
         for delayed in page.messages.iter().take(usize::try_from(max - listed).unwrap_or(usize::MAX)) {
             let Some(received) = &delayed.message else { continue };
-            if args.connection.json {
-                let message = messages::Line::new(&request.topic, received);
-                output::json(context, &ListLine { delay_id: delayed.delay_id, message })?;
-            } else {
-                // `trunkline fetch` cannot download the payload yet.
-                let payload = received.large.as_ref().map(|large| format!("<{} bytes>", large.bytes));
-                table.add_row([
-                    delayed.delay_id.to_string(),
-                    messages::time(received.due_time.as_ref()),
-                    messages::time(received.push_time.as_ref()),
-                    preview(&output::escape(&messages::content(received).key)),
-                    payload.unwrap_or_else(|| preview(&messages::payload(received))),
-                ]);
-            }
+            let line = ListLine {
+                delay_id: delayed.delay_id,
+                message: messages::Line::new(&request.topic, received),
+            };
+            context.out.add_row(&mut table, &line, ListLine::cells)?;
             listed += 1;
         }
         if listed == max || page.next_page_token.is_empty() {
@@ -113,12 +120,12 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
         }
         request.page_token = page.next_page_token;
     };
-    if !table.is_empty() {
-        output::print(context, &table)?;
-    } else if !args.connection.json {
-        writeln!(context.stdout, "no delayed messages")?;
+    if listed > 0 {
+        context.out.print_listing(&table)?;
+    } else {
+        context.out.summarize("no delayed messages")?;
     }
-    context.stdout.flush()?;
+    context.out.flush()?;
     if listed == max && last_page.total_size > listed {
         context.note(&format!("these are the first {listed} of {}", last_page.total_size));
     }
@@ -139,15 +146,13 @@ async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> 
         let response = client.cancel_delayed_messages(topic, &args.delay_ids).await?;
         (response.cancelled, response.not_waiting)
     };
-    if args.connection.json {
-        output::json(context, &CancelLine { topic, cancelled, not_waiting: &not_waiting })?;
-    } else {
-        writeln!(context.stdout, "cancelled {} of {topic}", count(cancelled, "delayed message"))?;
-    }
+    context.out.print(&CancelLine { topic, cancelled, not_waiting: &not_waiting }, |line, out| {
+        writeln!(out, "cancelled {} of {}", count(line.cancelled, "delayed message"), line.topic)
+    })?;
     if not_waiting.is_empty() {
         return Ok(());
     }
-    context.stdout.flush()?;
+    context.out.flush()?;
     let ids: Vec<String> = not_waiting.iter().map(u64::to_string).collect();
     context.note(&format!(
         "not waiting: {}. These messages are already due, were cancelled earlier, or do not exist",

@@ -1,12 +1,51 @@
-//! The error type of all commands, and the formatting of gRPC errors.
+//! The error type and the exit codes of all commands, and the formatting of gRPC errors.
 
-use std::io;
+use std::fmt;
+use std::io::{self, Write};
 
-use trunkline_api::status::is_not_stored;
+use serde::Serialize;
+use trunkline_api::status::{is_not_stored, reason_of};
 use trunkline_client::status::is_connect_failure;
-use trunkline_client::{Code, Status, UnknownDatacenter};
+use trunkline_client::{Code, PushError, Status, UnknownDatacenter};
 
 const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
+
+/// The outcome of a command, which determines the exit code of the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exit {
+    /// Exit code 0: the command succeeded, or its standard output was closed.
+    Done,
+    /// Exit code 1: the command failed, in whole or in part.
+    Failed,
+    /// Exit code 2: an argument is invalid.
+    Usage,
+    /// Exit code 3: the timeout has passed, and the change of the cluster continues.
+    StillRunning,
+    /// Exit code 4: the change of the cluster was cancelled.
+    Cancelled,
+    /// Exit code 130: the command cleaned up and stopped after Ctrl-C or SIGTERM.
+    Interrupted,
+}
+
+impl Exit {
+    /// Returns the numeric exit code.
+    pub const fn code(self) -> u8 {
+        match self {
+            Self::Done => 0,
+            Self::Failed => 1,
+            Self::Usage => 2,
+            Self::StillRunning => 3,
+            Self::Cancelled => 4,
+            Self::Interrupted => 130,
+        }
+    }
+}
+
+impl From<Exit> for std::process::ExitCode {
+    fn from(exit: Exit) -> Self {
+        exit.code().into()
+    }
+}
 
 /// The reason why a command failed. It determines the exit code and the message.
 #[derive(Debug, thiserror::Error)]
@@ -17,6 +56,9 @@ pub enum Failure {
     /// The operation failed.
     #[error("{0}")]
     Failed(String),
+    /// A call to the cluster failed.
+    #[error("{0}")]
+    Call(Box<ErrorLine>),
     /// The command has stopped waiting for a change of the cluster, which continues.
     #[error("{0}")]
     StillRunning(String),
@@ -34,20 +76,159 @@ pub enum Failure {
     OutputClosed,
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Self {
-        Self::from_status(&status, ENDPOINTS_SETTING)
+/// An error as `--json` prints it. `Display` formats the error of a call as text.
+#[derive(Clone, Debug, Serialize)]
+pub struct ErrorLine {
+    /// Always `error`, like the field that distinguishes the lines of `trunkline status`.
+    kind: &'static str,
+    #[serde(flatten)]
+    subject: Option<Subject>,
+    error: String,
+    /// The name of a gRPC status code.
+    code: &'static str,
+    /// The reason in the error's `ErrorInfo`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// The next step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hint: Option<String>,
+}
+
+/// The item that an error is about.
+#[derive(Clone, Debug, Serialize)]
+#[serde(untagged)]
+enum Subject {
+    Push {
+        topic: String,
+        /// The number of the input line, from 1.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        line: Option<u64>,
+        /// Set if the message was stored.
+        receipt: Option<String>,
+        /// Always `None`. A successful push has this field too.
+        message_id: Option<u64>,
+        /// `no` if the message was certainly not stored.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        stored: Option<&'static str>,
+    },
+    Subscription {
+        topic: String,
+        consumer: String,
+    },
+}
+
+impl ErrorLine {
+    fn new(code: Code, error: &str) -> Self {
+        let (error, code) = (error.to_owned(), code_name(code));
+        Self { kind: "error", subject: None, error, code, reason: None, hint: None }
+    }
+
+    /// Describes the error of a call. `setting` names the flag and the variable that select the called address.
+    fn of_call(status: &Status, setting: &str) -> Self {
+        let hint = is_connect_failure(status).then(|| {
+            format!("If no server is running, start one with `trunkline dev`. To use another cluster, set {setting}.")
+        });
+        Self { reason: reason_of(status), hint, ..Self::new(status.code(), message(status)) }
+    }
+
+    /// Describes a failed push to `topic`. `line` is the number of its input line, from 1.
+    pub(crate) fn of_push(error: &PushError, topic: &str, line: Option<u64>) -> Self {
+        let (topic, receipt) = (topic.to_owned(), error.receipt.clone());
+        let stored = is_not_stored(&error.status).then_some("no");
+        let subject = Some(Subject::Push { topic, line, receipt, message_id: None, stored });
+        Self { subject, ..Self::of_call(&error.status, ENDPOINTS_SETTING) }
+    }
+
+    /// Describes an error that concerns one of several subscriptions.
+    pub(crate) fn of_subscription(status: &Status, topic: String, consumer: String) -> Self {
+        let subject = Some(Subject::Subscription { topic, consumer });
+        Self { subject, ..Self::of_call(status, ENDPOINTS_SETTING) }
+    }
+
+    /// Writes the receipt of a push that has failed although its message was stored.
+    pub(crate) fn write_receipt(&self, out: &mut dyn Write) -> io::Result<()> {
+        match &self.subject {
+            Some(Subject::Push { receipt: Some(receipt), .. }) => writeln!(out, "receipt {receipt}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl fmt::Display for ErrorLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.subject {
+            Some(Subject::Push { line: Some(line), .. }) => write!(f, "line {line}: ")?,
+            Some(Subject::Subscription { topic, consumer }) => write!(f, "{consumer} of {topic}: ")?,
+            Some(Subject::Push { .. }) | None => {}
+        }
+        write!(f, "{} ({})", self.error, self.code)?;
+        match &self.subject {
+            Some(Subject::Push { receipt: Some(_), .. }) => f.write_str("; stored")?,
+            Some(Subject::Push { stored: Some(_), .. }) => f.write_str("; not stored")?,
+            Some(Subject::Push { .. }) => f.write_str("; may have been stored")?,
+            Some(Subject::Subscription { .. }) | None => {}
+        }
+        self.hint.iter().try_for_each(|hint| write!(f, "\n{hint}"))
     }
 }
 
 impl Failure {
     /// Converts the error of a call. `setting` names the flag and the variable that select the called address.
     pub(crate) fn from_status(status: &Status, setting: &str) -> Self {
-        let text = format!("{}{}", describe(status), no_server_hint(status, setting));
-        match status.code() {
-            Code::InvalidArgument | Code::OutOfRange => Self::Usage(text),
-            _ => Self::Failed(text),
+        ErrorLine::of_call(status, setting).into()
+    }
+
+    /// Adds a next step to the error of a call. Other failures are returned unchanged.
+    pub(crate) fn with_hint(mut self, hint: &str) -> Self {
+        if let Self::Call(line) = &mut self {
+            let earlier = line.hint.take();
+            line.hint = Some(earlier.map_or_else(|| hint.to_owned(), |earlier| format!("{earlier}\n{hint}")));
         }
+        self
+    }
+
+    /// Returns the reason in the `ErrorInfo` of a failed call.
+    pub(crate) fn reason(&self) -> Option<&str> {
+        let Self::Call(line) = self else { return None };
+        line.reason.as_deref()
+    }
+
+    /// Returns the exit code of a command that ends with this failure.
+    pub(crate) fn exit(&self) -> Exit {
+        let invalid = [Code::InvalidArgument, Code::OutOfRange].map(code_name);
+        match self {
+            Self::Call(line) if invalid.contains(&line.code) => Exit::Usage,
+            Self::Usage(_) => Exit::Usage,
+            Self::Failed(_) | Self::Call(_) | Self::AlreadyReported => Exit::Failed,
+            Self::StillRunning(_) => Exit::StillRunning,
+            Self::Cancelled(_) => Exit::Cancelled,
+            Self::Interrupted => Exit::Interrupted,
+            Self::OutputClosed => Exit::Done,
+        }
+    }
+
+    /// Returns the JSON form, or `None` for a failure that is not printed.
+    pub(crate) fn to_line(&self) -> Option<ErrorLine> {
+        match self {
+            Self::Usage(message) => Some(ErrorLine::new(Code::InvalidArgument, message)),
+            Self::Failed(message) => Some(ErrorLine::new(Code::Unknown, message)),
+            Self::Call(line) => Some((**line).clone()),
+            Self::StillRunning(message) => Some(ErrorLine::new(Code::DeadlineExceeded, message)),
+            Self::Cancelled(message) => Some(ErrorLine::new(Code::Cancelled, message)),
+            Self::AlreadyReported | Self::Interrupted | Self::OutputClosed => None,
+        }
+    }
+}
+
+impl From<ErrorLine> for Failure {
+    fn from(line: ErrorLine) -> Self {
+        Self::Call(Box::new(line))
+    }
+}
+
+impl From<Status> for Failure {
+    fn from(status: Status) -> Self {
+        Self::from_status(&status, ENDPOINTS_SETTING)
     }
 }
 
@@ -69,32 +250,15 @@ impl From<UnknownDatacenter> for Failure {
 
 /// Formats a status as its message followed by its code.
 pub(crate) fn describe(status: &Status) -> String {
-    let message = if status.message().is_empty() { status.code().description() } else { status.message() };
-    format!("{message} ({})", code_name(status.code()))
+    format!("{} ({})", message(status), code_name(status.code()))
 }
 
-/// Formats a push failure like [`describe`], and adds whether the message was stored.
-pub(crate) fn describe_push(failure: &trunkline_client::PushError) -> String {
-    let stored = match &failure.receipt {
-        Some(_) => "stored",
-        None if is_not_stored(&failure.status) => "not stored",
-        None => "may have been stored",
-    };
-    format!("{}; {stored}{}", describe(&failure.status), no_server_hint(&failure.status, ENDPOINTS_SETTING))
-}
-
-/// Returns a further line of advice if `status` reports that nothing listens at the address that `setting` selects.
-fn no_server_hint(status: &Status, setting: &str) -> String {
-    if !is_connect_failure(status) {
-        return String::new();
-    }
-    format!(
-        "\nIf no server is running, start one with `trunkline dev`. To use another cluster, set {setting}."
-    )
+fn message(status: &Status) -> &str {
+    if status.message().is_empty() { status.code().description() } else { status.message() }
 }
 
 /// Returns the canonical gRPC name of a code.
-pub(crate) fn code_name(code: Code) -> &'static str {
+fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
         Code::Cancelled => "CANCELLED",

@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::{files, output};
+use crate::files;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push films --file film.mkv
@@ -33,16 +33,15 @@ struct Line<'a> {
     topic: &'a str,
     message_id: u64,
     bytes: u64,
+    file: String,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
     let (topic, message_id) = (args.topic.as_str(), args.message_id);
     let bytes = files::fetch(&client, topic, message_id, &args.output).await?;
-    if args.connection.json {
-        output::json(context, &Line { topic, message_id, bytes })?;
-    } else {
-        writeln!(context.stdout, "{bytes} bytes written to {}", args.output.display())?;
-    }
-    Ok(())
+    let line = Line { topic, message_id, bytes, file: args.output.display().to_string() };
+    Ok(context
+        .out
+        .print(&line, |line, out| writeln!(out, "{} bytes written to {}", line.bytes, line.file))?)
 }

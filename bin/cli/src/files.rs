@@ -20,6 +20,7 @@ use crate::failure::Failure;
 const REPLICATION_WAIT: Duration = Duration::from_secs(5);
 
 /// A file as a payload source. Its size is fixed when it is opened, so reads fail if it shrinks.
+#[derive(Clone)]
 pub(crate) struct FileSource {
     file: Arc<File>,
     bytes: u64,
@@ -53,6 +54,19 @@ pub(crate) async fn save(fetch: Fetch, received: &ReceivedMessage, path: &Path) 
     let output = Output::create(path).map_err(|error| file_error(path, &error))?;
     let payload = received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default();
     write(output, payload, received.large.map(|_| fetch)).await
+}
+
+/// Fails if [`save`] could not create a file at `path`. A device, pipe or link is not opened, because that has an effect.
+pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
+    if is_special(path) && !path.is_dir() {
+        return Ok(());
+    }
+    Output::create(path).map(drop).map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
+}
+
+/// Returns whether `path` exists and is not a regular file.
+fn is_special(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file())
 }
 
 /// Like [`save`], but downloads the payload of the message with this ID.
@@ -102,8 +116,7 @@ pub(crate) struct Output<'a> {
 
 impl<'a> Output<'a> {
     pub(crate) fn create(path: &'a Path) -> io::Result<Self> {
-        let is_special = path.symlink_metadata().is_ok_and(|metadata| !metadata.is_file());
-        let temporary = (!is_special).then(|| path.with_added_extension("part"));
+        let temporary = (!is_special(path)).then(|| path.with_added_extension("part"));
         let mut options = File::options();
         options.write(true).mode(0o600);
         let file = match &temporary {

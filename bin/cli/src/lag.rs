@@ -1,15 +1,15 @@
 //! `trunkline lag`: shows how far each subscription is behind, and why it is stalled.
 
-use trunkline_api::status::from_message;
+use trunkline_api::status::{from_message, not_found};
 use trunkline_client::Client;
 use trunkline_client::api::{ListSubscriptionsRequest, StallReason, Subscription};
 
 use crate::args::Connection;
 use crate::context::Context;
-use crate::failure::{Failure, describe};
-use crate::output;
+use crate::failure::{ErrorLine, Failure};
+use crate::printer::Listing;
 use crate::probe_topics::ProbeTopics;
-use crate::subscriptions::Detail;
+use crate::subscriptions::{Detail, Line};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline lag
@@ -55,9 +55,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
             }
             if let Some(error) = &status.error {
                 failed = true;
-                let why = describe(&from_message(error));
                 let Subscription { topic, consumer, .. } = subscription;
-                context.note(&format!("trunkline: {consumer} of {topic}: {why}"));
+                context.out.report(&ErrorLine::of_subscription(&from_message(error), topic, consumer).into());
             } else {
                 details.push(Detail::new(subscription, status));
             }
@@ -73,11 +72,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let seconds = |detail: &Detail| detail.lag_seconds.unwrap_or(0.0);
     details.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag_messages.cmp(&a.lag_messages)));
     details.truncate(args.top.map_or(usize::MAX, usize::from));
-    if args.connection.json {
-        details.iter().try_for_each(|detail| output::json(context, detail))?;
-    } else {
-        print(context, &details)?;
-    }
+    print(context, &details)?;
     if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
@@ -93,29 +88,18 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
         "dispatched in",
         "stall",
     ];
-    let mut table = output::table(&headings, &[2, 3, 4, 5, 6]);
+    let mut table = Listing::new(&headings, &[2, 3, 4, 5, 6]);
     for detail in details {
-        let blocked = if detail.dead_letters_blocked.is_some() { "dead letters blocked" } else { "-" };
-        table.add_row([
-            detail.topic.clone(),
-            detail.consumer.clone(),
-            detail.position.to_string(),
-            detail.outstanding.to_string(),
-            detail.lag_messages.to_string(),
-            detail.lag(),
-            detail.client_count.to_string(),
-            detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),
-            detail.stall.as_ref().map_or(blocked, |stall| stall.reason).to_owned(),
-        ]);
+        context.out.add_row(&mut table, detail, cells)?;
     }
-    output::print(context, &table)?;
+    context.out.print_listing(&table)?;
     // "No consumer" needs no explanation.
     let needs_help = |detail: &&Detail| {
         detail.dead_letters_blocked.is_some()
             || detail.stall.as_ref().is_some_and(|stall| stall.reason != StallReason::NoConsumer.label())
     };
-    if let Some(Detail { topic, consumer, .. }) = details.iter().find(needs_help) {
-        context.stdout.flush()?;
+    if let Some(Detail { subscription: Line { topic, consumer, .. }, .. }) = details.iter().find(needs_help) {
+        context.out.flush()?;
         context.note(&format!(
             "\nFor the cause of a stall: trunkline subscriptions describe {topic} {consumer}"
         ));
@@ -123,13 +107,26 @@ fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {
     Ok(())
 }
 
+fn cells(detail: &Detail) -> Vec<String> {
+    let blocked = if detail.dead_letters_blocked.is_some() { "dead letters blocked" } else { "-" };
+    vec![
+        detail.subscription.topic.clone(),
+        detail.subscription.consumer.clone(),
+        detail.subscription.position.to_string(),
+        detail.outstanding.to_string(),
+        detail.lag_messages.to_string(),
+        detail.lag(),
+        detail.client_count.to_string(),
+        detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),
+        detail.stall.as_ref().map_or(blocked, |stall| stall.reason).to_owned(),
+    ]
+}
+
 /// Fails if the given topic or consumer does not exist, so that a typo does not look like an empty table.
 async fn ensure_exists(client: &Client, args: &Args) -> Result<(), Failure> {
     match (args.topic.as_str(), args.consumer.as_str()) {
         ("", "") => {}
-        ("", consumer) => {
-            return Err(Failure::Failed(format!("consumer {consumer} has no subscription (NOT_FOUND)")));
-        }
+        ("", consumer) => return Err(not_found(format!("consumer {consumer} has no subscription")).into()),
         (topic, "") => drop(client.topic(topic).await?),
         (topic, consumer) => drop(client.subscription(topic, consumer).await?),
     }

@@ -4,10 +4,11 @@
 //! - [`Command`]: the clap definition of the commands.
 //! - [`run`]: executes a command in a [`Context`] and returns the exit code.
 //! - [`ClusterCommand`] and [`run_cluster`]: the same for the other subcommands of `trunkline cluster`.
+//! - [`Printer`]: the only way to print, as text or with `--json` as one JSON object per line.
+//! - [`complete`]: the names for shell completion.
 //! - [`bench`](mod@bench): the load generator, which the benchmark suite in `tools/bench` also uses.
 //!
-//! Each command has its own module. Output is human-readable by default, and one JSON object per line with
-//! `--json`.
+//! Each command has its own module.
 
 mod acl;
 mod admin;
@@ -28,12 +29,14 @@ mod lag;
 mod listing;
 mod losses;
 mod messages;
+mod names;
 mod nodes;
 mod oldest;
 mod operator;
 mod output;
 mod policy;
 mod pop;
+mod printer;
 mod probe_topics;
 mod push;
 mod quota;
@@ -51,13 +54,15 @@ mod tail;
 mod tests;
 mod topics;
 
-use clap::Subcommand;
+use clap::{ArgMatches, Subcommand};
 
 pub use admin::call_first as call_admin;
 pub use args::{AckArgs, AckLevelArg, Admin, Connection, CredentialArgs, duration};
 pub use cluster::{ClusterCommand, run_cluster};
-pub use context::{Context, Exit};
-pub use failure::Failure;
+pub use context::Context;
+pub use failure::{ErrorLine, Exit, Failure};
+pub use names::complete;
+pub use printer::Printer;
 
 /// A subcommand of `trunkline` that calls a running cluster, such as `push`, `pop` or `status`.
 #[derive(Clone, Debug, Subcommand)]
@@ -154,8 +159,8 @@ pub enum Command {
     Bench(Box<bench::Args>),
 }
 
-/// Runs `command` and returns its exit code. Errors are printed to standard error.
-pub async fn run(command: Command, mut context: Context) -> Exit {
+/// Runs `command`, which was parsed from `matches`, prints its error if it fails, and returns its exit code.
+pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -> Exit {
     let result = match command {
         Command::Push(args) => push::run(args, &mut context).await,
         Command::Pop(args) => pop::run(args, &mut context).await,
@@ -188,5 +193,9 @@ pub async fn run(command: Command, mut context: Context) -> Exit {
         Command::Datacenters(command) => operator::datacenters(command, &mut context).await,
         Command::Bench(args) => bench::run(*args, &mut context).await,
     };
-    context.finish(result)
+    let result = match result {
+        Ok(()) => Ok(()),
+        Err(failure) => Err(names::explain(failure, matches, &context).await),
+    };
+    context.out.finish(result)
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use trunkline_api::status::not_found;
 use trunkline_client::api::{
     GetTopicResponse, ListSubscriptionsRequest, StartPosition, Subscription, TopicOptions,
 };
@@ -25,12 +26,12 @@ const SUBSCRIPTIONS_LISTED_MAX: usize = 10;
 
 /// Returns the error for a topic that does not exist.
 pub(crate) fn no_such_topic(topic: &str) -> Failure {
-    Failure::Failed(format!("there is no topic {topic}; `trunkline topics list` shows all topics"))
+    not_found(format!("there is no topic {topic}; `trunkline topics list` shows all topics")).into()
 }
 
 /// Returns the error for a subscription that does not exist.
 pub(crate) fn no_such_subscription(topic: &str, consumer: &str) -> Failure {
-    Failure::Failed(format!("consumer {consumer} is not subscribed to topic {topic}"))
+    not_found(format!("consumer {consumer} is not subscribed to topic {topic}")).into()
 }
 
 async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Failure> {

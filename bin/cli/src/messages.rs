@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -20,23 +20,23 @@ use crate::output;
 #[derive(Debug, Serialize)]
 pub(crate) struct Line<'a> {
     topic: &'a str,
-    message_id: u64,
+    pub(crate) message_id: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
     /// Replaces the payload if it must be downloaded with `trunkline fetch`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    large: Option<Large>,
-    key: &'a str,
+    pub(crate) large: Option<Large>,
+    pub(crate) key: &'a str,
     attributes: &'a BTreeMap<String, String>,
-    push_time: String,
+    pub(crate) push_time: String,
     /// The end of the message's TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     expire_time: Option<String>,
     /// For a delayed message, the time at which it was due.
     #[serde(skip_serializing_if = "Option::is_none")]
-    due_time: Option<String>,
+    pub(crate) due_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
     /// For a redriven message, the only consumer that receives it.
@@ -70,11 +70,43 @@ impl<'a> Line<'a> {
             original_id: redrive(received).map(|redrive| redrive.original_id),
         }
     }
+
+    /// Returns the payload as escaped text, or its size if it is binary or large.
+    pub(crate) fn payload(&self) -> Cow<'_, str> {
+        match (&self.large, &self.payload_base64) {
+            (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
+            (None, Some(base64)) => format!("<{} bytes>", base64.trim_end_matches('=').len() * 3 / 4).into(),
+            (None, None) => output::escape(self.payload.unwrap_or_default()),
+        }
+    }
+
+    fn write(&self, out: &mut dyn Write, payload: &str) -> io::Result<()> {
+        write!(out, "{:>8}  {}  {payload}", self.message_id, self.push_time)?;
+        if !self.key.is_empty() {
+            write!(out, "  key={}", output::escape(self.key))?;
+        }
+        for (name, value) in self.attributes {
+            write!(out, "  {}={}", output::escape(name), output::escape(value))?;
+        }
+        if let Some(due) = &self.due_time {
+            write!(out, "  (due {due})")?;
+        }
+        if let Some(at) = &self.expire_time {
+            write!(out, "  (TTL until {at})")?;
+        }
+        if let Some(attempt) = self.attempt.filter(|&attempt| attempt > 1) {
+            write!(out, "  (attempt {attempt})")?;
+        }
+        if let Some((id, consumer)) = self.original_id.zip(self.redriven_to) {
+            write!(out, "  (message {id} redriven to {consumer})")?;
+        }
+        writeln!(out)
+    }
 }
 
 #[derive(Debug, Serialize)]
-struct Large {
-    bytes: u64,
+pub(crate) struct Large {
+    pub(crate) bytes: u64,
     /// XXH3-64, in hexadecimal digits.
     checksum: String,
 }
@@ -89,36 +121,26 @@ struct Expired<'a> {
 /// Prints a message. `attempt` is the delivery attempt, which only popped messages have.
 pub(crate) fn print(
     context: &mut Context,
-    json: bool,
     topic: &str,
     received: &ReceivedMessage,
     attempt: Option<u32>,
 ) -> io::Result<()> {
-    if json {
-        return output::json(context, &Line { attempt, ..Line::new(topic, received) });
-    }
-    let (message, payload, push_time) =
-        (content(received), payload(received), time(received.push_time.as_ref()));
-    write!(context.stdout, "{:>8}  {push_time}  {payload}", received.message_id)?;
-    if !message.key.is_empty() {
-        write!(context.stdout, "  key={}", output::escape(&message.key))?;
-    }
-    for (name, value) in &message.attributes {
-        write!(context.stdout, "  {}={}", output::escape(name), output::escape(value))?;
-    }
-    if let Some(due) = &received.due_time {
-        write!(context.stdout, "  (due {})", time(Some(due)))?;
-    }
-    if let Some(at) = &received.expire_time {
-        write!(context.stdout, "  (TTL until {})", time(Some(at)))?;
-    }
-    if let Some(attempt) = attempt.filter(|&attempt| attempt > 1) {
-        write!(context.stdout, "  (attempt {attempt})")?;
-    }
-    if let Some(redrive) = redrive(received) {
-        write!(context.stdout, "  (message {} redriven to {})", redrive.original_id, redrive.consumer)?;
-    }
-    writeln!(context.stdout)
+    let line = Line { attempt, ..Line::new(topic, received) };
+    context.out.print(&line, |line, out| line.write(out, &line.payload()))
+}
+
+/// Like [`print()`], for a message that is about to be acknowledged. The text has a binary payload too, as `base64:…`.
+pub(crate) fn print_whole(
+    context: &mut Context,
+    topic: &str,
+    received: &ReceivedMessage,
+    attempt: u32,
+) -> io::Result<()> {
+    let line = Line { attempt: Some(attempt), ..Line::new(topic, received) };
+    context.out.print(&line, |line, out| match &line.payload_base64 {
+        Some(base64) => line.write(out, &format!("base64:{base64}")),
+        None => line.write(out, &line.payload()),
+    })
 }
 
 /// Returns the payload, key and attributes of a message.
@@ -127,28 +149,15 @@ pub(crate) fn content(received: &ReceivedMessage) -> &Message {
     received.message.as_ref().unwrap_or(&EMPTY)
 }
 
-/// Returns the payload as escaped text, or its size if it is binary or large.
-pub(crate) fn payload(received: &ReceivedMessage) -> Cow<'_, str> {
-    let payload = &content(received).payload;
-    match (&received.large, str::from_utf8(payload)) {
-        (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
-        (None, Ok(text)) => output::escape(text),
-        (None, Err(_)) => format!("<{} bytes>", payload.len()).into(),
-    }
-}
-
 /// Returns the provenance of a redriven message, and `None` for any other message.
 fn redrive(received: &ReceivedMessage) -> Option<&Provenance> {
     received.provenance.as_deref().filter(|provenance| provenance.kind() == ProvenanceKind::Redrive)
 }
 
-/// Returns the message in a form of which the whole payload is printed, because a command is about to acknowledge it.
-///
-/// Downloads a payload above 1 MiB with `fetch`. If the output `is_text`, encodes a binary payload as `base64:…`.
+/// Returns the message with its payload. Downloads a payload above 1 MiB with `fetch`.
 pub(crate) async fn with_whole_payload(
     fetch: Fetch,
     received: &ReceivedMessage,
-    is_text: bool,
 ) -> Result<Cow<'_, ReceivedMessage>, Status> {
     let mut whole = Cow::Borrowed(received);
     if received.large.is_some() {
@@ -156,40 +165,27 @@ pub(crate) async fn with_whole_payload(
         whole.to_mut().message.get_or_insert_default().payload = payload;
         whole.to_mut().large = None;
     }
-    if let Some(message) = &whole.message
-        && is_text
-        && str::from_utf8(&message.payload).is_err()
-    {
-        let encoded = format!("base64:{}", STANDARD.encode(&message.payload));
-        whole.to_mut().message.get_or_insert_default().payload = encoded.into();
-    }
     Ok(whole)
 }
 
 /// Prints the payload and a newline.
 pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io::Result<()> {
-    if let Some(message) = &received.message {
-        context.stdout.write_all(&message.payload)?;
-    }
-    writeln!(context.stdout)
+    let out = context.out.raw();
+    out.write_all(&content(received).payload)?;
+    writeln!(out)
 }
 
-pub(crate) fn describe_expired(range: &ExpiredRange) -> String {
-    format!("messages {} to {} have expired", range.from, range.to.saturating_sub(1))
+/// Describes the message IDs from `from` up to but excluding `to`.
+pub(crate) fn describe_expired(from: u64, to: u64) -> String {
+    format!("messages {from} to {} have expired", to.saturating_sub(1))
 }
 
 /// Prints a range of message IDs that expired before they were read.
-pub(crate) fn print_expired(
-    context: &mut Context,
-    json: bool,
-    topic: &str,
-    range: &ExpiredRange,
-) -> io::Result<()> {
-    if json {
-        let line = Expired { topic, expired_from: range.from, expired_to: range.to };
-        return output::json(context, &line);
-    }
-    writeln!(context.stdout, "{}", describe_expired(range))
+pub(crate) fn print_expired(context: &mut Context, topic: &str, range: &ExpiredRange) -> io::Result<()> {
+    let line = Expired { topic, expired_from: range.from, expired_to: range.to };
+    context
+        .out
+        .print(&line, |line, out| writeln!(out, "{}", describe_expired(line.expired_from, line.expired_to)))
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, with millisecond precision.
@@ -214,70 +210,69 @@ mod tests {
         ReceivedMessage { message_id: 7, message: Some(message), push_time, ..ReceivedMessage::default() }
     }
 
+    /// Returns the printed message as JSON and as text.
+    fn printed(received: &ReceivedMessage, attempt: Option<u32>) -> [String; 2] {
+        [true, false].map(|json| {
+            let (mut context, out) = buffered(json);
+            print(&mut context, "orders", received, attempt).expect("printed");
+            text(&out)
+        })
+    }
+
     #[tokio::test]
-    async fn json_has_documented_fields() {
-        let (mut context, out) = buffered();
-        print(&mut context, true, "orders", &received(b"hello"), None).expect("printed");
-        print(&mut context, true, "orders", &received(&[0xff, 0]), Some(2)).expect("printed");
+    async fn message_is_one_line() {
         assert_eq!(
-            text(&out),
-            "{\"topic\":\"orders\",\"message_id\":7,\"payload\":\"hello\",\"key\":\"order-1\",\
-             \"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\"}\n\
-             {\"topic\":\"orders\",\"message_id\":7,\"payload_base64\":\"/wA=\",\"key\":\"order-1\",\
-             \"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\",\"attempt\":2}\n"
+            printed(&received(b"hello"), None),
+            [
+                "{\"topic\":\"orders\",\"message_id\":7,\"payload\":\"hello\",\"key\":\"order-1\",\
+                 \"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\"}\n",
+                "       7  2027-01-15T08:00:00.25Z  hello  key=order-1  k=v\n"
+            ]
+        );
+        assert_eq!(
+            printed(&received(&[0xff, 0]), Some(2)),
+            [
+                "{\"topic\":\"orders\",\"message_id\":7,\"payload_base64\":\"/wA=\",\"key\":\"order-1\",\
+                 \"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\",\"attempt\":2}\n",
+                "       7  2027-01-15T08:00:00.25Z  <2 bytes>  key=order-1  k=v  (attempt 2)\n"
+            ]
         );
     }
 
     #[tokio::test]
-    async fn text_is_one_line_per_message() {
-        let (mut context, out) = buffered();
-        print(&mut context, false, "orders", &received(b"hello"), Some(1)).expect("printed");
-        assert_eq!(text(&out), "       7  2027-01-15T08:00:00.25Z  hello  key=order-1  k=v\n");
-    }
-
-    #[tokio::test]
     async fn end_of_ttl_is_printed() {
-        let (mut context, out) = buffered();
         let expire_time = Some(prost_types::Timestamp { seconds: 1_800_000_030, nanos: 0 });
-        let received = ReceivedMessage { expire_time, ..received(b"hello") };
-        print(&mut context, true, "orders", &received, None).expect("printed");
-        print(&mut context, false, "orders", &received, None).expect("printed");
-        let text = text(&out);
-        assert!(text.contains(",\"expire_time\":\"2027-01-15T08:00:30Z\"}\n"), "{text}");
+        let [json, text] = printed(&ReceivedMessage { expire_time, ..received(b"hello") }, None);
+        assert!(json.ends_with(",\"expire_time\":\"2027-01-15T08:00:30Z\"}\n"), "{json}");
         assert!(text.ends_with("  (TTL until 2027-01-15T08:00:30Z)\n"), "{text}");
     }
 
     #[tokio::test]
     async fn large_payload_prints_placeholder() {
-        let (mut context, out) = buffered();
         let large = Some(trunkline_client::api::LargePayload { bytes: 5_000_000, checksum: 255 });
-        let received = ReceivedMessage { large, ..received(b"") };
-        print(&mut context, true, "orders", &received, None).expect("printed");
-        print(&mut context, false, "orders", &received, None).expect("printed");
         assert_eq!(
-            text(&out),
-            "{\"topic\":\"orders\",\"message_id\":7,\"large\":{\"bytes\":5000000,\"checksum\":\"00000000000000ff\"},\
-             \"key\":\"order-1\",\"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\"}\n       7  \
-             2027-01-15T08:00:00.25Z  <5000000 bytes; use trunkline fetch>  key=order-1  k=v\n"
+            printed(&ReceivedMessage { large, ..received(b"") }, None),
+            [
+                "{\"topic\":\"orders\",\"message_id\":7,\"large\":{\"bytes\":5000000,\"checksum\":\"00000000000000ff\"},\
+                 \"key\":\"order-1\",\"attributes\":{\"k\":\"v\"},\"push_time\":\"2027-01-15T08:00:00.25Z\"}\n",
+                "       7  2027-01-15T08:00:00.25Z  <5000000 bytes; use trunkline fetch>  key=order-1  k=v\n"
+            ]
         );
     }
 
     #[tokio::test]
     async fn only_text_output_escapes_controls() {
-        let (mut context, out) = buffered();
         let mut hostile = received(b"a\x1b[2Jb\n       8  2027-01-15T08:00:00Z  forged");
         let message = hostile.message.as_mut().expect("it has one");
         message.key = "k\r".to_owned();
         message.attributes = [("n\n".to_owned(), "v\x07".to_owned())].into();
-        print(&mut context, false, "orders", &hostile, None).expect("printed");
+        let [json, text] = printed(&hostile, None);
         assert_eq!(
-            text(&out),
+            text,
             "       7  2027-01-15T08:00:00.25Z  a\\x1b[2Jb\\n       8  2027-01-15T08:00:00Z  forged  key=k\\r  \
              n\\n=v\\x07\n"
         );
-        let (mut context, out) = buffered();
-        print(&mut context, true, "orders", &hostile, None).expect("printed");
-        let line: serde_json::Value = serde_json::from_str(&text(&out)).expect("one object");
+        let line: serde_json::Value = serde_json::from_str(&json).expect("one object");
         assert_eq!(line["payload"], "a\x1b[2Jb\n       8  2027-01-15T08:00:00Z  forged");
         assert_eq!(line["key"], "k\r");
     }

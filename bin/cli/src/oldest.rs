@@ -36,10 +36,10 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
     let page = client.read(&args.topic, from, 1, Duration::ZERO).await?;
     for range in &page.expired {
-        messages::print_expired(context, args.connection.json, &args.topic, range)?;
+        messages::print_expired(context, &args.topic, range)?;
     }
     match page.messages.first() {
-        Some(message) => messages::print(context, args.connection.json, &args.topic, message, None)?,
+        Some(message) => messages::print(context, &args.topic, message, None)?,
         None => context.note(&format!("there is no message in {}", args.topic)),
     }
     Ok(())

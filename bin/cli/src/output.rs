@@ -1,4 +1,4 @@
-//! Output helpers: human-readable tables and JSON lines.
+//! Formats tables, times and untrusted text for people.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -7,15 +7,7 @@ use std::time::Duration;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
-use serde::Serialize;
-
-use crate::context::Context;
-
-/// Prints `value` as one line of JSON.
-pub(crate) fn json(context: &mut Context, value: &impl Serialize) -> io::Result<()> {
-    serde_json::to_writer(&mut context.stdout, value).map_err(io::Error::from)?;
-    context.stdout.write_all(b"\n")
-}
+use trunkline_wire::convert::duration;
 
 /// Returns an empty borderless table. `right` lists the indexes of right-aligned columns.
 pub(crate) fn table(headings: &[&str], right: &[usize]) -> Table {
@@ -30,11 +22,8 @@ pub(crate) fn table(headings: &[&str], right: &[usize]) -> Table {
     table
 }
 
-pub(crate) fn print(context: &mut Context, table: &Table) -> io::Result<()> {
-    for line in table.lines() {
-        writeln!(context.stdout, "{}", line.trim_end())?;
-    }
-    Ok(())
+pub(crate) fn write_table(out: &mut dyn io::Write, table: &Table) -> io::Result<()> {
+    table.lines().try_for_each(|line| writeln!(out, "{}", line.trim_end()))
 }
 
 /// Escapes untrusted text for a terminal, so that it cannot move the cursor, change colors or reverse the
@@ -85,6 +74,11 @@ pub(crate) fn preview(text: &str) -> String {
 /// Formats a number with a noun, which gets an `s` unless the number is 1.
 pub(crate) fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Converts a duration to seconds, with millisecond precision.
+pub(crate) fn seconds(time: Option<prost_types::Duration>) -> Option<f64> {
+    Some(round(duration::to_std(time?)?.as_secs_f64()))
 }
 
 /// Rounds to three decimal places.

@@ -1,13 +1,13 @@
 //! Arguments and output that `trunkline acl` and `trunkline quota` share.
 
+use serde::Serialize;
+use serde_json::{Value, json};
 use trunkline_types::TopicName;
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{AccessChangeResponse, AccessGrant};
 
-use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
 
 /// The flags that select the topics of a grant or a quota.
 #[derive(Clone, Debug, clap::Args)]
@@ -32,25 +32,32 @@ pub(crate) fn describe_topics(prefix: &str) -> String {
     if prefix.is_empty() { "all topics".to_owned() } else { format!("the topics that start with {prefix:?}") }
 }
 
-/// Prints the result of a change as `text` or as JSON, and notes where it is not in effect.
+/// The JSON form of the result of a change.
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    message: &'a str,
+    changed: bool,
+    policy_version: u64,
+    overlapping: Vec<Value>,
+    unconfirmed_datacenters: &'a [String],
+}
+
+/// Prints the result of a change, which `message` describes, and notes where it is not in effect.
 pub(crate) fn print_change(
     context: &mut Context,
-    connection: &AdminConnection,
     response: &AccessChangeResponse,
-    text: &str,
+    message: &str,
 ) -> Result<(), Failure> {
-    if connection.json {
-        let grant = |grant: &AccessGrant| serde_json::json!({ "permission": permission(grant.permission), "prefix": grant.prefix });
-        let line = serde_json::json!({
-            "changed": response.changed,
-            "policy_version": response.policy_version,
-            "overlapping": response.overlapping.iter().map(grant).collect::<Vec<_>>(),
-            "unconfirmed_datacenters": response.unconfirmed_datacenters,
-        });
-        output::json(context, &line)?;
-    } else {
-        writeln!(context.stdout, "{text}")?;
-    }
+    let grant =
+        |grant: &AccessGrant| json!({ "permission": permission(grant.permission), "prefix": grant.prefix });
+    let line = Line {
+        message,
+        changed: response.changed,
+        policy_version: response.policy_version,
+        overlapping: response.overlapping.iter().map(grant).collect(),
+        unconfirmed_datacenters: &response.unconfirmed_datacenters,
+    };
+    context.out.print(&line, |line, out| writeln!(out, "{}", line.message))?;
     if !response.unconfirmed_datacenters.is_empty() {
         context.note(&format!(
             "warning: the change is committed, but not confirmed in {}; a server that is cut off uses the previous \

@@ -1,5 +1,7 @@
 //! `trunkline pop`: pops, prints and acknowledges a subscription's messages.
 
+mod batch;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,9 +10,10 @@ use trunkline_client::api::PopResponse;
 use trunkline_client::{Client, Subscriber};
 use trunkline_types::limits::POP_MESSAGES_MAX;
 
+use self::batch::{Batch, Step};
 use crate::args::{Connection, duration};
 use crate::context::Context;
-use crate::failure::{Failure, describe};
+use crate::failure::Failure;
 use crate::{files, messages};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -27,7 +30,10 @@ After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the o
 a binary payload is printed in Base64.
 
 If the output is a pipe, a message is acknowledged only after the next program has read it. A program that reads ahead,
-such as the grep in `| grep x | head`, can still discard messages. Use --max to receive an exact number.";
+such as the grep in `| grep x | head`, can still discard messages. Use --max to receive an exact number.
+
+While a message waits to be printed, its ack deadline is extended. It is not printed if its delivery has ended anyway, for
+example by a seek, or if its TTL has passed.";
 
 /// The arguments of `trunkline pop`.
 #[derive(Clone, Debug, clap::Args)]
@@ -50,7 +56,7 @@ pub struct Args {
     #[arg(long, value_name = "FILE", conflicts_with = "max")]
     output: Option<PathBuf>,
     /// Print only the payloads, unchanged, each followed by a newline
-    #[arg(long, conflicts_with_all = ["json", "output"])]
+    #[arg(long, conflicts_with = "output")]
     raw: bool,
     #[command(flatten)]
     connection: Connection,
@@ -59,6 +65,7 @@ pub struct Args {
 /// The progress of the command, which survives an interruption.
 #[derive(Debug, Default)]
 struct Progress {
+    /// How many messages were printed in total.
     popped: u64,
     /// How many messages of the last response were printed. Exactly these are acknowledged at the end,
     /// however the command ends.
@@ -69,6 +76,11 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if args.no_ack && args.max > POP_MESSAGES_MAX as u64 {
         return Err(Failure::Usage(format!("--max is at most {POP_MESSAGES_MAX} with --no-ack")));
     }
+    if args.raw && context.out.is_json() {
+        return Err(Failure::Usage("--raw cannot be used with --json".to_owned()));
+    }
+    // In ack mode immediate, a later failure would lose the message.
+    args.output.as_deref().map_or(Ok(()), files::check_writable)?;
     let client = context.client(&args.connection)?;
     let mut subscriber = client.subscriber(&args.topic, &args.consumer);
     let mut interrupted = (context.interrupted)();
@@ -95,16 +107,17 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         result = match (result, acked) {
             (Ok(()) | Err(Failure::OutputClosed), Err(error)) => Err(error.into()),
             (Err(failure), Err(error)) => {
-                // Return the first failure, and print this one as a note.
+                // Return the first failure, and print this one now.
                 context
-                    .note(&format!("trunkline: printed messages may be redelivered: {}", describe(&error)));
+                    .out
+                    .report(&Failure::from(error).with_hint("The printed messages may be redelivered."));
                 Err(failure)
             }
             (result, Ok(())) => result,
         };
     }
     result?;
-    if progress.popped == 0 && !args.connection.json {
+    if progress.popped == 0 {
         context.note("nothing to deliver");
     }
     Ok(())
@@ -127,49 +140,60 @@ async fn pop(
         let wait = if is_first { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
         let response = subscriber.pop(u32::try_from(batch_max).unwrap_or(u32::MAX), wait).await?;
         let is_empty = response.deliveries.is_empty();
-        progress.popped += response.deliveries.len() as u64;
         progress.printed = 0;
-        print(args, client, context, &response, &mut progress.printed).await?;
+        print(args, client, context, &response, progress).await?;
         let is_last = if is_empty { progress.popped > 0 || Instant::now() >= until } else { args.no_ack };
         if is_last {
             break;
         }
+        // This fails if the deliveries have ended, and the messages then come again too.
+        let _ = subscriber.release_after(progress.printed).await;
     }
     Ok(())
 }
 
-/// Prints a response, and counts each delivery in `printed` once it has been flushed.
+/// Prints a response up to the first delivery that has waited too long, and counts each once it has been flushed.
 async fn print(
     args: &Args,
     client: &Client,
     context: &mut Context,
     response: &PopResponse,
-    printed: &mut usize,
+    progress: &mut Progress,
 ) -> Result<(), Failure> {
-    let (topic, json) = (args.topic.as_str(), args.connection.json);
+    let topic = args.topic.as_str();
+    let mut batch = Batch::new(&context.process, client, topic, &args.consumer, response);
     for range in &response.expired {
         if args.raw {
-            context.note(&messages::describe_expired(range));
+            context.note(&messages::describe_expired(range.from, range.to));
         } else {
-            messages::print_expired(context, json, topic, range)?;
+            messages::print_expired(context, topic, range)?;
         }
     }
-    for delivery in &response.deliveries {
-        let (message, attempt) = (delivery.message.clone().unwrap_or_default(), Some(delivery.attempt));
+    for (index, delivery) in response.deliveries.iter().enumerate() {
+        match batch.step(index).await {
+            Step::Print => {}
+            Step::Skip => {
+                progress.printed += 1;
+                continue;
+            }
+            Step::Stop => break,
+        }
+        let (message, attempt) = (delivery.message.clone().unwrap_or_default(), delivery.attempt);
         let fetch =
             client.fetch(topic, message.message_id).for_delivery(&args.consumer, delivery.token.clone());
         if let Some(path) = &args.output {
             files::save(fetch, &message, path).await?;
-            messages::print(context, json, topic, &message, attempt)?;
+            messages::print(context, topic, &message, Some(attempt))?;
         } else if args.raw {
-            let whole = messages::with_whole_payload(fetch, &message, false).await?;
+            let whole = messages::with_whole_payload(fetch, &message).await?;
             messages::print_raw(context, &whole)?;
         } else {
-            let whole = messages::with_whole_payload(fetch, &message, !json).await?;
-            messages::print(context, json, topic, &whole, attempt)?;
+            let whole = messages::with_whole_payload(fetch, &message).await?;
+            messages::print_whole(context, topic, &whole, attempt)?;
         }
-        context.stdout.flush()?;
-        *printed += 1;
+        context.out.flush()?;
+        progress.printed += 1;
+        progress.popped += 1;
     }
     Ok(())
 }

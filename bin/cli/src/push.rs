@@ -1,24 +1,25 @@
 //! `trunkline push`: pushes one message, a file, standard input, or each line of standard input.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::io::{self, Read as _, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::ArgGroup;
 use serde::Serialize;
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 use trunkline_api::status::is_not_stored;
 use trunkline_client::api::Message;
-use trunkline_client::{Client, PendingPush, PushOutcome, StreamOptions};
+use trunkline_client::{Client, Code, PendingPush, PushError, PushOutcome, Pushed, StreamOptions};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 
 use crate::args::{AckArgs, Connection, StartAt, api_duration, duration, pair, producer};
 use crate::context::Context;
-use crate::failure::{Failure, code_name, describe_push};
+use crate::failure::{ErrorLine, Failure};
 use crate::files::FileSource;
-use crate::{input, output};
+use crate::input;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders 'hello'
@@ -28,7 +29,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   echo hello | trunkline push orders
   seq 1000 | trunkline push numbers --lines
   trunkline push reminders 'call back' --delay 10m
-  trunkline push reminders 'renew' --at 2027-01-15T08:00:00Z
+  trunkline push reminders 'renew' --at 2027-01-15T08:00:00-05:00
   # up to 100,000,000 bytes
   trunkline push films --file film.mkv
   # safe to repeat in any datacenter
@@ -36,6 +37,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 /// Maximum number of failures that are printed individually.
 const FAILURES_PRINTED_MAX: u64 = 10;
+/// How long `--lines` waits to learn whether the topic exists.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
@@ -75,7 +78,8 @@ pub struct Args {
     /// its ID only then
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     delay: Option<Duration>,
-    /// Like --delay, but takes a time such as 2027-01-15T08:00:00Z, or a date (UTC). A past time means now
+    /// Like --delay, but takes an RFC 3339 time such as 2027-01-15T08:00:00+01:00, or a date. Without an offset, it
+    /// is UTC. A past time means now
     #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = time)]
     at: Option<SystemTime>,
     #[command(flatten)]
@@ -89,21 +93,36 @@ struct Line<'a> {
     topic: &'a str,
     receipt: Option<&'a str>,
     message_id: Option<u64>,
-    /// `true` if the message is a duplicate, in which case the ID is the original's. Absent otherwise.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    duplicate: Option<bool>,
+    /// Whether the message is a duplicate, in which case the ID is the original's.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    duplicate: bool,
+    /// Whether the message gets its ID only when it is due.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    delayed: bool,
+    /// Whether the topic did not exist before this push.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    topic_created: bool,
 }
 
-#[derive(Debug, Serialize)]
-struct FailedLine<'a> {
-    topic: &'a str,
-    receipt: Option<&'a str>,
-    message_id: Option<u64>,
-    error: &'a str,
-    code: &'a str,
-    /// `"no"` if the message was definitely not stored. Absent otherwise.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stored: Option<&'a str>,
+impl<'a> Line<'a> {
+    fn new(args: &'a Args, pushed: &'a Pushed, topic_created: bool) -> Self {
+        Self {
+            topic: &args.topic,
+            receipt: Some(pushed.receipt.as_str()).filter(|receipt| !receipt.is_empty()),
+            message_id: pushed.message_id,
+            duplicate: pushed.duplicate,
+            delayed: (args.delay.is_some() || args.at.is_some()) && !pushed.duplicate,
+            topic_created,
+        }
+    }
+
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let id = self.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
+        let duplicate_note = if self.duplicate { " (a duplicate of an earlier push)" } else { "" };
+        let delay_note = if self.delayed { "; the message gets its ID when it is due" } else { "" };
+        writeln!(out, "pushed to {}{id}{duplicate_note}{delay_note}", self.topic)?;
+        self.receipt.iter().try_for_each(|receipt| writeln!(out, "receipt {receipt}"))
+    }
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
@@ -111,33 +130,43 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if args.lines {
         return lines(&args, &client, context).await;
     }
-    let level = args.acks.level();
-    let outcome = match (&args.message, &args.file) {
-        (Some(text), _) => {
-            client.push_one(&args.topic, args.build_message(text.clone().into_bytes(), 0), level).await
-        }
+    let (payload, large) = match (&args.message, &args.file) {
+        (Some(text), _) => (text.clone().into_bytes(), None),
         (None, Some(file)) => {
             let read_error = |error| Failure::Usage(format!("{}: {error}", file.display()));
             match FileSource::open(file, PAYLOAD_INLINE_BYTES_MAX as u64).map_err(read_error)? {
-                Some(source) => {
-                    client.push_large(&args.topic, args.build_message(Vec::new(), 0), source, level).await
-                }
-                None => {
-                    let payload = std::fs::read(file).map_err(read_error)?;
-                    client.push_one(&args.topic, args.build_message(payload, 0), level).await
-                }
+                Some(source) => (Vec::new(), Some(source)),
+                None => (std::fs::read(file).map_err(read_error)?, None),
             }
         }
-        (None, None) => {
-            client.push_one(&args.topic, args.build_message(read_payload(context)?, 0), level).await
-        }
+        (None, None) => (read_payload(context)?, None),
     };
-    let printed = print_outcome(context, &args, &outcome);
-    let Err(failure) = outcome else { return printed };
-    Err(match Failure::from(failure.status.clone()) {
-        usage @ Failure::Usage(_) => usage,
-        _ => Failure::Failed(describe_push(&failure)),
-    })
+    let message = args.build_message(payload, 0);
+    // Only a push that may not create the topic reveals that it is missing.
+    let mut outcome = push(&args, &client.without_topic_creation(), message.clone(), large.clone()).await;
+    let is_missing =
+        |error: &PushError| error.status.code() == Code::NotFound && is_not_stored(&error.status);
+    let is_new = outcome.as_ref().is_err_and(is_missing);
+    if is_new {
+        outcome = push(&args, &client, message, large).await;
+    }
+    let pushed = outcome.map_err(|error| ErrorLine::of_push(&error, &args.topic, None))?;
+    if is_new {
+        note_creation(context, &args.topic);
+    }
+    Ok(context.out.print(&Line::new(&args, &pushed, is_new), Line::write_text)?)
+}
+
+/// Pushes one message. If `large` is set, it provides the payload.
+async fn push(args: &Args, client: &Client, message: Message, large: Option<FileSource>) -> PushOutcome {
+    match large {
+        Some(source) => client.push_large(&args.topic, message, source, args.acks.level()).await,
+        None => client.push_one(&args.topic, message, args.acks.level()).await,
+    }
+}
+
+fn note_creation(context: &mut Context, topic: &str) {
+    context.note(&format!("created topic {topic}, because it did not exist"));
 }
 
 /// Reads all of standard input as one payload.
@@ -166,7 +195,9 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
 fn time(text: &str) -> Result<SystemTime, &'static str> {
     match text.parse() {
         Ok(StartAt::Time(ms)) => Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)),
-        _ => Err("expected a time like 2027-01-15T08:00:00Z, or a date; for a duration, use --delay"),
+        _ => Err(
+            "expected a time like 2027-01-15T08:00:00Z or 2027-01-15T09:00:00+01:00, or a date; for a duration, use --delay",
+        ),
     }
 }
 
@@ -192,53 +223,13 @@ impl Args {
     }
 }
 
-/// Prints the result of one push. For a failure in text mode, it prints only the receipt; the caller reports
-/// the error.
-fn print_outcome(context: &mut Context, args: &Args, outcome: &PushOutcome) -> Result<(), Failure> {
-    let topic = args.topic.as_str();
-    match outcome {
-        Ok(pushed) if args.connection.json => {
-            let receipt = Some(pushed.receipt.as_str()).filter(|receipt| !receipt.is_empty());
-            output::json(
-                context,
-                &Line {
-                    topic,
-                    receipt,
-                    message_id: pushed.message_id,
-                    duplicate: pushed.duplicate.then_some(true),
-                },
-            )?;
-        }
-        Ok(_) if args.lines => {}
-        Ok(pushed) => {
-            let id = pushed.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
-            let duplicate_note = if pushed.duplicate { " (a duplicate of an earlier push)" } else { "" };
-            let is_scheduled = (args.delay.is_some() || args.at.is_some()) && !pushed.duplicate;
-            let delay_note = if is_scheduled { "; the message gets its ID when it is due" } else { "" };
-            writeln!(context.stdout, "pushed to {topic}{id}{duplicate_note}{delay_note}")?;
-            if !pushed.receipt.is_empty() {
-                writeln!(context.stdout, "receipt {}", pushed.receipt)?;
-            }
-        }
-        Err(failure) if args.connection.json => {
-            let (error, code) = (failure.status.message(), code_name(failure.status.code()));
-            let stored = is_not_stored(&failure.status).then_some("no");
-            let receipt = failure.receipt.as_deref();
-            output::json(context, &FailedLine { topic, receipt, message_id: None, error, code, stored })?;
-        }
-        Err(failure) => {
-            if let Some(receipt) = &failure.receipt {
-                writeln!(context.stdout, "receipt {receipt}")?;
-            }
-        }
-    }
-    Ok(())
-}
-
 /// Pushes each line of standard input over one stream, and prints the results in input order.
 async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<(), Failure> {
     let input =
         context.stdin.take().ok_or_else(|| Failure::Usage("standard input is not available".to_owned()))?;
+    // A stream cannot repeat its first message without delaying the others, so the topic is looked up instead.
+    let found = timeout(LOOKUP_TIMEOUT, client.topic(&args.topic)).await;
+    let mut is_new = found.is_ok_and(|found| found.is_err_and(|error| error.code() == Code::NotFound));
     let options = StreamOptions { level: args.acks.level(), reopen: true, ..StreamOptions::default() };
     let stream = client.push_stream(&args.topic, options);
     let (sent, mut pending) = mpsc::channel::<PendingPush>(options.window);
@@ -257,38 +248,42 @@ async fn lines(args: &Args, client: &Client, context: &mut Context) -> Result<()
     let (mut pushed, mut failed, mut duplicates) = (0u64, 0u64, 0u64);
     let printing = async {
         // The remaining lines are pushed even if the output fails, because a closed output ends with exit code 0.
-        let mut printed = Ok(());
+        let mut printed: io::Result<()> = Ok(());
         while let Some(push) = pending.recv().await {
-            let outcome = push.outcome().await;
-            printed = printed.and_then(|()| print_outcome(context, args, &outcome));
-            match outcome {
+            // With --json, each line has a result. The text has only the summary, and the first errors.
+            let written = match push.outcome().await {
                 Ok(push) => {
                     pushed += 1;
                     duplicates += u64::from(push.duplicate);
-                }
-                Err(failure) => {
-                    failed += 1;
-                    if failed <= FAILURES_PRINTED_MAX {
-                        let line = pushed + failed;
-                        context.note(&format!("trunkline: line {line}: {}", describe_push(&failure)));
+                    let topic_created = std::mem::take(&mut is_new);
+                    if topic_created {
+                        note_creation(context, &args.topic);
                     }
+                    context.out.print(&Line::new(args, &push, topic_created), |_, _| Ok(()))
                 }
-            }
+                Err(error) => {
+                    failed += 1;
+                    let error = ErrorLine::of_push(&error, &args.topic, Some(pushed + failed));
+                    if failed <= FAILURES_PRINTED_MAX {
+                        context.note(&format!("trunkline: {error}"));
+                    }
+                    context.out.print(&error, ErrorLine::write_receipt)
+                }
+            };
+            printed = printed.and(written);
         }
         printed
     };
     // Run both to completion, so that messages sent before a failure still get their results.
-    let (sending, mut printed) = futures::join!(sending, printing);
-    if !args.connection.json {
-        let duplicates_note =
-            if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
-        let summary = writeln!(context.stdout, "pushed {pushed} messages to {}{duplicates_note}", args.topic);
-        printed = printed.and(summary.map_err(Failure::from));
-    }
+    let (sending, printed) = futures::join!(sending, printing);
+    let duplicates_note =
+        if duplicates > 0 { format!(", {duplicates} of them duplicates") } else { String::new() };
+    let summary =
+        context.out.summarize(&format!("pushed {pushed} messages to {}{duplicates_note}", args.topic));
     sending?;
     if failed > 0 {
         context.note(&format!("trunkline: {failed} of {} messages failed", pushed + failed));
         return Err(Failure::AlreadyReported);
     }
-    printed
+    Ok(printed.and(summary)?)
 }

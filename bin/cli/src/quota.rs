@@ -1,7 +1,9 @@
 //! `trunkline quota`: sets, deletes and lists the quotas of principals and topic prefixes.
 
+use std::io::{self, Write};
+
 use clap::ArgGroup;
-use serde_json::json;
+use serde::Serialize;
 use trunkline_types::ByteSize;
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
@@ -133,7 +135,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             let (method, request) = (access_service::LIST_QUOTAS, ListQuotasRequest {});
             let response = read(context, &connection, method, &request, |listed| !listed.stale).await?;
             note_stale(context, response.stale);
-            if connection.json { print_json(context, &response) } else { print_tables(context, &response) }
+            Ok(context.out.print_all(&lines(&response), write_tables)?)
         }
     }
 }
@@ -181,54 +183,64 @@ async fn change(
         (true, true) => "is deleted",
         (true, false) => "does not exist",
     };
-    print_change(context, connection, &response, &format!("{quota} {outcome}"))?;
+    print_change(context, &response, &format!("{quota} {outcome}"))?;
     if delete && !response.changed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }
 
-fn print_json(context: &mut Context, response: &ListQuotasResponse) -> Result<(), Failure> {
-    for quota in &response.principals {
-        let line = json!({
-            "kind": if quota.principal.is_empty() { "default" } else { "principal" },
-            "principal": Some(&quota.principal).filter(|name| !name.is_empty()),
-            "bytes_per_second": quota.bytes_per_second,
-            "messages_per_second": quota.messages_per_second,
-            "streams": quota.streams,
-            "producers": quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT),
-        });
-        output::json(context, &line)?;
-    }
-    for quota in &response.prefixes {
-        let line = json!({
-            "kind": "prefix",
-            "prefix": quota.prefix,
-            "topics": quota.topics,
-            "subscriptions": quota.subscriptions,
-            "retention_age_seconds": quota.retention_age_ms.map(|ms| ms / 1_000),
-            "retention_bytes": quota.retention_bytes,
-            "stored_bytes": quota.stored_bytes,
-            "used_bytes": quota.used_bytes,
-        });
-        output::json(context, &line)?;
-    }
-    Ok(())
+/// The JSON form of a quota. A limit that is `None` does not apply.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Line<'a> {
+    Principal {
+        /// `default` or `principal`.
+        kind: &'static str,
+        principal: Option<&'a str>,
+        bytes_per_second: Option<u64>,
+        messages_per_second: Option<u64>,
+        streams: Option<u64>,
+        producers: u64,
+    },
+    Prefix {
+        /// Always `prefix`.
+        kind: &'static str,
+        prefix: &'a str,
+        topics: Option<u64>,
+        subscriptions: Option<u64>,
+        retention_age_seconds: Option<u64>,
+        retention_bytes: Option<u64>,
+        stored_bytes: Option<u64>,
+        used_bytes: Option<u64>,
+    },
 }
 
-fn print_tables(context: &mut Context, response: &ListQuotasResponse) -> Result<(), Failure> {
+fn lines(response: &ListQuotasResponse) -> Vec<Line<'_>> {
+    let principals = response.principals.iter().map(|quota| Line::Principal {
+        kind: if quota.principal.is_empty() { "default" } else { "principal" },
+        principal: Some(quota.principal.as_str()).filter(|name| !name.is_empty()),
+        bytes_per_second: quota.bytes_per_second,
+        messages_per_second: quota.messages_per_second,
+        streams: quota.streams,
+        producers: quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT),
+    });
+    let prefixes = response.prefixes.iter().map(|quota| Line::Prefix {
+        kind: "prefix",
+        prefix: &quota.prefix,
+        topics: quota.topics,
+        subscriptions: quota.subscriptions,
+        retention_age_seconds: quota.retention_age_ms.map(|ms| ms / 1_000),
+        retention_bytes: quota.retention_bytes,
+        stored_bytes: quota.stored_bytes,
+        used_bytes: quota.used_bytes,
+    });
+    principals.chain(prefixes).collect()
+}
+
+fn write_tables(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
     fn cell(limit: Option<impl ToString>) -> String {
         limit.map_or_else(|| UNLIMITED.to_owned(), |limit| limit.to_string())
     }
-    let name = |name: &str, if_empty: &str| if name.is_empty() { if_empty } else { name }.to_owned();
     let mut principals =
         output::table(&["principal", "bytes/s", "messages/s", "streams", "producers"], &[1, 2, 3, 4]);
-    for quota in &response.principals {
-        principals.add_row([
-            name(&quota.principal, "(default)"),
-            cell(quota.bytes_per_second.map(ByteSize::b)),
-            cell(quota.messages_per_second),
-            cell(quota.streams),
-            quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT).to_string(),
-        ]);
-    }
     let headings = [
         "topic prefix",
         "topics",
@@ -239,18 +251,42 @@ fn print_tables(context: &mut Context, response: &ListQuotasResponse) -> Result<
         "used",
     ];
     let mut prefixes = output::table(&headings, &[1, 2, 3, 4, 5, 6]);
-    for quota in &response.prefixes {
-        prefixes.add_row([
-            name(&quota.prefix, "(all topics)"),
-            cell(quota.topics),
-            cell(quota.subscriptions),
-            cell(quota.retention_age_ms.map(|ms| output::age(ms / 1_000))),
-            cell(quota.retention_bytes.map(ByteSize::b)),
-            cell(quota.stored_bytes.map(ByteSize::b)),
-            quota.used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize::b(bytes).to_string()),
-        ]);
+    for line in lines {
+        match *line {
+            Line::Principal {
+                principal, bytes_per_second, messages_per_second, streams, producers, ..
+            } => {
+                principals.add_row([
+                    principal.unwrap_or("(default)").to_owned(),
+                    cell(bytes_per_second.map(ByteSize::b)),
+                    cell(messages_per_second),
+                    cell(streams),
+                    producers.to_string(),
+                ]);
+            }
+            Line::Prefix {
+                prefix,
+                topics,
+                subscriptions,
+                retention_age_seconds,
+                retention_bytes,
+                stored_bytes,
+                used_bytes,
+                ..
+            } => {
+                prefixes.add_row([
+                    if prefix.is_empty() { "(all topics)" } else { prefix }.to_owned(),
+                    cell(topics),
+                    cell(subscriptions),
+                    cell(retention_age_seconds.map(output::age)),
+                    cell(retention_bytes.map(ByteSize::b)),
+                    cell(stored_bytes.map(ByteSize::b)),
+                    used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize::b(bytes).to_string()),
+                ]);
+            }
+        }
     }
-    output::print(context, &principals)?;
-    writeln!(context.stdout)?;
-    Ok(output::print(context, &prefixes)?)
+    output::write_table(out, &principals)?;
+    writeln!(out)?;
+    output::write_table(out, &prefixes)
 }

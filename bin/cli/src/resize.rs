@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
+use trunkline_api::status::is_wrong_address;
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, Status};
 use trunkline_rpc::Network;
@@ -21,14 +22,14 @@ use trunkline_wire::internal::{
     admin_service,
 };
 
-use self::report::{Outcome, Report};
+use self::report::{Outcome, Plan, Report};
 use self::watch::{Goal, Timeout, watch};
 use crate::admin::{ADMIN_SETTING, call_each};
 use crate::args::{AdminConnection, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{self, escape};
+use crate::output;
 
 /// Timeout of a call to one admin address. The call polls all stores and voters, of which some may be down.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -117,9 +118,7 @@ impl ChangeClient {
         self.retry(admin_service::CHANGE_CLUSTER, request).await.map_err(|error| {
             let failure = Failure::from_status(&error, ADMIN_SETTING);
             match is_transient(&error) {
-                true => {
-                    Failure::Failed(format!("{failure}\nThe change may have started; repeat the command."))
-                }
+                true => failure.with_hint("The change may have started; repeat the command."),
                 false => failure,
             }
         })
@@ -133,12 +132,9 @@ impl ChangeClient {
         let until = Instant::now() + RETRY_TIME;
         loop {
             match self.call_once(method, request).await {
-                // If nothing listens, the address is probably wrong.
-                Err(error)
-                    if is_transient(&error) && !is_connect_failure(&error) && Instant::now() < until =>
-                {
-                    sleep(RETRY_INTERVAL).await;
-                }
+                // If nothing listens, the address is probably wrong too.
+                Err(error) if is_connect_failure(&error) || is_wrong_address(&error) => return Err(error),
+                Err(error) if is_transient(&error) && Instant::now() < until => sleep(RETRY_INTERVAL).await,
                 result => return result,
             }
         }
@@ -173,16 +169,14 @@ pub(crate) async fn change(
     let mut response = client.call(admin_service::CHANGE_CLUSTER, &request).await?;
     let mut plan = None;
     if response.outcome() == ChangeOutcome::Planned {
-        let planned = plan.insert(response.plan.take().unwrap_or_default());
-        let text = report::describe_plan(planned);
-        if args.dry_run && !args.connection.json {
-            writeln!(context.stdout, "{text}")?;
-        } else if args.asks() {
-            args.confirm.ask(context, &text)?;
-        } else {
-            context.note(&text);
-        }
+        let planned = plan.insert(Plan::from(response.plan.take().unwrap_or_default()));
         if !args.dry_run {
+            let text = report::describe_plan(planned);
+            if args.asks() {
+                args.confirm.ask(context, &text)?;
+            } else {
+                context.note(&text);
+            }
             let request = ChangeClusterRequest {
                 dry_run: false,
                 expected_map_version: response.map_version,
@@ -190,7 +184,7 @@ pub(crate) async fn change(
                 ..request
             };
             response = client.commit(&request).await?;
-            plan = response.plan.take().or(plan);
+            plan = response.plan.take().map(Plan::from).or(plan);
         }
     } else if response.outcome() == ChangeOutcome::InProgress && args.rate_limit.is_some() {
         context.note(
@@ -207,7 +201,8 @@ pub(crate) async fn change(
         }
     };
     let ChangeClusterResponse { change_id, map_version, .. } = response;
-    let mut report = Report { outcome, change_id, map_version, copied_bytes: 0, plan };
+    let mut report =
+        Report { outcome, change_id, map_version, copied_bytes: 0, plan, message: String::new() };
     if !args.dry_run && !args.no_wait {
         match goal(&operation, &response) {
             Some(goal) => report.update(&watch(&client, &goal, map_version, args.timeout, context).await?),
@@ -215,11 +210,8 @@ pub(crate) async fn change(
             None => {}
         }
     }
-    if args.connection.json {
-        report.print_json(context)?;
-    } else {
-        print_result(&operation, &response, &report, context)?;
-    }
+    report.message = describe_result(&operation, &response, &report);
+    context.out.print(&report, Report::write_text)?;
     report.outcome.to_result(change_id)
 }
 
@@ -234,16 +226,11 @@ fn goal(operation: &Operation, response: &ChangeClusterResponse) -> Option<Goal>
     }
 }
 
-fn print_result(
-    operation: &Operation,
-    response: &ChangeClusterResponse,
-    report: &Report,
-    context: &mut Context,
-) -> Result<(), Failure> {
+fn describe_result(operation: &Operation, response: &ChangeClusterResponse, report: &Report) -> String {
     let Report { change_id, map_version, .. } = report;
     let subject = if *change_id == 0 { "the change".to_owned() } else { format!("change {change_id}") };
-    let line = match (report.outcome, operation, &response.replacement) {
-        (Outcome::Running | Outcome::Cancelled, ..) => return Ok(()),
+    let mut text = match (report.outcome, operation, &response.replacement) {
+        (Outcome::Running | Outcome::Cancelled, ..) => return String::new(),
         (Outcome::Planned, ..) => "this was a dry run; nothing was changed".to_owned(),
         (Outcome::Started, ..) => {
             format!("{subject} is running; `trunkline cluster change status` shows its progress")
@@ -259,14 +246,13 @@ fn print_result(
         }
         (Outcome::Finished, ..) => format!("{subject} has finished with map version {map_version}"),
     };
-    writeln!(context.stdout, "{line}")?;
     if let Some(plan) = report.plan.as_ref().filter(|plan| !plan.removed_nodes.is_empty())
         && report.outcome == Outcome::Finished
         && response.replacement.is_none()
     {
         let nodes = output::count(plan.removed_nodes.len() as u64, "node");
         let names = plan.removed_nodes.join(", ");
-        writeln!(context.stdout, "you can now delete the data of {nodes}: {}", escape(&names))?;
+        text += &format!("\nyou can now delete the data of {nodes}: {names}");
     }
-    Ok(())
+    text
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trunkline_health::{is_damaged, scrub_state};
 use trunkline_rpc::Network;
@@ -15,7 +15,8 @@ use crate::admin::{call_first, quorum_first};
 use crate::args::{AdminConnection, size};
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output::{self, escape};
+use crate::output::escape;
+use crate::printer::Listing;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline scrub
@@ -76,7 +77,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     if reports.is_empty() {
         return Err(Failure::Failed("no such store; `trunkline status` lists the stores".to_owned()));
     }
-    let printed = if args.connection.json { print_json(context, &reports) } else { print(context, &reports) };
+    let printed = print(context, &reports);
     let is_intact = reports.iter().all(|report| report.scrub.as_ref().is_ok_and(|scrub| !is_damaged(scrub)));
     if is_intact { printed } else { Err(Failure::AlreadyReported) }
 }
@@ -141,41 +142,76 @@ async fn wait(
 }
 
 fn print(context: &mut Context, reports: &[Report]) -> Result<(), Failure> {
-    let mut table = output::table(&["store", "verified", "corrupt", "repaired", "state"], &[1, 2, 3]);
+    let mut table = Listing::new(&["store", "verified", "corrupt", "repaired", "state"], &[1, 2, 3]);
     for Report { store, scrub } in reports {
-        let pass = scrub.as_ref().ok().and_then(|scrub| scrub.running.or(scrub.last));
-        let [verified, corrupt, repaired] = pass.map_or_else(Default::default, |pass| {
-            [ByteSize(pass.verified_bytes).to_string(), pass.corrupt.to_string(), pass.repaired.to_string()]
-        });
-        let state = scrub.as_ref().map_or_else(|error| format!("unknown: {error}"), scrub_state);
-        table.add_row([store, &verified, &corrupt, &repaired, &state].map(|cell| escape(cell)));
+        let line = Line { store, scrub: scrub.as_ref().ok().map(Scrub::new), error: scrub.as_ref().err() };
+        context.out.add_row(&mut table, &line, Line::cells)?;
     }
-    output::print(context, &table)?;
+    context.out.print_listing(&table)?;
     if reports.iter().any(|report| report.scrub.as_ref().is_ok_and(is_damaged)) {
         context.note("Damage remains. `trunkline status` shows the next step.");
     }
     Ok(())
 }
 
-fn print_json(context: &mut Context, reports: &[Report]) -> Result<(), Failure> {
-    for Report { store, scrub } in reports {
-        let mut line = scrub.as_ref().map_or_else(|_| json!({}), to_json);
-        line["store"] = json!(store);
-        line["error"] = json!(scrub.as_ref().err());
-        output::json(context, &line)?;
-    }
-    Ok(())
+/// The JSON form of a [`Report`].
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    store: &'a str,
+    #[serde(flatten)]
+    scrub: Option<Scrub>,
+    error: Option<&'a String>,
 }
 
-pub(crate) fn to_json(scrub: &ScrubStatus) -> Value {
-    let pass = |pass: ScrubPass| {
-        json!({
-            "verified_bytes": pass.verified_bytes, "remaining_bytes": pass.remaining_bytes,
-            "corrupt": pass.corrupt, "repaired": pass.repaired,
-        })
-    };
-    json!({
-        "running": scrub.running.map(pass), "last": scrub.last.map(pass), "age_seconds": scrub.age_seconds,
-        "unrepaired": scrub.unrepaired, "index_corrupt": scrub.index_corrupt,
-    })
+impl Line<'_> {
+    fn cells(&self) -> Vec<String> {
+        let pass = self.scrub.as_ref().and_then(|scrub| scrub.running.or(scrub.last));
+        let [verified, corrupt, repaired] = pass.map_or_else(Default::default, |pass| {
+            [ByteSize(pass.verified_bytes).to_string(), pass.corrupt.to_string(), pass.repaired.to_string()]
+        });
+        let state = match &self.scrub {
+            Some(scrub) => scrub.state.clone(),
+            None => format!("unknown: {}", escape(self.error.map_or("", String::as_str))),
+        };
+        vec![escape(self.store).into_owned(), verified, corrupt, repaired, state]
+    }
+}
+
+/// The JSON form of a store's scrubber.
+#[derive(Debug, Serialize)]
+pub(crate) struct Scrub {
+    /// A summary of the other fields, such as "40% verified".
+    pub(crate) state: String,
+    running: Option<Pass>,
+    last: Option<Pass>,
+    age_seconds: u64,
+    unrepaired: u64,
+    index_corrupt: bool,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Pass {
+    verified_bytes: u64,
+    remaining_bytes: u64,
+    corrupt: u64,
+    repaired: u64,
+}
+
+impl Scrub {
+    pub(crate) fn new(scrub: &ScrubStatus) -> Self {
+        let pass = |ScrubPass { verified_bytes, remaining_bytes, corrupt, repaired, .. }: ScrubPass| Pass {
+            verified_bytes,
+            remaining_bytes,
+            corrupt,
+            repaired,
+        };
+        Self {
+            state: scrub_state(scrub),
+            running: scrub.running.map(pass),
+            last: scrub.last.map(pass),
+            age_seconds: scrub.age_seconds,
+            unrepaired: scrub.unrepaired,
+            index_corrupt: scrub.index_corrupt,
+        }
+    }
 }

@@ -1,5 +1,7 @@
 //! `trunkline seek`: moves a subscription's position.
 
+use std::io::{self, Write};
+
 use serde::Serialize;
 
 use crate::args::{Connection, StartAt};
@@ -52,17 +54,19 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     }
     let (subscription, delayed_messages) = client.seek_and_count_delayed(topic, consumer, to).await?;
     let (position, generation) = (subscription.position, subscription.generation);
-    if args.connection.json {
-        output::json(context, &Line { topic, consumer, position, generation, delayed_messages })?;
-    } else {
-        writeln!(context.stdout, "{consumer} continues in {topic} from message {}", position + 1)?;
-        if delayed_messages > 0 {
-            writeln!(
-                context.stdout,
-                "still scheduled: {}; `trunkline delayed cancel {topic} --all` cancels them for all subscriptions",
-                output::count(delayed_messages, "delayed message")
-            )?;
-        }
+    let line = Line { topic, consumer, position, generation, delayed_messages };
+    Ok(context.out.print(&line, write_text)?)
+}
+
+fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
+    let Line { topic, consumer, position, delayed_messages, .. } = *line;
+    writeln!(out, "{consumer} continues in {topic} from message {}", position + 1)?;
+    if delayed_messages > 0 {
+        writeln!(
+            out,
+            "still scheduled: {}; `trunkline delayed cancel {topic} --all` cancels them for all subscriptions",
+            output::count(delayed_messages, "delayed message")
+        )?;
     }
     Ok(())
 }

@@ -1,7 +1,12 @@
 //! `trunkline status`: shows problems, nodes, Raft groups and replication between datacenters.
 
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+
+use comfy_table::Table;
+use serde::Serialize;
 use serde_json::{Value, json};
-use trunkline_health::{disk_left, is_healthy, scrub_state, segment_space, used_percent};
+use trunkline_health::{disk_left, is_healthy, segment_space, used_percent};
 use trunkline_types::{ByteSize, ClusterMap};
 use trunkline_wire::internal::{NodeState, NodeStatus, ProblemSeverity, StatusResponse};
 
@@ -10,6 +15,7 @@ use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, escape};
+use crate::scrub::Scrub;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline status
@@ -32,173 +38,256 @@ pub struct Args {
     connection: AdminConnection,
 }
 
+/// One line of the JSON output.
+#[derive(Debug, Serialize)]
+#[serde(tag = "kind", rename_all = "lowercase")]
+enum Line<'a> {
+    Cluster {
+        cluster: &'a str,
+        healthy: bool,
+        datacenter: &'a str,
+        map_version: u64,
+        cut_off: &'a [String],
+        change: Option<Value>,
+    },
+    Problem {
+        severity: &'static str,
+        reason: &'a str,
+        summary: &'a str,
+        next_step: &'a str,
+        datacenter: Option<&'a str>,
+    },
+    Node(Box<Node<'a>>),
+    Group {
+        group: &'a str,
+        leader: Option<&'a str>,
+        term: u64,
+        applied: u64,
+        voters: u32,
+        voters_reachable: u32,
+    },
+    Replication {
+        from: &'a str,
+        to: &'a str,
+        connected: bool,
+        streams_up: u32,
+        streams: u32,
+        records_behind: Option<u64>,
+        behind_ms: Option<u64>,
+    },
+}
+
+#[derive(Debug, Serialize)]
+struct Node<'a> {
+    name: &'a str,
+    role: &'a str,
+    datacenter: &'a str,
+    address: &'a str,
+    state: &'static str,
+    error: Option<&'a str>,
+    version: Option<&'a str>,
+    incarnation: u32,
+    map_version: u64,
+    stats: &'a BTreeMap<String, f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk: Option<Disk>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    store: Option<Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    segments: Option<Segments>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scrub: Option<Scrub>,
+}
+
+#[derive(Debug, Serialize)]
+struct Disk {
+    used_bytes: u64,
+    free_bytes: u64,
+    used_percent: u64,
+    full: bool,
+    days_left: Option<f64>,
+    steady: bool,
+    /// A summary of the three fields above, such as "34 days".
+    left: String,
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Segments {
+    stored_bytes: u64,
+    live_bytes: u64,
+    reclaimable_bytes: u64,
+}
+
+impl<'a> Node<'a> {
+    fn new(node: &'a NodeStatus, state: &'static str) -> Option<Self> {
+        let status = node.status.as_ref()?;
+        Some(Self {
+            name: &node.name,
+            role: &status.role,
+            datacenter: &status.datacenter,
+            address: &node.address,
+            state,
+            error: non_empty(&node.error),
+            version: non_empty(&status.version),
+            incarnation: status.incarnation_counter,
+            map_version: status.map_version,
+            stats: &status.stats,
+            disk: node.disk.map(|disk| Disk {
+                used_bytes: disk.used_bytes,
+                free_bytes: disk.free_bytes,
+                used_percent: used_percent(&disk),
+                full: disk.full,
+                days_left: disk.days_left.map(output::round),
+                steady: disk.steady,
+                left: disk_left(&disk),
+            }),
+            store: status.store.map(|store| {
+                json!({
+                    "topics": store.topics, "indexes_copying": store.indexes_copying, "indexes_missing": store.indexes_missing,
+                    "logs_incomplete": store.logs_incomplete, "records_missing": store.records_missing,
+                    "catching_up": store.catching_up, "records_copied": store.records_copied,
+                    "index_entries_copied": store.index_entries_copied, "index_entries_missing": store.index_entries_missing,
+                })
+            }),
+            segments: segment_space(status).map(|space| Segments {
+                stored_bytes: space.stored,
+                live_bytes: space.live,
+                reclaimable_bytes: space.reclaimable,
+            }),
+            scrub: status.scrub.as_ref().map(Scrub::new),
+        })
+    }
+
+    /// Adds the node to the table of nodes, and a store also to the table of stores.
+    fn add_rows(&self, nodes: &mut Table, stores: &mut Table) {
+        let (used, left) = match &self.disk {
+            Some(disk) => (format!("{}%", disk.used_percent), disk.left.as_str()),
+            None => (String::new(), ""),
+        };
+        let state = match self.error {
+            Some(error) if self.state == state(NodeState::Unreachable) => format!("unreachable: {error}"),
+            _ => self.state.replace('_', " "),
+        };
+        let version = self.version.unwrap_or_default();
+        let row = [
+            self.name,
+            self.role,
+            self.datacenter,
+            self.address,
+            version,
+            used.as_str(),
+            left,
+            state.as_str(),
+        ];
+        nodes.add_row(row.map(escape));
+        let Some(scrub) = &self.scrub else { return };
+        let [stored, live, reclaimable] = self.segments.map_or_else(Default::default, |space| {
+            [space.stored_bytes, space.live_bytes, space.reclaimable_bytes]
+                .map(|bytes| ByteSize(bytes).to_string())
+        });
+        stores.add_row([escape(self.name).into_owned(), stored, live, reclaimable, scrub.state.clone()]);
+    }
+}
+
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let response = admin::status(context, &args.connection).await?;
-    let printed =
-        if args.connection.json { print_json(context, &response) } else { print(context, &response) };
+    let printed = context.out.print_all(&lines(&response), write_text);
     // The exit code must report an unhealthy cluster even if standard output is closed.
-    if is_healthy(&response) { printed } else { Err(Failure::AlreadyReported) }
+    if is_healthy(&response) { Ok(printed?) } else { Err(Failure::AlreadyReported) }
 }
 
-fn print(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
-    let StatusResponse { cluster, map_version, datacenter, .. } = response;
-    for problem in &response.problems {
-        let severity = severity(problem.severity()).to_uppercase();
-        writeln!(
-            context.stdout,
-            "{severity}: {}\n  {}\n",
-            escape(&problem.summary),
-            escape(&problem.next_step)
-        )?;
-    }
-    if *map_version > 0 {
-        let health = if is_healthy(response) { "healthy" } else { "not healthy" };
-        writeln!(
-            context.stdout,
-            "cluster {cluster} is {health}, as seen from {datacenter} (map version {map_version})\n"
-        )?;
-    }
+fn lines(response: &StatusResponse) -> Vec<Line<'_>> {
+    let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
+    let cluster = Line::Cluster {
+        cluster: &response.cluster,
+        healthy: is_healthy(response),
+        datacenter: &response.datacenter,
+        map_version: response.map_version,
+        cut_off: &response.cut_off,
+        change: change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
+    };
+    let problems = response.problems.iter().map(|problem| Line::Problem {
+        severity: severity(problem.severity()),
+        reason: &problem.reason,
+        summary: &problem.summary,
+        next_step: &problem.next_step,
+        datacenter: non_empty(&problem.datacenter),
+    });
+    let members = response.nodes.iter().filter_map(|node| Node::new(node, state(node.state())));
+    let waiting = response.waiting_nodes.iter().filter_map(|node| Node::new(node, "waiting"));
+    let nodes = members.chain(waiting).map(|node| Line::Node(Box::new(node)));
+    let groups = response.groups.iter().map(|group| Line::Group {
+        group: &group.name,
+        leader: non_empty(&group.leader),
+        term: group.term,
+        applied: group.applied,
+        voters: group.voters,
+        voters_reachable: group.voters_reachable,
+    });
+    let replication = response.replication.iter().map(|pair| Line::Replication {
+        from: &pair.from,
+        to: &pair.to,
+        connected: pair.streams > 0 && pair.streams_up == pair.streams,
+        streams_up: pair.streams_up,
+        streams: pair.streams,
+        records_behind: pair.records_behind,
+        behind_ms: pair.behind_ms,
+    });
+    [cluster].into_iter().chain(problems).chain(nodes).chain(groups).chain(replication).collect()
+}
+
+/// Writes the problems, and then a table for each other kind of line.
+fn write_text(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
     let headings = ["node", "role", "datacenter", "address", "version", "disk used", "disk left", "state"];
     let mut nodes = output::table(&headings, &[5, 6]);
-    for node in &response.nodes {
-        let Some(status) = &node.status else { continue };
-        let (used, left) =
-            node.disk.map(|disk| (format!("{}%", used_percent(&disk)), disk_left(&disk))).unzip();
-        let state = match node.state() {
-            NodeState::Unreachable => format!("unreachable: {}", node.error),
-            other => state(other).replace('_', " "),
-        };
-        let (used, left) = (used.unwrap_or_default(), left.unwrap_or_default());
-        let row = [
-            &node.name,
-            &status.role,
-            &status.datacenter,
-            &node.address,
-            &status.version,
-            &used,
-            &left,
-            &state,
-        ];
-        nodes.add_row(row.map(|cell| escape(cell)));
+    let mut stores = output::table(&["store", "stored", "live", "to reclaim", "scrubbing"], &[1, 2, 3]);
+    let mut groups = output::table(&["group", "leader", "term", "applied", "voters reachable"], &[2, 3, 4]);
+    let mut replication = output::table(&["from", "to", "connected", "records behind", "behind"], &[2, 3, 4]);
+    let mut verdict = None;
+    for line in lines {
+        match *line {
+            Line::Cluster { map_version: 0, .. } => {}
+            Line::Cluster { cluster, healthy, datacenter, map_version, .. } => {
+                let health = if healthy { "healthy" } else { "not healthy" };
+                verdict = Some(format!(
+                    "cluster {cluster} is {health}, as seen from {datacenter} (map version {map_version})"
+                ));
+            }
+            Line::Problem { severity, summary, next_step, .. } => {
+                writeln!(out, "{}: {}\n  {}\n", severity.to_uppercase(), escape(summary), escape(next_step))?;
+            }
+            Line::Node(ref node) => node.add_rows(&mut nodes, &mut stores),
+            Line::Group { group, leader, term, applied, voters, voters_reachable } => {
+                let (leader, voters) = (leader.unwrap_or("none"), format!("{voters_reachable} of {voters}"));
+                groups.add_row([
+                    group.to_owned(),
+                    leader.to_owned(),
+                    term.to_string(),
+                    applied.to_string(),
+                    voters,
+                ]);
+            }
+            Line::Replication { from, to, streams_up, streams, records_behind, behind_ms, .. } => {
+                let unknown = if streams_up == 0 { "unknown, no contact" } else { "unknown" };
+                replication.add_row([
+                    from.to_owned(),
+                    to.to_owned(),
+                    format!("{streams_up} of {streams}"),
+                    records_behind.map_or_else(|| unknown.to_owned(), |records| records.to_string()),
+                    behind_ms.map_or_else(|| "unknown".to_owned(), |behind| format!("{behind} ms")),
+                ]);
+            }
+        }
     }
-    output::print(context, &nodes)?;
-    if *map_version > 0 {
-        print_storage(context, response)?;
-        print_groups(context, response)?;
-        print_replication(context, response)?;
-    }
-    Ok(())
-}
-
-fn print_storage(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
-    let mut table = output::table(&["store", "stored", "live", "to reclaim", "scrubbing"], &[1, 2, 3]);
-    for status in response.nodes.iter().filter_map(|node| node.status.as_ref()) {
-        let Some(scrub) = &status.scrub else { continue };
-        let [stored, live, reclaimable] = segment_space(status).map_or_else(Default::default, |space| {
-            [space.stored, space.live, space.reclaimable].map(|bytes| ByteSize(bytes).to_string())
-        });
-        table.add_row([escape(&status.name).into_owned(), stored, live, reclaimable, scrub_state(scrub)]);
-    }
-    if table.is_empty() {
-        return Ok(());
-    }
-    writeln!(context.stdout)?;
-    Ok(output::print(context, &table)?)
-}
-
-fn print_groups(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
-    let mut table = output::table(&["group", "leader", "term", "applied", "voters reachable"], &[2, 3, 4]);
-    for group in &response.groups {
-        let leader = if group.leader.is_empty() { "none" } else { group.leader.as_str() };
-        let voters = format!("{} of {}", group.voters_reachable, group.voters);
-        table.add_row([
-            group.name.clone(),
-            leader.to_owned(),
-            group.term.to_string(),
-            group.applied.to_string(),
-            voters,
-        ]);
-    }
-    writeln!(context.stdout)?;
-    Ok(output::print(context, &table)?)
-}
-
-fn print_replication(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
-    let mut table = output::table(&["from", "to", "connected", "records behind", "behind"], &[2, 3, 4]);
-    for pair in &response.replication {
-        let connected = format!("{} of {}", pair.streams_up, pair.streams);
-        let unknown = if pair.streams_up == 0 { "unknown, no contact" } else { "unknown" };
-        let records = pair.records_behind.map_or_else(|| unknown.to_owned(), |records| records.to_string());
-        let behind = pair.behind_ms.map_or_else(|| "unknown".to_owned(), |behind| format!("{behind} ms"));
-        table.add_row([&pair.from, &pair.to, &connected, &records, &behind]);
-    }
-    writeln!(context.stdout)?;
-    Ok(output::print(context, &table)?)
-}
-
-fn print_json(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
-    let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
-    let cluster = json!({
-        "kind": "cluster", "cluster": response.cluster, "healthy": is_healthy(response),
-        "datacenter": response.datacenter, "map_version": response.map_version, "cut_off": response.cut_off,
-        "change": change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
-    });
-    let problems = response.problems.iter().map(|problem| {
-        json!({
-            "kind": "problem", "severity": severity(problem.severity()), "reason": problem.reason,
-            "summary": problem.summary, "next_step": problem.next_step, "datacenter": non_empty(&problem.datacenter),
-        })
-    });
-    let groups = response.groups.iter().map(|group| {
-        json!({
-            "kind": "group", "group": group.name, "leader": non_empty(&group.leader), "term": group.term,
-            "applied": group.applied, "voters": group.voters, "voters_reachable": group.voters_reachable,
-        })
-    });
-    let replication = response.replication.iter().map(|pair| {
-        json!({
-            "kind": "replication", "from": pair.from, "to": pair.to,
-            "connected": pair.streams > 0 && pair.streams_up == pair.streams,
-            "streams_up": pair.streams_up, "streams": pair.streams,
-            "records_behind": pair.records_behind, "behind_ms": pair.behind_ms,
-        })
-    });
-    let nodes = response.nodes.iter().filter_map(node_json);
-    for line in [cluster].into_iter().chain(problems).chain(nodes).chain(groups).chain(replication) {
-        output::json(context, &line)?;
+    // A cluster that is not initialized has only nodes.
+    let Some(verdict) = verdict else { return output::write_table(out, &nodes) };
+    writeln!(out, "{verdict}\n")?;
+    output::write_table(out, &nodes)?;
+    for table in [stores, groups, replication].iter().filter(|table| !table.is_empty()) {
+        writeln!(out)?;
+        output::write_table(out, table)?;
     }
     Ok(())
-}
-
-fn node_json(node: &NodeStatus) -> Option<Value> {
-    let status = node.status.as_ref()?;
-    let mut line = json!({
-        "kind": "node", "name": node.name, "role": status.role, "datacenter": status.datacenter,
-        "address": node.address, "state": state(node.state()), "error": non_empty(&node.error),
-        "version": non_empty(&status.version), "incarnation": status.incarnation_counter,
-        "map_version": status.map_version, "stats": status.stats,
-    });
-    if let Some(disk) = node.disk {
-        line["disk"] = json!({
-            "used_bytes": disk.used_bytes, "free_bytes": disk.free_bytes, "full": disk.full,
-            "days_left": disk.days_left.map(output::round), "steady": disk.steady,
-        });
-    }
-    if let Some(store) = status.store {
-        line["store"] = json!({
-            "topics": store.topics, "indexes_copying": store.indexes_copying, "indexes_missing": store.indexes_missing,
-            "logs_incomplete": store.logs_incomplete, "records_missing": store.records_missing,
-            "catching_up": store.catching_up, "records_copied": store.records_copied,
-            "index_entries_copied": store.index_entries_copied, "index_entries_missing": store.index_entries_missing,
-        });
-    }
-    if let Some(space) = segment_space(status) {
-        line["segments"] = json!({ "stored_bytes": space.stored, "live_bytes": space.live, "reclaimable_bytes": space.reclaimable });
-    }
-    if let Some(scrub) = &status.scrub {
-        line["scrub"] = crate::scrub::to_json(scrub);
-    }
-    Some(line)
 }
 
 fn non_empty(text: &str) -> Option<&str> {

@@ -1,13 +1,13 @@
 //! `trunkline subscribe`: creates a subscription.
 
-use serde::Serialize;
-use trunkline_client::api::Subscription;
+use trunkline_api::cause::Cause;
+use trunkline_client::api::SubscriptionOptions;
 
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
-use crate::output;
 use crate::subscription_options::CreateFlags;
+use crate::subscriptions::Line;
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders billing                   # only new messages
@@ -18,7 +18,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline subscribe orders preview --delete-after-idle 1d
   trunkline subscribe orders billing --ack-mode explicit --retry 1s..5m
   trunkline subscribe orders billing --dead-letter orders-dead --attempts 10
-  trunkline subscribe orders europe --filter 'attributes.region = \"eu\"'";
+  trunkline subscribe orders europe --filter 'attributes.region = \"eu\"'
+
+The command never changes an existing subscription. It fails only if a flag that you give has another value there, so a
+script can repeat it after `trunkline subscriptions update` has changed other options. An age in --from is not compared.";
 
 /// The arguments of `trunkline subscribe`.
 #[derive(Clone, Debug, clap::Args)]
@@ -33,30 +36,21 @@ pub struct Args {
     connection: Connection,
 }
 
-/// The JSON form of a subscription.
-#[derive(Debug, Serialize)]
-pub(crate) struct Line<'a> {
-    pub(crate) topic: &'a str,
-    pub(crate) consumer: &'a str,
-    pub(crate) position: u64,
-}
-
-impl<'a> Line<'a> {
-    pub(crate) fn new(subscription: &'a Subscription) -> Self {
-        Self { topic: &subscription.topic, consumer: &subscription.consumer, position: subscription.position }
-    }
-}
-
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
+    let starts_at_age = args.options.starts_at_age();
     let options = args.options.into_options(context.process.wall_clock_ms());
-    let subscription = client.subscribe(&args.topic, &args.consumer, options).await?;
-    if args.connection.json {
-        output::json(context, &Line::new(&subscription))?;
-    } else {
-        let next = subscription.position + 1;
-        writeln!(context.stdout, "{} is subscribed to {} from message {next}", args.consumer, args.topic)?;
-        writeln!(context.stdout, "next: trunkline pop {} {}", args.topic, args.consumer)?;
-    }
+    let subscription = match client.subscribe(&args.topic, &args.consumer, options.clone()).await {
+        Err(error) if starts_at_age && Cause::of(&error) == Cause::OptionsDiffer => {
+            client
+                .subscribe(&args.topic, &args.consumer, SubscriptionOptions { start: None, ..options })
+                .await?
+        }
+        result => result?,
+    };
+    context.out.print(&Line::new(subscription), |Line { topic, consumer, position, .. }, out| {
+        writeln!(out, "{consumer} is subscribed to {topic} from message {}", position + 1)?;
+        writeln!(out, "next: trunkline pop {topic} {consumer}")
+    })?;
     Ok(())
 }

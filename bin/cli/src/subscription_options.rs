@@ -81,22 +81,28 @@ impl ChangeableFlags {
 /// The options of a new subscription.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct CreateFlags {
-    /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h
-    #[arg(long, value_name = "ID|TIME", default_value = "latest")]
-    from: StartAt,
+    /// The start position: earliest, latest, a message ID, a timestamp, or an age such as 2h [default: latest]
+    #[arg(long, value_name = "ID|TIME")]
+    from: Option<StartAt>,
     #[command(flatten)]
     changeable: ChangeableFlags,
-    /// How messages with the same key are delivered. It cannot be changed later
-    #[arg(long, value_enum, value_name = "MODE", default_value = "in-order")]
-    key_delivery: KeyDeliveryArg,
+    /// How messages with the same key are delivered. It cannot be changed later [default: in-order]
+    #[arg(long, value_enum, value_name = "MODE")]
+    key_delivery: Option<KeyDeliveryArg>,
 }
 
 impl CreateFlags {
-    /// Returns the options. An age in `--from` counts back from `now_ms`, in milliseconds since the Unix epoch.
+    /// Returns whether `--from` is an age, which means another time in every run.
+    pub(crate) fn starts_at_age(&self) -> bool {
+        matches!(self.from, Some(StartAt::Ago(_)))
+    }
+
+    /// Returns the options. Those whose flags are omitted are not set, so the server does not compare them with those of
+    /// an existing subscription. An age in `--from` counts back from `now_ms`, in milliseconds since the Unix epoch.
     pub(crate) fn into_options(self, now_ms: u64) -> SubscriptionOptions {
         SubscriptionOptions {
-            start: Some(self.from.start(now_ms)),
-            key_delivery: KeyDelivery::from(self.key_delivery).into(),
+            start: self.from.map(|from| from.start(now_ms)),
+            key_delivery: self.key_delivery.map_or(KeyDelivery::Unspecified, KeyDelivery::from).into(),
             ..self.changeable.into_options()
         }
     }

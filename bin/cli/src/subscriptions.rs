@@ -1,18 +1,21 @@
 //! `trunkline subscriptions`: lists, describes, updates and deletes subscriptions.
 
 mod detail;
+mod line;
 
 use serde::Serialize;
-use trunkline_client::api::{Subscription, SubscriptionOptions, UpdateSubscriptionRequest};
+use trunkline_client::api::UpdateSubscriptionRequest;
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::printer::Listing;
 use crate::probe_topics::ProbeTopics;
 use crate::subscription_options::UpdateFlags;
-use crate::{listing, losses, output, subscribe};
+use crate::{listing, losses};
 pub(crate) use detail::Detail;
+pub(crate) use line::Line;
 
 const UPDATE_EXAMPLES: &str = "Examples:
   trunkline subscriptions update orders billing --ack-deadline 2m
@@ -78,6 +81,14 @@ pub enum Command {
 }
 
 #[derive(Debug, Serialize)]
+struct Updated {
+    #[serde(flatten)]
+    subscription: Line,
+    /// The names of the options that the command has set.
+    updated: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
 struct Deleted<'a> {
     topic: &'a str,
     consumer: &'a str,
@@ -89,32 +100,21 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         Command::List { topic, consumer, probes, connection } => {
             let client = context.client(&connection)?;
             let subscriptions = listing::all_subscriptions(&client, &topic, &consumer).await?;
-            let mut table = output::table(&["topic", "consumer", "position"], &[2]);
-            for subscription in subscriptions.iter().filter(|listed| probes.shows(&listed.topic, &topic)) {
-                if connection.json {
-                    output::json(context, &subscribe::Line::new(subscription))?;
-                } else {
-                    let Subscription { topic, consumer, position, .. } = subscription;
-                    table.add_row([topic.clone(), consumer.clone(), position.to_string()]);
-                }
+            let mut table = Listing::new(&["topic", "consumer", "position"], &[2]);
+            for subscription in subscriptions.into_iter().filter(|listed| probes.shows(&listed.topic, &topic))
+            {
+                context.out.add_row(&mut table, &Line::new(subscription), |line| {
+                    vec![line.topic.clone(), line.consumer.clone(), line.position.to_string()]
+                })?;
             }
-            if !connection.json {
-                output::print(context, &table)?;
-            }
-            Ok(())
+            Ok(context.out.print_listing(&table)?)
         }
         Command::Describe { topic, consumer, connection } => {
             let client = context.client(&connection)?;
             let response = client.subscription(&topic, &consumer).await?;
             let (subscription, status) = (response.subscription.unwrap_or_default(), response.status);
-            let options = subscription.options.clone().unwrap_or_default();
             let detail = Detail::with_clients(subscription, status.unwrap_or_default());
-            if connection.json {
-                output::json(context, &detail)?;
-            } else {
-                detail.print(context, format_options(options))?;
-            }
-            Ok(())
+            Ok(context.out.print(&detail, Detail::write_text)?)
         }
         Command::Update { topic, consumer, changes, connection } => {
             update(topic, consumer, *changes, &connection, context).await
@@ -127,11 +127,10 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if !client.delete_subscription(&topic, &consumer).await? {
                 return Err(losses::no_such_subscription(&topic, &consumer));
             }
-            if connection.json {
-                output::json(context, &Deleted { topic: &topic, consumer: &consumer, deleted: true })?;
-            } else {
-                writeln!(context.stdout, "{consumer} is no longer subscribed to {topic}")?;
-            }
+            let line = Deleted { topic: &topic, consumer: &consumer, deleted: true };
+            context.out.print(&line, |line, out| {
+                writeln!(out, "{} is no longer subscribed to {}", line.consumer, line.topic)
+            })?;
             Ok(())
         }
     }
@@ -146,34 +145,22 @@ async fn update(
 ) -> Result<(), Failure> {
     let filter_from = changes.filter_from(context.process.wall_clock_ms());
     let (options, paths) = changes.into_update();
-    let sets_filter = paths.iter().any(|path| path == "filter");
     if paths.is_empty() {
         let problem =
             "give at least one option to change; `trunkline subscriptions update --help` lists them";
         return Err(Failure::Usage(problem.to_owned()));
     }
-    let update_mask = Some(prost_types::FieldMask { paths });
+    let update_mask = Some(prost_types::FieldMask { paths: paths.clone() });
     let request =
         UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask, filter_from };
     let updated = context.client(connection)?.update_subscription(&request).await?;
-    if connection.json {
-        output::json(context, &subscribe::Line::new(&updated))?;
-    } else {
-        let options = updated.options.unwrap_or_default();
-        writeln!(context.stdout, "{} of {}: {}", updated.consumer, updated.topic, format_options(options))?;
-        if sets_filter {
-            writeln!(context.stdout, "the filter applies from message {}", updated.filter_from.max(1))?;
+    let line = Updated { subscription: Line::new(updated), updated: paths };
+    context.out.print(&line, |Updated { subscription, updated }, out| {
+        writeln!(out, "{} of {}: {}", subscription.consumer, subscription.topic, subscription.options)?;
+        if updated.iter().any(|path| path == "filter") {
+            writeln!(out, "the filter applies from message {}", subscription.filter_from.unwrap_or(1))?;
         }
-    }
+        Ok(())
+    })?;
     Ok(())
-}
-
-/// Formats the options as one line. It omits the filter, which `describe` prints on its own line.
-fn format_options(mut options: SubscriptionOptions) -> String {
-    options.filter.clear();
-    let mut text = options.summary(|time| humantime::format_duration(time).to_string());
-    for (name, value) in &options.labels {
-        text += &format!(", label {}={}", output::escape(name), output::escape(value));
-    }
-    text
 }

@@ -66,12 +66,12 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         is_cut_off = false;
         from_time = None;
         for range in &page.expired {
-            messages::print_expired(context, args.connection.json, &args.topic, range)?;
+            messages::print_expired(context, &args.topic, range)?;
         }
         for message in &page.messages {
-            messages::print(context, args.connection.json, &args.topic, message, None)?;
+            messages::print(context, &args.topic, message, None)?;
         }
-        context.stdout.flush()?;
+        context.out.flush()?;
         remaining = remaining.saturating_sub(page.messages.len() as u64);
         next = page.next.max(next);
     }

@@ -2,6 +2,7 @@
 
 mod access;
 mod confirming;
+mod names;
 mod outcomes;
 mod parsing;
 mod popping;
@@ -13,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use trunkline_api::status::{failed_precondition, invalid, not_found, reason, to_message, unavailable};
 use trunkline_api::v1::{
     AckLevel, GetSubscriptionResponse, GetTopicResponse, ListSubscriptionsResponse, ListTopicsResponse,
@@ -31,11 +32,16 @@ use crate::{Command, Context, Exit, run};
 struct TestCli {
     #[command(subcommand)]
     command: Command,
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+fn command_line(args: &str) -> impl Iterator<Item = &str> {
+    std::iter::once("trunkline").chain(args.split_whitespace())
 }
 
 fn parse(args: &str) -> Result<Command, clap::Error> {
-    let args = std::iter::once("trunkline").chain(args.split_whitespace());
-    TestCli::try_parse_from(args).map(|args| args.command)
+    TestCli::try_parse_from(command_line(args)).map(|args| args.command)
 }
 
 /// A fake nyc endpoint and an admin listener, at the default addresses of `trunkline dev`.
@@ -75,11 +81,18 @@ impl Fixture {
     }
 
     async fn run_with(&self, args: &str, prepare: impl FnOnce(&mut Context)) -> (Exit, String, String) {
-        let (mut context, out, err): (_, Buffer, Buffer) = on(&self.network);
+        let TestCli { command, json } = TestCli::try_parse_from(command_line(args)).expect(args);
+        let (mut context, out, err): (_, Buffer, Buffer) = on(&self.network, json);
         prepare(&mut context);
-        let exit = run(parse(args).expect(args), context).await;
+        let exit = run(command, &TestCli::command().get_matches_from(command_line(args)), context).await;
         (exit, text(&out), text(&err))
     }
+}
+
+/// Returns the notes that a command with `--json` has printed to standard error.
+fn notes(err: &str) -> Vec<String> {
+    let lines = err.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).expect(line));
+    lines.map(|line| line["note"].as_str().expect("a note").to_owned()).collect()
 }
 
 /// Standard output that its reader closes after this many lines.
@@ -119,7 +132,7 @@ fn metadata_router() -> Router {
         })
         .unary(topic_service::GET_TOPIC, |_, request| async move {
             match request.topic.as_str() {
-                "a" => Ok(GetTopicResponse::default()),
+                "a" | "orders" => Ok(GetTopicResponse::default()),
                 other => Err(not_found(format!("there is no topic {other}"))),
             }
         })

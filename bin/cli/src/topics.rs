@@ -1,6 +1,7 @@
 //! `trunkline topics`: lists, creates, updates, describes and deletes topics.
 
 use std::collections::BTreeMap;
+use std::io::{self, Write};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -11,6 +12,7 @@ use crate::args::{AckArgs, Connection, duration, pair, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
+use crate::printer::Listing;
 use crate::probe_topics::ProbeTopics;
 use crate::{losses, output};
 
@@ -236,7 +238,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             };
             retention.apply(&mut options, &mut Vec::new());
             let topic = context.client(&connection)?.create_topic(&topic, options).await?;
-            describe(context, &connection, &topic, None)
+            describe(context, &topic, None)
         }
         Command::Update {
             topic,
@@ -271,7 +273,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         Command::Describe { topic, connection } => {
             let response = context.client(&connection)?.topic(&topic).await?;
             let found = response.topic.clone().unwrap_or_default();
-            describe(context, &connection, &found, Some(&response))
+            describe(context, &found, Some(&response))
         }
         Command::Delete { topic, confirm, connection } => delete(&topic, confirm, &connection, context).await,
     }
@@ -296,7 +298,7 @@ async fn update(
         confirm.ask(context, &consequences)?;
     }
     let topic = client.update_topic(topic, options, paths).await?;
-    describe(context, connection, &topic, None)
+    describe(context, &topic, None)
 }
 
 async fn delete(
@@ -312,12 +314,8 @@ async fn delete(
     if !client.delete_topic(topic).await? {
         return Err(losses::no_such_topic(topic));
     }
-    if connection.json {
-        output::json(context, &Deleted { topic, deleted: true })?;
-    } else {
-        writeln!(context.stdout, "topic {topic} is deleted")?;
-    }
-    Ok(())
+    let line = Deleted { topic, deleted: true };
+    Ok(context.out.print(&line, |line, out| writeln!(out, "topic {} is deleted", line.topic))?)
 }
 
 async fn list(
@@ -329,43 +327,32 @@ async fn list(
     let client = context.client(connection)?;
     let mut request = ListTopicsRequest { prefix, with_stats: true, ..ListTopicsRequest::default() };
     let mut table =
-        output::table(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
+        Listing::new(&["topic", "id", "ack", "messages", "size", "messages/s", "bytes/s"], &[1, 3, 4, 5, 6]);
     loop {
         let page = client.list_topics(&request).await?;
         for topic in page.topics.iter().filter(|topic| probes.shows(&topic.name, &request.prefix)) {
             let options = topic.options.clone().unwrap_or_default();
             let stats = page.stats.get(&topic.name).map(Stats::new);
-            if connection.json {
-                output::json(context, &Line { stats, ..line(topic, &options, None) })?;
-            } else {
-                let names = [topic.name.clone(), topic.topic_id.to_string(), level(&options).to_owned()];
-                table
-                    .add_row(names.into_iter().chain(stats.map_or(["?"; 4].map(String::from), Stats::cells)));
-            }
+            context.out.add_row(&mut table, &Line { stats, ..line(topic, &options, None) }, |line| {
+                let names =
+                    [line.topic.to_owned(), line.topic_id.to_string(), line.default_ack_level.to_owned()];
+                names.into_iter().chain(line.stats.map_or(["?"; 4].map(String::from), Stats::cells)).collect()
+            })?;
         }
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             break;
         }
     }
-    if !connection.json {
-        output::print(context, &table)?;
-    }
-    Ok(())
+    Ok(context.out.print_listing(&table)?)
 }
 
-fn describe(
-    context: &mut Context,
-    connection: &Connection,
-    topic: &Topic,
-    state: Option<&GetTopicResponse>,
-) -> Result<(), Failure> {
+fn describe(context: &mut Context, topic: &Topic, state: Option<&GetTopicResponse>) -> Result<(), Failure> {
     let options = topic.options.clone().unwrap_or_default();
-    let line = line(topic, &options, state);
-    if connection.json {
-        output::json(context, &line)?;
-        return Ok(());
-    }
+    Ok(context.out.print(&line(topic, &options, state), write_text)?)
+}
+
+fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     let mut rows = vec![
         ("topic", line.topic.to_owned()),
         ("id", line.topic_id.to_string()),
@@ -389,9 +376,9 @@ fn describe(
         let name = if complete { "restored" } else { "being restored" };
         rows.push((name, format!("from topic ID {source_topic_id}, up to message {last_id}")));
     }
-    if let Some(state) = state {
-        rows.push(("readable from message", state.earliest.to_string()));
-        rows.push(("readable up to message", state.watermark.to_string()));
+    if let Some((earliest, watermark)) = line.earliest.zip(line.watermark) {
+        rows.push(("readable from message", earliest.to_string()));
+        rows.push(("readable up to message", watermark.to_string()));
     }
     if let Some([messages, size, message_rate, byte_rate]) = line.stats.map(Stats::cells) {
         rows.push(("messages", messages));
@@ -404,11 +391,11 @@ fn describe(
         rows.push(("delayed messages", format!("{waiting} waiting, {} stored", ByteSize(bytes))));
     }
     for (name, value) in rows {
-        writeln!(context.stdout, "{name:<24}{value}")?;
+        writeln!(out, "{name:<24}{value}")?;
     }
     for (name, value) in line.labels {
         let (name, value) = (output::escape(name), output::escape(value));
-        writeln!(context.stdout, "{:<24}{name}={value}", "label")?;
+        writeln!(out, "{:<24}{name}={value}", "label")?;
     }
     Ok(())
 }

@@ -1,13 +1,16 @@
 //! `trunkline certs`: creates, renews and rotates the certificates of a cluster.
 
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Table;
+use serde::Serialize;
+use serde_json::json;
 use trunkline_auth::issue::{Directory, Phase, Step, TTL_MAX};
+use trunkline_cli::Printer;
 use trunkline_types::access::PrincipalName;
 
 const DEFAULT_DIRECTORY: &str = "certs";
@@ -141,42 +144,50 @@ impl Location {
 }
 
 impl Certs {
-    pub(crate) fn run(self) -> Result<()> {
-        match self.command {
+    pub(crate) fn run(self, printer: &mut Printer) -> Result<()> {
+        let (path, text) = match self.command {
             Command::Init { cluster, hosts, lifetime, if_missing } => {
                 let path = self.location.dir.unwrap_or_else(|| DEFAULT_DIRECTORY.into());
-                if !(if_missing && Directory::exists(&path)) {
-                    Directory::init(&path, &cluster, &hosts.host, lifetime.ttl)?;
-                    report_init(&path, &cluster);
+                if if_missing && Directory::exists(&path) {
+                    let line = json!({ "directory": path.display().to_string() });
+                    return Ok(printer.print(&line, |_, _| Ok(()))?);
                 }
+                Directory::init(&path, &cluster, &hosts.host, lifetime.ttl)?;
+                let text = describe_init(&path, &cluster);
+                (path, text)
             }
             Command::Renew { hosts, lifetime } => {
                 let directory = self.location.open()?;
                 directory.renew(&hosts.host, lifetime.ttl)?;
                 let path = directory.path().display();
-                eprintln!("Renewed the certificates and tokens in {path}.\nNext: {DISTRIBUTE}");
+                let text = format!("Renewed the certificates and tokens in {path}.\nNext: {DISTRIBUTE}");
+                (directory.path().to_owned(), text)
             }
-            Command::Client { subject, out, lifetime } => {
-                self.location.open()?.create_client(&subject, lifetime.ttl, &out)?;
-                let out = out.display();
-                eprintln!(
+            Command::Client { subject, out: path, lifetime } => {
+                self.location.open()?.create_client(&subject, lifetime.ttl, &path)?;
+                let out = path.display();
+                let text = format!(
                     "Created a certificate for {subject}. Use it with:\n  \
                      --ca {out}/ca.pem --cert {out}/tls.crt --cert-key {out}/tls.key\n\
                      Next: Give it permissions with `trunkline acl grant`."
                 );
+                (path, text)
             }
             Command::RotateCa { step, lifetime } => {
-                rotate_ca(&self.location.open()?, step.into(), lifetime.ttl)?
+                let directory = self.location.open()?;
+                (directory.path().to_owned(), rotate_ca(&directory, step.into(), lifetime.ttl)?)
             }
-            Command::Show => show(&self.location.open()?)?,
-        }
-        Ok(())
+            Command::Show => {
+                return Ok(printer.print(&Contents::read(&self.location.open()?)?, Contents::write_text)?);
+            }
+        };
+        Ok(printer.announce(json!({ "directory": path.display().to_string() }), &text)?)
     }
 }
 
-fn report_init(path: &Path, cluster: &str) {
+fn describe_init(path: &Path, cluster: &str) -> String {
     let path = path.display();
-    eprintln!(
+    format!(
         "Created the keys and certificates of the cluster {cluster} in {path}:\n  \
          ca.pem       for every client (--ca)\n  \
          admin.token  for the first administrator (--token)\n  \
@@ -185,67 +196,121 @@ fn report_init(path: &Path, cluster: &str) {
          edge/        for the edge proxy\n  \
          private/     signs certificates and tokens; back it up, and do not copy it to any node\n\
          Next: Copy each subdirectory to its processes, and set tls.ca, tls.cert, tls.key and auth.jwks-file."
-    );
+    )
 }
 
-/// Reports that the step `finish` of `command` had nothing to do.
-pub(crate) fn report_no_rotation(command: &str) {
-    eprintln!(
-        "No rotation is in progress, so nothing changed. To start one, run `trunkline {command} start`."
-    );
+/// Returns the result of the step `finish` of `command` if it had nothing to do.
+pub(crate) fn no_rotation(command: &str) -> String {
+    format!("No rotation is in progress, so nothing changed. To start one, run `trunkline {command} start`.")
 }
 
-fn rotate_ca(directory: &Directory, step: Step, ttl: Duration) -> Result<()> {
+/// Performs a step, and describes its result and the next one.
+fn rotate_ca(directory: &Directory, step: Step, ttl: Duration) -> Result<String> {
     let phase = directory.ca_phase()?;
     directory.rotate_ca(step, ttl)?;
     let path = directory.path().display();
-    match step {
-        Step::Finish if phase == Phase::Idle => report_no_rotation("certs rotate-ca"),
-        Step::Start => eprintln!(
+    Ok(match step {
+        Step::Finish if phase == Phase::Idle => no_rotation("certs rotate-ca"),
+        Step::Start => format!(
             "Every ca.pem in {path} now has both the old and the new CA.\n\
              Next: {DISTRIBUTE}\n\
              Give the new ca.pem to every client. Then run `trunkline certs rotate-ca switch`."
         ),
-        Step::Switch => eprintln!(
+        Step::Switch => format!(
             "All certificates in {path} are now issued by the new CA.\n\
              Next: {DISTRIBUTE}\n\
              Replace all client certificates with `trunkline certs client`, because the old ones stop working at \
              the last step. Then run `trunkline certs rotate-ca finish`."
         ),
-        Step::Finish => eprintln!(
+        Step::Finish => format!(
             "Every ca.pem in {path} now has only the current CA. Certificates of earlier CAs, including client \
              certificates, stop working when a process loads it.\n\
              Next: {DISTRIBUTE}"
         ),
-    }
-    Ok(())
+    })
 }
 
-fn show(directory: &Directory) -> Result<()> {
-    let mut table = Table::new();
-    table.load_preset(comfy_table::presets::NOTHING).set_header(["FILE", "ISSUER", "EXPIRES"]);
-    let authorities = directory.trusted_authorities()?.into_iter().map(|ca| ("ca.pem".to_owned(), ca));
-    let leaves = directory.certificates()?;
-    let hosts: Vec<String> = leaves.iter().take(1).flat_map(|(_, leaf)| leaf.hosts().cloned()).collect();
-    let leaves = leaves.into_iter().map(|(holder, leaf)| (format!("{holder}/tls.crt"), leaf));
-    for (file, certificate) in authorities.chain(leaves) {
-        let expiry = humantime::format_rfc3339_seconds(certificate.not_after).to_string();
-        table.add_row([file, certificate.issuer, expiry]);
+/// The result of `certs show`.
+#[derive(Debug, Serialize)]
+struct Contents {
+    directory: String,
+    cluster: String,
+    hosts: Vec<String>,
+    ca_rotation: Rotation,
+    token_key_rotation: Rotation,
+    certificates: Vec<Certificate>,
+}
+
+#[derive(Debug, Serialize)]
+struct Rotation {
+    /// `idle`, `started` or `switched`.
+    phase: &'static str,
+    /// The command that continues the rotation.
+    next_step: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Certificate {
+    file: String,
+    issuer: String,
+    /// In RFC 3339 format.
+    expires: String,
+}
+
+impl Rotation {
+    fn new(phase: Phase, command: &str) -> Self {
+        let (phase, step) = match phase {
+            Phase::Idle => ("idle", None),
+            Phase::Started => ("started", Some("switch")),
+            Phase::Switched => ("switched", Some("finish")),
+        };
+        Self { phase, next_step: step.map(|step| format!("trunkline {command} {step}")) }
     }
-    let progress = |phase, command| match phase {
-        Phase::Idle => "none in progress".to_owned(),
-        Phase::Started => format!("started; the next step is `trunkline {command} switch`"),
-        Phase::Switched => format!("switched; the next step is `trunkline {command} finish`"),
-    };
-    writeln!(
-        io::stdout(),
-        "directory: {}\ncluster: {}\nhosts: {}\nCA rotation: {}\ntoken key rotation: {}\n\n{}",
-        directory.path().display(),
-        directory.cluster(),
-        hosts.join(", "),
-        progress(directory.ca_phase()?, "certs rotate-ca"),
-        progress(directory.token_key_phase()?, "token rotate-key"),
-        table.trim_fmt(),
-    )
-    .context("cannot write to standard output")
+
+    fn describe(&self) -> String {
+        match &self.next_step {
+            Some(command) => format!("{}; the next step is `{command}`", self.phase),
+            None => "none in progress".to_owned(),
+        }
+    }
+}
+
+impl Contents {
+    fn read(directory: &Directory) -> Result<Self> {
+        let authorities = directory.trusted_authorities()?.into_iter().map(|ca| ("ca.pem".to_owned(), ca));
+        let leaves = directory.certificates()?;
+        let hosts = leaves.iter().take(1).flat_map(|(_, leaf)| leaf.hosts().cloned()).collect();
+        let leaves = leaves.into_iter().map(|(holder, leaf)| (format!("{holder}/tls.crt"), leaf));
+        let certificates = authorities.chain(leaves).map(|(file, certificate)| Certificate {
+            file,
+            expires: humantime::format_rfc3339_seconds(certificate.not_after).to_string(),
+            issuer: certificate.issuer,
+        });
+        Ok(Self {
+            directory: directory.path().display().to_string(),
+            cluster: directory.cluster().to_owned(),
+            hosts,
+            ca_rotation: Rotation::new(directory.ca_phase()?, "certs rotate-ca"),
+            token_key_rotation: Rotation::new(directory.token_key_phase()?, "token rotate-key"),
+            certificates: certificates.collect(),
+        })
+    }
+
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut table = Table::new();
+        table.load_preset(comfy_table::presets::NOTHING).set_header(["FILE", "ISSUER", "EXPIRES"]);
+        for Certificate { file, issuer, expires } in &self.certificates {
+            table.add_row([file, issuer, expires]);
+        }
+        writeln!(
+            out,
+            "directory: {}\ncluster: {}\nhosts: {}\nCA rotation: {}\ntoken key rotation: {}\n\n{}",
+            self.directory,
+            self.cluster,
+            self.hosts.join(", "),
+            self.ca_rotation.describe(),
+            self.token_key_rotation.describe(),
+            table.trim_fmt(),
+        )
+    }
 }

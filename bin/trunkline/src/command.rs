@@ -1,13 +1,15 @@
 //! Defines the `trunkline` command line and dispatches its subcommands.
 
-use std::io::IsTerminal as _;
+use std::ffi::OsString;
+use std::io::{self, BufWriter, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use serde_json::json;
 use tokio::time::Instant;
-use trunkline_cli::{Context, Failure};
+use trunkline_cli::{Context, Failure, Printer};
 use trunkline_rpc::{Network, Process};
 use trunkline_runtime::OsProcess;
 use trunkline_tls::NodeRole;
@@ -18,7 +20,7 @@ use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
 use crate::health::Health;
-use crate::help::group_commands;
+use crate::help::{group_commands, suggest_command, unwrap_notes};
 use crate::manual::{Completions, ManPages};
 use crate::map_file::MapFile;
 use crate::node_credentials::NodeCredentials;
@@ -26,7 +28,7 @@ use crate::pipe::SynchronousPipe;
 use crate::probe::{self, Probe};
 use crate::serve::{Inspect, Serve};
 use crate::signals::interrupted;
-use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
+use crate::startup_error::StartupError;
 use crate::token::Token;
 
 /// How long an idle thread of the blocking pool lives.
@@ -50,6 +52,12 @@ const VERSION: &str = concat!(
 pub struct Trunkline {
     #[command(subcommand)]
     command: Command,
+    /// Print one JSON object per line, also for errors
+    #[arg(long, global = true, display_order = 900)]
+    json: bool,
+    // The source of the other fields.
+    #[arg(skip)]
+    matches: ArgMatches,
 }
 
 #[derive(Debug, Subcommand)]
@@ -103,8 +111,13 @@ struct Init {
 impl Trunkline {
     /// Parses the arguments of the process. Exits the process if they are invalid or ask for help.
     pub fn from_args() -> Self {
-        let matches = group_commands(Self::command()).get_matches();
-        Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+        let args: Vec<OsString> = std::env::args_os().collect();
+        let parsed =
+            group_commands(unwrap_notes(Self::command())).try_get_matches_from(&args).and_then(|matches| {
+                let trunkline = Self::from_arg_matches(&matches)?;
+                Ok(Self { matches, ..trunkline })
+            });
+        parsed.unwrap_or_else(|error| exit_with(&suggest_command(error, &Self::command(), &args), &args))
     }
 
     /// Builds the Tokio runtime for the command, with one worker thread per core.
@@ -128,44 +141,63 @@ impl Trunkline {
             .expect("cannot create the Tokio runtime")
     }
 
-    /// Runs the command and returns its exit code. A failure is printed to standard error as one line.
+    /// Runs the command, prints its error if it fails, and returns its exit code.
     pub async fn run(self) -> ExitCode {
-        let outcome = match self.command {
-            Command::Dev(dev) => dev.run().await,
-            Command::Serve(serve) => serve.run().await,
-            Command::Config(inspect) => inspect.run(),
-            Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run().await,
+        let Self { command, json, matches } = self;
+        let mut out = printer(json);
+        let outcome = match command {
+            Command::Dev(dev) => dev.run(&mut out, json).await,
+            Command::Serve(serve) => serve.run(json).await,
+            Command::Config(inspect) => inspect.run(&mut out),
+            Command::Cluster(Cluster { command: ClusterCommand::Init(init) }) => init.run(&mut out).await,
             Command::Cluster(Cluster { command: ClusterCommand::Resize(command) }) => {
-                return trunkline_cli::run_cluster(command, read_map, context()).await.into();
+                return trunkline_cli::run_cluster(command, read_map, context(out)).await.into();
             }
-            Command::Certs(certs) => certs.run(),
-            Command::Token(token) => token.run(),
-            Command::Health(health) => health.check(&command_process()).await,
-            Command::Probe(probe_args) => return probe_args.run(context()).await,
-            Command::Client(command) => return run_client_command(*command).await,
-            Command::Completions(completions) => completions.print(Self::command()),
-            Command::ManPages(pages) => pages.write(Self::command()),
+            Command::Certs(certs) => certs.run(&mut out),
+            Command::Token(token) => token.run(&mut out),
+            Command::Health(health) => health.run(&command_process(), &mut out).await,
+            Command::Probe(probe_args) => return probe_args.run(context(out)).await,
+            Command::Client(command) => return run_client_command(*command, &matches, out).await,
+            Command::Completions(completions) => {
+                return completions.run(Self::command(), context(out)).await.into();
+            }
+            Command::ManPages(pages) => pages.write(unwrap_notes(Self::command()), &mut out),
         };
-        match outcome {
-            Ok(()) => ExitCode::SUCCESS,
-            Err(error) => report_failure(&error),
-        }
+        out.finish(outcome.map_err(|error| to_failure(&error))).into()
     }
 }
 
-async fn run_client_command(command: trunkline_cli::Command) -> ExitCode {
-    let mut context = context();
+/// Prints the help, the version or a usage error, and exits. A usage error is JSON if `args` include `--json`.
+fn exit_with(error: &clap::Error, args: &[OsString]) -> ! {
+    let has_json = args.iter().take_while(|arg| *arg != "--").any(|arg| arg == "--json");
+    if !(has_json && error.use_stderr()) {
+        error.exit();
+    }
+    let message = error.render().to_string().trim_start_matches("error: ").trim_end().to_owned();
+    let exit = printer(true).finish(Err(Failure::Usage(message)));
+    std::process::exit(exit.code().into())
+}
+
+async fn run_client_command(
+    command: trunkline_cli::Command,
+    matches: &ArgMatches,
+    mut out: Printer,
+) -> ExitCode {
     if matches!(command, trunkline_cli::Command::Pop(_) | trunkline_cli::Command::Consume(_))
         && let Some(pipe) = SynchronousPipe::stdout()
     {
-        context.stdout = Box::new(std::io::BufWriter::new(pipe));
+        out.set_stdout(BufWriter::new(pipe));
     }
-    trunkline_cli::run(command, context).await.into()
+    trunkline_cli::run(command, matches, context(out)).await.into()
 }
 
-fn report_failure(error: &anyhow::Error) -> ExitCode {
-    eprintln!("trunkline: {error:#}");
-    if error.is::<StartupError>() { ExitCode::from(STARTUP_ERROR_EXIT_CODE) } else { ExitCode::FAILURE }
+/// Converts the error of a command of this crate. A [`StartupError`] has the exit code of an invalid argument.
+fn to_failure(error: &anyhow::Error) -> Failure {
+    match error.downcast_ref::<io::Error>().map(io::Error::kind) {
+        Some(io::ErrorKind::BrokenPipe) => Failure::OutputClosed,
+        _ if error.is::<StartupError>() => Failure::Usage(format!("{error:#}")),
+        _ => Failure::Failed(format!("{error:#}")),
+    }
 }
 
 fn bootstrapper(timeout: Duration, credentials: &NodeCredentials) -> Result<Bootstrapper, StartupError> {
@@ -185,31 +217,36 @@ fn read_map(path: &Path) -> Result<DesiredCluster, Failure> {
 }
 
 impl Init {
-    async fn run(self) -> anyhow::Result<()> {
+    async fn run(self, out: &mut Printer) -> anyhow::Result<()> {
         let file = MapFile::read(&self.map)?;
         let bootstrapper = bootstrapper(self.timeout, &self.credentials)?;
         let map = match self.if_missing {
             true => bootstrapper.init_if_missing(&file).await?,
             false => bootstrapper.init(&file).await?,
         };
-        eprintln!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
-        Ok(())
+        let fields =
+            json!({ "name": map.name, "cluster": map.cluster.to_string(), "map_version": map.version });
+        let text = format!("cluster {} ({}) runs with map version {}", map.name, map.cluster, map.version);
+        Ok(out.announce(fields, &text)?)
     }
 }
 
+fn printer(json: bool) -> Printer {
+    Printer::new(BufWriter::new(io::stdout()), io::stderr(), json)
+}
+
 /// Returns the context for client commands, connected to the real network and standard streams.
-fn context() -> Context {
+fn context(out: Printer) -> Context {
     let process = command_process();
     let network = Network::new(GrpcTransport::new(process.clone()));
     let signal_process = process.clone();
     Context {
         network,
         process,
-        stdout: Box::new(std::io::BufWriter::new(std::io::stdout())),
-        stderr: Box::new(std::io::stderr()),
-        stdin: Some(Box::new(std::io::BufReader::new(std::io::stdin()))),
-        stdin_is_terminal: std::io::stdin().is_terminal(),
-        interactive: std::io::stderr().is_terminal(),
+        out,
+        stdin: Some(Box::new(io::BufReader::new(io::stdin()))),
+        stdin_is_terminal: io::stdin().is_terminal(),
+        interactive: io::stderr().is_terminal(),
         commit: COMMIT.to_owned(),
         interrupted: Box::new(move || interrupted(&signal_process)),
     }
@@ -231,6 +268,33 @@ mod tests {
         defined.sort_unstable();
         assert_eq!(listed, defined, "add the command to `GROUPS` in help.rs");
         assert!(help.contains("\n\nMessages:\n  push "), "{help}");
+    }
+
+    #[test]
+    fn json_flag_is_accepted_before_and_after_the_command() {
+        for (args, json) in [("--json certs show", true), ("certs show --json", true), ("certs show", false)]
+        {
+            let parsed = Trunkline::parse_from(["trunkline"].into_iter().chain(args.split(' ')));
+            assert_eq!(parsed.json, json, "{args}");
+        }
+    }
+
+    #[test]
+    fn wrong_command_gets_a_hint() {
+        for (wrong, hint) in [
+            ("datacenters remove sea", "`trunkline cluster remove`"),
+            ("--json stores list", "`trunkline status`"),
+            ("subscriptions create orders billing", "`trunkline subscribe`"),
+            ("restore", "`trunkline backup restore`"),
+            ("subscriptions seek", "`trunkline seek`"),
+            ("topic list", "'topics'"),
+        ] {
+            let args: Vec<OsString> =
+                ["trunkline"].into_iter().chain(wrong.split(' ')).map(OsString::from).collect();
+            let error = Trunkline::command().try_get_matches_from(&args).unwrap_err();
+            let text = suggest_command(error, &Trunkline::command(), &args).to_string();
+            assert!(text.contains(hint), "{wrong}: {text}");
+        }
     }
 
     /// Clap wraps help at the width of the terminal, which would break a command or a comment in two.

@@ -6,7 +6,7 @@ mod layout;
 mod secure;
 mod welcome;
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +15,10 @@ use clap::Args;
 use futures::future::join_all;
 use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
+use trunkline_cli::Printer;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_telemetry::{Guard, RELOAD_TARGET};
+use trunkline_telemetry::{Guard, LogFormat, RELOAD_TARGET};
 use trunkline_tls::NodeRole;
 use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
@@ -25,6 +26,7 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 use self::embedded::{EmbeddedControls, EmbeddedNodes};
 use self::layout::{CLUSTER, Layout, WanLatency};
 use self::secure::DevCerts;
+use self::welcome::Welcome;
 use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
 use crate::cluster_init::Bootstrapper;
@@ -99,11 +101,11 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Runs the cluster until SIGINT or SIGTERM, then shuts it down gracefully.
+    /// Runs the cluster until SIGINT or SIGTERM, then shuts it down gracefully. With `json_logs`, the log is JSON.
     ///
     /// # Errors
     /// Fails if a flag is invalid or a node cannot start.
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub async fn run(self, out: &mut Printer, json_logs: bool) -> anyhow::Result<()> {
         let (hangups, had_terminal) = (hangups(), has_terminal());
         let layout = Layout {
             base_port: self.base_port,
@@ -122,6 +124,7 @@ impl Dev {
         let certs = self.secure.then(|| DevCerts::prepare(&layout)).transpose()?;
         let telemetry = trunkline_telemetry::Options {
             log_filter: format!("{},{INFO_TARGETS}", trunkline_telemetry::options::WARNINGS_FILTER),
+            log_format: if json_logs { LogFormat::Json } else { LogFormat::Text },
             otlp_endpoint: self.otlp_endpoint,
             audit_file: self.secure.then(|| layout.data.join("audit.log")),
             ..trunkline_telemetry::Options::default()
@@ -148,7 +151,7 @@ impl Dev {
             biased;
             () = signals.stop() => Ok(()),
             () = terminal_closed(hangups, had_terminal, &logging) => Ok(()),
-            outcome = cluster.run() => outcome,
+            outcome = cluster.run(out) => outcome,
         };
         if outcome.is_ok() {
             tracing::info!("stopping");
@@ -233,7 +236,7 @@ impl Cluster {
 
     /// Initializes the cluster if necessary, and prints the welcome text once it is ready. Returns only on
     /// failure.
-    async fn run(&self) -> Result<(), StartupError> {
+    async fn run(&self, out: &mut Printer) -> Result<(), StartupError> {
         let os_process = OsProcess::new(|_| ());
         let process = os_process.process();
         let deadline = Instant::now() + START_TIMEOUT;
@@ -258,13 +261,9 @@ impl Cluster {
         }
         os_process.kill().await;
         tracing::info!(version = crate::events::VERSION, clients = %self.layout.endpoints(), "started");
-        let waiting = self.embedded.waiting().await;
-        let mut stdout = std::io::stdout().lock();
+        let welcome = Welcome::new(&self.layout, self.certs.is_some(), self.embedded.waiting().await);
         // Ignore write errors, because standard output may be closed.
-        let _ = stdout
-            .write_all(welcome::welcome(&self.layout, self.certs.is_some(), &waiting).as_bytes())
-            .and_then(|()| stdout.flush());
-        drop(stdout);
+        let _ = out.print(&welcome, Welcome::write_text).and_then(|()| out.flush());
         match self.embedded.release_retired().await {}
     }
 

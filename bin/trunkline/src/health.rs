@@ -5,8 +5,10 @@ mod can_drain;
 use std::time::Duration;
 
 use clap::Args;
+use serde::Serialize;
 use tokio::time::Instant;
 use trunkline_api::method::Unary;
+use trunkline_cli::Printer;
 use trunkline_rpc::{CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_transport::GrpcTransport;
 
@@ -54,8 +56,24 @@ pub struct Health {
     credentials: NodeCredentials,
 }
 
+/// The JSON form of a check that has passed. The text is empty.
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    address: &'a str,
+    /// `serving` or `can-drain`.
+    passed: &'static str,
+}
+
 impl Health {
-    /// Runs `trunkline health`: checks that the node is serving or, with `--can-drain`, that it can be stopped
+    /// Runs `trunkline health`.
+    pub(crate) async fn run(&self, process: &Process, out: &mut Printer) -> anyhow::Result<()> {
+        self.check(process).await?;
+        let line =
+            Line { address: &self.address, passed: if self.can_drain { "can-drain" } else { "serving" } };
+        Ok(out.print(&line, |_, _| Ok(()))?)
+    }
+
+    /// Checks that the node is serving or, with `--can-drain`, that it can be stopped
     /// safely.
     ///
     /// # Errors

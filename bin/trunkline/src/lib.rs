@@ -18,7 +18,7 @@
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `certs` and `token`: the commands that issue certificates and tokens.
 //! - `pipe`: standard output for the commands that acknowledge what they print.
-//! - `help` and `manual`: the groups of commands in the help, shell completions and man pages.
+//! - `help` and `manual`: additions to the help and to usage errors, shell completions and man pages.
 //! - [`simulated`]: this crate's gRPC services without sockets or disks, for the fuzzer.
 
 mod admin;

@@ -1,12 +1,11 @@
 //! `trunkline probe`: measures a cluster against its SLOs for a fixed time.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use trunkline_cli::{Admin, Connection, Context, Exit};
-use trunkline_probe::{ProbeRun, Summary, Verdict};
+use trunkline_cli::{Admin, Connection, Context, Failure};
+use trunkline_probe::{ProbeRun, Verdict};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline probe           # five minutes; one is enough for severe problems
@@ -38,17 +37,14 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Runs the probe and prints its summary. If the measurement fails, prints the reason to standard error.
+    /// Runs the probe and prints its summary. If the measurement fails, prints the reason.
     pub(crate) async fn run(self, mut context: Context) -> ExitCode {
         let Self { duration, large, connection, admin } = self;
         let network = context.network_for(&connection.credentials).map_err(|error| error.to_string());
         let (network, endpoints) =
             match network.and_then(|network| Ok((network, connection.selected_endpoints()?))) {
                 Ok(target) => target,
-                Err(why) => {
-                    eprintln!("trunkline: {why}");
-                    return Exit::Usage.into();
-                }
+                Err(why) => return context.out.finish(Err(Failure::Usage(why))).into(),
             };
         let run = ProbeRun {
             network,
@@ -62,21 +58,15 @@ impl Probe {
         match run.run_until((context.interrupted)()).await {
             Ok(summary) => {
                 // If standard output is closed, the exit code still reports the result.
-                let _ = print(&mut context, &summary, connection.json);
+                let _ = context.out.print(&summary, |summary, out| write!(out, "{summary}"));
                 exit_code(summary.verdict())
             }
             Err(why) => {
-                eprintln!("trunkline: nothing could be measured: {}", why.message());
+                context.out.report(&Failure::Failed(format!("nothing could be measured: {}", why.message())));
                 exit_code(Verdict::NotMeasured)
             }
         }
     }
-}
-
-fn print(context: &mut Context, summary: &Summary, json: bool) -> std::io::Result<()> {
-    let text = if json { summary.json() + "\n" } else { summary.to_string() };
-    context.stdout.write_all(text.as_bytes())?;
-    context.stdout.flush()
 }
 
 fn exit_code(verdict: Verdict) -> ExitCode {

@@ -60,11 +60,12 @@ impl ConfigArgs {
 
 impl Serve {
     /// Runs `trunkline serve`: starts the configured services and runs them until SIGINT or SIGTERM. Then finishes
-    /// the work in flight and stops. SIGHUP reloads the configuration.
+    /// the work in flight and stops. SIGHUP reloads the configuration. With `json_logs`, the log is JSON.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or a node cannot start.
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub async fn run(mut self, json_logs: bool) -> anyhow::Result<()> {
+        self.config.set.extend(json_logs.then(|| "telemetry.log-format=json".to_owned()));
         // A SIGHUP that arrives during start-up is handled afterward.
         let mut hangups = hangups();
         let sources = self.config.sources()?;

@@ -1,14 +1,16 @@
 //! `trunkline token`: issues tokens, and rotates the key that signs them.
 
-use std::io::{self, Write as _};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use clap::{Args, Subcommand};
+use serde::Serialize;
+use serde_json::{Value, json};
 use trunkline_auth::issue::{Directory, Phase, Step};
+use trunkline_cli::Printer;
 use trunkline_types::access::PrincipalName;
 
-use crate::certs::{DISTRIBUTE, Location, StepArgument, parse_ttl, report_no_rotation};
+use crate::certs::{DISTRIBUTE, Location, StepArgument, no_rotation, parse_ttl};
 
 /// Issue bearer tokens without an identity provider, and rotate their signing key
 #[derive(Debug, Args)]
@@ -45,45 +47,54 @@ enum Command {
     },
 }
 
+/// The JSON form of a new token.
+#[derive(Debug, Serialize)]
+struct Line {
+    subject: String,
+    token: String,
+}
+
 impl Token {
-    pub(crate) fn run(self) -> Result<()> {
+    pub(crate) fn run(self, out: &mut Printer) -> Result<()> {
         let directory = self.location.open()?;
         match self.command {
             Command::Create { subject, ttl, google_key_file } => {
-                let token = if google_key_file {
-                    directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, ttl)?
-                } else {
-                    directory.create_token(&subject, ttl)?
-                };
-                writeln!(io::stdout(), "{token}").context("cannot write to standard output")
+                if google_key_file {
+                    let file = directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, ttl)?;
+                    let file: Value = serde_json::from_str(&file)?;
+                    return Ok(out.print(&file, |file, out| writeln!(out, "{file:#}"))?);
+                }
+                let line =
+                    Line { token: directory.create_token(&subject, ttl)?, subject: subject.to_string() };
+                Ok(out.print(&line, |line, out| writeln!(out, "{}", line.token))?)
             }
-            Command::RotateKey { step } => rotate_key(&directory, step.into()),
+            Command::RotateKey { step } => rotate_key(&directory, step.into(), out),
         }
     }
 }
 
-fn rotate_key(directory: &Directory, step: Step) -> Result<()> {
+fn rotate_key(directory: &Directory, step: Step, out: &mut Printer) -> Result<()> {
     let phase = directory.token_key_phase()?;
     directory.rotate_token_key(step)?;
     let path = directory.path().display();
-    match step {
-        Step::Finish if phase == Phase::Idle => report_no_rotation("token rotate-key"),
-        Step::Start => eprintln!(
+    let text = match step {
+        Step::Finish if phase == Phase::Idle => no_rotation("token rotate-key"),
+        Step::Start => format!(
             "Every jwks.json in {path} now has both the old and the new key.\n\
              Next: {DISTRIBUTE}\n\
              Then run `trunkline token rotate-key switch`."
         ),
-        Step::Switch => eprintln!(
+        Step::Switch => format!(
             "The new key now signs tokens, including those in {path}.\n\
              Next: {DISTRIBUTE}\n\
              Replace all other tokens with `trunkline token create`, because the old ones stop working at the last \
              step. Then run `trunkline token rotate-key finish`."
         ),
-        Step::Finish => eprintln!(
+        Step::Finish => format!(
             "Every jwks.json in {path} now has only the current key. Tokens of earlier keys stop working when a \
              process loads it.\n\
              Next: {DISTRIBUTE}"
         ),
-    }
-    Ok(())
+    };
+    Ok(out.announce(json!({ "directory": path.to_string() }), &text)?)
 }

@@ -1,18 +1,17 @@
 //! The results of a probe run, as a human-readable table or as JSON.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use trunkline_slo::{Incident, Indicator, IndicatorReport, Operation, Report, Verdict};
 
 use crate::coverage::Coverage;
 use crate::report::indicator_name;
 
-/// The results of a probe run. `Display` formats them as a table.
+/// The results of a probe run. `Display` formats them as a table, and `Serialize` as one object with the same facts.
 #[derive(Clone, Debug)]
 pub struct Summary {
     pub(crate) report: Report,
@@ -27,10 +26,15 @@ struct JsonSummary<'a> {
     verdict: &'static str,
     seconds: u64,
     indicators: Vec<JsonIndicator<'a>>,
-    violations: BTreeMap<&'static str, u64>,
+    #[serde(serialize_with = "as_object")]
+    violations: Vec<(&'static str, u64)>,
+    /// The number of SLOs and guarantees that are violated.
+    violated: usize,
     stored: u64,
     rejected: u64,
     unknown: u64,
+    /// The number of acknowledged messages that have had no ID for more than a minute.
+    overdue: usize,
     /// Omitted if the cluster map is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     covered: Option<&'a [Coverage; 3]>,
@@ -39,6 +43,12 @@ struct JsonSummary<'a> {
     large_failed: u64,
     /// The most recent incidents, newest first.
     incidents: Vec<JsonIncident<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cleanup_error: Option<&'a str>,
+}
+
+fn as_object<S: Serializer>(counts: &[(&'static str, u64)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(counts.iter().copied())
 }
 
 #[derive(Debug, Serialize)]
@@ -61,6 +71,10 @@ struct JsonIndicator<'a> {
     not_measured: u64,
     p50_ms: Option<f64>,
     p99_ms: Option<f64>,
+    name: String,
+    target_ms: u128,
+    /// Whether a single bad event has put the measured value below the objective.
+    tolerated: bool,
 }
 
 impl<'a> From<&'a Incident> for JsonIncident<'a> {
@@ -75,26 +89,35 @@ impl Summary {
         self.report.verdict
     }
 
-    /// Returns the results as a JSON object on one line.
-    pub fn json(&self) -> String {
+    /// Returns the facts from which both the text and the JSON are made.
+    fn facts(&self) -> JsonSummary<'_> {
         let Report {
-            now, verdict, indicators: lines, violations, pushes: messages, large, incidents, ..
+            now,
+            verdict,
+            indicators: lines,
+            violations,
+            pushes: messages,
+            large,
+            incidents,
+            overdue,
+            ..
         } = &self.report;
-
-        let object = JsonSummary {
+        JsonSummary {
             verdict: verdict.as_str(),
             seconds: now.as_secs(),
             indicators: lines.iter().map(|line| self.row(line)).collect(),
             violations: violations.iter().map(|entry| (entry.violation.as_str(), entry.count)).collect(),
+            violated: self.report.violated_count(),
             stored: messages.stored,
             rejected: messages.rejected,
             unknown: messages.unknown,
+            overdue: *overdue,
             covered: self.covered.as_ref(),
             large_succeeded: large.succeeded,
             large_failed: large.failed,
             incidents: incidents.iter().map(JsonIncident::from).collect(),
-        };
-        serde_json::to_string(&object).expect("it has string keys only")
+            cleanup_error: self.cleanup_error.as_deref(),
+        }
     }
 
     fn row(&self, line: &IndicatorReport) -> JsonIndicator<'_> {
@@ -112,9 +135,26 @@ impl Summary {
             not_measured: line.count.missed,
             p50_ms: line.p50.map(ms),
             p99_ms: line.p99.map(ms),
+            name: indicator_name(line.indicator, &self.datacenters),
+            target_ms: line.indicator.target().as_millis(),
+            tolerated: line.count.is_tolerated(),
         }
     }
+}
 
+impl Serialize for Summary {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.facts().serialize(serializer)
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.facts())
+    }
+}
+
+impl JsonSummary<'_> {
     fn table(&self) -> Table {
         let mut table = Table::new();
         let headings = ["indicator", "target", "good", "bad", "not measured", "p50 ms", "p99 ms", ""];
@@ -125,55 +165,55 @@ impl Summary {
                 column.set_cell_alignment(CellAlignment::Right);
             }
         }
-        for line in &self.report.indicators {
-            let time = |latency: Option<Duration>| {
-                latency.map_or_else(String::new, |latency| format!("{:.1}", ms(latency)))
+        for line in &self.indicators {
+            let time = |latency: Option<f64>| latency.map_or_else(String::new, |ms| format!("{ms:.1}"));
+            let verdict = match line.verdict {
+                _ if line.tolerated => "tolerated".to_owned(),
+                verdict if verdict == Verdict::Violated.as_str() => verdict.to_uppercase(),
+                verdict => verdict.replace('_', " "),
             };
             table.add_row([
-                indicator_name(line.indicator, &self.datacenters),
-                format!("{} ms", line.indicator.target().as_millis()),
-                line.count.good.to_string(),
-                line.count.bad.to_string(),
-                line.count.missed.to_string(),
-                time(line.p50),
-                time(line.p99),
-                if line.count.is_tolerated() { "tolerated" } else { verdict_label(line.verdict) }.to_owned(),
+                line.name.clone(),
+                format!("{} ms", line.target_ms),
+                line.good.to_string(),
+                line.bad.to_string(),
+                line.not_measured.to_string(),
+                time(line.p50_ms),
+                time(line.p99_ms),
+                verdict,
             ]);
         }
         table
     }
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for JsonSummary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for line in self.table().lines() {
             writeln!(f, "{}", line.trim_end())?;
         }
-        let Report { violations, pushes: messages, large, incidents, overdue, .. } = &self.report;
-        write!(f, "\nCorrectness violations in {} messages:", messages.stored)?;
-        for (entry, comma) in violations.iter().zip(std::iter::once("").chain(std::iter::repeat(","))) {
-            write!(f, "{comma} {} {}", entry.count, entry.violation.as_str().replace('_', " "))?;
+        let Self { violations, stored, rejected, unknown, overdue, incidents, .. } = self;
+        write!(f, "\nCorrectness violations in {stored} messages:")?;
+        for ((name, count), comma) in violations.iter().zip(std::iter::once("").chain(std::iter::repeat(",")))
+        {
+            write!(f, "{comma} {count} {}", name.replace('_', " "))?;
         }
         writeln!(f, ".")?;
-        let (rejected, unknown) = (messages.rejected, messages.unknown);
         writeln!(f, "Failed pushes: {rejected} rejected, {unknown} with an unknown outcome.")?;
-        if large.verdict().is_some() {
-            let (succeeded, failed) = (large.succeeded, large.failed);
+        let (succeeded, failed) = (self.large_succeeded, self.large_failed);
+        if succeeded + failed > 0 {
             writeln!(f, "Transfers of 100 MB between datacenters: {succeeded} succeeded, {failed} failed.")?;
         }
         if *overdue > 0 {
             writeln!(f, "{overdue} acknowledged messages have had no ID for more than a minute.")?;
         }
-        let is_old = |line: &IndicatorReport| {
-            matches!(line.indicator, Indicator::Operation { operation: Operation::ReadOld, .. })
-        };
-        if !self.report.indicators.iter().any(is_old) {
+        if self.indicators.iter().all(|line| line.indicator != Operation::ReadOld.as_str()) {
             writeln!(
                 f,
                 "Reads of old messages were not measured, because that needs a run of more than ten minutes."
             )?;
         }
-        match &self.covered {
+        match self.covered {
             Some([first, second, third]) => {
                 writeln!(f, "Coverage: {first}, {second}, {third}.")?;
             }
@@ -182,7 +222,7 @@ impl fmt::Display for Summary {
         if !incidents.is_empty() {
             writeln!(f, "\nRecent incidents, newest first:")?;
         }
-        for Incident { description, trace, .. } in incidents {
+        for JsonIncident { description, trace } in incidents {
             write!(f, "  {description}")?;
             match trace {
                 Some(trace) => writeln!(f, " (trace {trace})")?,
@@ -192,10 +232,12 @@ impl fmt::Display for Summary {
         if let Some(cleanup_error) = &self.cleanup_error {
             writeln!(f, "\n{cleanup_error}")?;
         }
-        match self.verdict() {
-            Verdict::Met => writeln!(f, "\nAll SLOs are met."),
-            Verdict::NotMeasured => writeln!(f, "\nSome SLOs could not be measured."),
-            Verdict::Violated => writeln!(f, "\nViolated SLOs: {}.", self.report.violated_count()),
+        match self.verdict {
+            verdict if verdict == Verdict::Met.as_str() => writeln!(f, "\nAll SLOs are met."),
+            verdict if verdict == Verdict::Violated.as_str() => {
+                writeln!(f, "\nViolated SLOs: {}.", self.violated)
+            }
+            _ => writeln!(f, "\nSome SLOs could not be measured."),
         }
     }
 }
@@ -203,14 +245,6 @@ impl fmt::Display for Summary {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} {}", self.covered, self.total, self.component)
-    }
-}
-
-fn verdict_label(verdict: Verdict) -> &'static str {
-    match verdict {
-        Verdict::Met => "met",
-        Verdict::NotMeasured => "not measured",
-        Verdict::Violated => "VIOLATED",
     }
 }
 
@@ -259,9 +293,10 @@ mod tests {
 
     #[test]
     fn json_is_one_object() {
-        let json = summary(3).json();
+        let json = serde_json::to_string(&summary(3)).expect("it has string keys only");
         let row = "{\"indicator\":\"list_topics\",\"at\":\"nyc\",\"verdict\":\"violated\",\"good\":9,\"bad\":3,\
-                   \"not_measured\":0,\"p50_ms\":20.0,\"p99_ms\":20.0}";
+                   \"not_measured\":0,\"p50_ms\":20.0,\"p99_ms\":20.0,\"name\":\"list topics at nyc\",\
+                   \"target_ms\":500,\"tolerated\":false}";
         assert!(json.starts_with("{\"verdict\":\"violated\",\"seconds\":60,\"indicators\":["), "{json}");
         assert!(json.contains(row) && json.contains("\"lost\":0") && !json.contains('\n'), "{json}");
     }

@@ -1,14 +1,16 @@
 """The behavior of the command-line client."""
 
+import contextlib
 import json
 import os
+import select
 import signal
 import subprocess
 import time
 from datetime import datetime, timezone
 
 import pytest
-from client import MIB, TIMEOUT, ids, stays, wait_until
+from client import MIB, TIMEOUT, ids, seconds, stays, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
@@ -81,6 +83,48 @@ def test_consume_acknowledges_the_printed_messages(nyc, run):
     assert message_ids(run("consume T c --max 3")) == [1, 2, 3]
     assert run("subscriptions describe T c")[0]["position"] == 3
     assert message_ids(run("pop T c --max 2 --wait 30s")) == [4, 5]
+
+
+def test_subscribe_compares_only_the_given_flags(shared, run, topic):
+    run("subscribe T c --from earliest --key-delivery unordered --ack-mode explicit")
+    run("subscriptions update T c --ack-deadline 2m --label team=mail")
+    for flags in ("", "--ack-mode explicit", "--from 6h"):
+        [found] = run(f"subscribe T c {flags}")
+        assert (found["ack_deadline_seconds"], found["key_delivery"], found["labels"]) == (120, "unordered", {"team": "mail"})
+    refused = shared.cli("subscribe", topic, "c", "--ack-deadline", "30s", "--json", check=False)
+    assert json.loads(refused.stdout)["reason"] == "OPTIONS_DIFFER"
+
+
+@contextlib.contextmanager
+def stalled(shared, nyc, command):
+    """Starts a command whose output is not read until the block ends. Then puts the printed IDs into the yielded list."""
+    arguments = [BINARY, *command.split(), nyc.topic, "c", "--dc", "nyc", "--json"]
+    with subprocess.Popen(arguments, env=shared.cli_env(), stdout=subprocess.PIPE) as process:
+        try:
+            assert select.select([process.stdout], [], [], TIMEOUT)[0]
+            yield (printed := [])
+            printed += message_ids(map(json.loads, process.communicate(timeout=TIMEOUT)[0].splitlines()))
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("command", ["pop --max 3 --wait 30s", "consume --max 3"])
+def test_waiting_messages_are_kept_but_not_printed_after_their_ttl(shared, nyc, run, command):
+    run("subscribe T c --ack-mode explicit --ack-deadline 1s")
+    nyc.push(b"1", {"payload": b"2", "ttl": seconds(2)}, b"3", b"4", level=ACK_LEVEL_EVERYWHERE)
+    with stalled(shared, nyc, command) as printed:
+        time.sleep(2.5)
+        assert nyc.GetSubscription().status.oldest_attempts.held
+    assert printed == [1, 3, 4]
+
+
+def test_pop_does_not_print_messages_that_a_seek_has_skipped(shared, nyc, run):
+    run("subscribe T c")
+    nyc.push(*[b"x"] * 3, level=ACK_LEVEL_EVERYWHERE)
+    with stalled(shared, nyc, "pop --max 3 --wait 30s") as printed:
+        run("seek T c --to latest --yes")
+        time.sleep(0.5)
+    assert printed == [1]
 
 
 def test_interrupted_pop_exits_with_130(shared, run, topic):

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import pty
+import re
 import subprocess
 import time
 
@@ -58,8 +59,10 @@ def test_questions_state_real_numbers(shared, nyc):
     assert nyc.position() == 0
 
 
-def test_replacing_a_running_node_warns(processes):
+def test_waiting_store_is_listed_and_replacing_a_running_node_warns(processes):
     new = processes.launch(["nyc"]).start_new_store("nyc-store3")
+    wait_until(lambda: f"`trunkline stores add {new}`" in processes.cli("status", check=False).stdout)
+    assert re.search(r"^nyc-store3 .* waiting$", processes.cli("status", check=False).stdout, re.MULTILINE)
     code, shown = on_terminal(processes, "n", "nodes", "replace", "nyc-store1", new)
     assert code == 1 and "the node still responds" in shown, shown
 
@@ -133,3 +136,22 @@ def test_wrong_port_is_named_without_the_admin_permission(secured):
 
 def test_refusing_endpoint_does_not_prevent_failover(shared, nyc):
     shared.cli("push", nyc.topic, "x", env={"TRUNKLINE_ENDPOINTS": f"127.0.0.1:1,{nyc.address}"})
+
+
+def test_misspelled_topic_is_pointed_out(shared, nyc):
+    nyc.subscribe()
+    typo = nyc.topic[:-1] + "z"
+    assert f"Did you mean topic {nyc.topic}?" in shared.cli("pop", typo, "c", "--dc", "nyc", check=False).stderr
+    assert [f"created topic {typo}" in shared.cli("push", typo, "x").stderr for _ in range(2)] == [True, False]
+
+
+def test_bash_completes_names(shared, nyc):
+    nyc.subscribe()
+
+    def complete(*words):
+        script = 'source <("$0" completions bash); COMP_WORDS=("$0" "$@") COMP_CWORD=$#; _trunkline; echo "${COMPREPLY[*]}"'
+        return subprocess.check_output(["bash", "-c", script, BINARY, *words], env=shared.cli_env(), text=True).split()
+
+    wait_until(lambda: complete("pop", nyc.topic[:-1]) == [nyc.topic])
+    wait_until(lambda: complete("pop", nyc.topic, "") == ["c"])
+    assert complete("push", "--dc", "=", "s") == complete("cut", "s") == ["sea"]

@@ -1,4 +1,4 @@
-//! Checks Rust files for vague names, ignored tests, sleeps and unfinished work.
+//! Checks Rust files for vague names, ignored tests, sleeps, unfinished work, and output that bypasses `--json`.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +21,13 @@ const UNFINISHED: [&str; 5] = [
     concat!("unimplemented", "!("),
 ];
 
+/// Ways to print without the `Printer` of the command line, and the only files of `bin/` that may use them.
+const DIRECT_OUTPUT: [&str; 3] = ["eprint", "io::stdout()", "io::stderr()"];
+const STREAM_OWNERS: [&str; 2] = ["bin/trunkline/src/command.rs", "bin/trunkline/src/pipe.rs"];
+
 /// Returns the violations in one Rust file. [`sleeps`] is a separate check.
 pub fn check(file: &File) -> Vec<Violation> {
-    let checks = [name, ignored, unfinished];
+    let checks = [name, ignored, unfinished, direct_output];
     checks.iter().flat_map(|check| check(file)).collect()
 }
 
@@ -35,6 +39,14 @@ fn name(file: &File) -> Vec<Violation> {
 
 fn ignored(file: &File) -> Vec<Violation> {
     in_lines(file, code(&file.text), &[IGNORED], "a test that is not run proves nothing")
+}
+
+fn direct_output(file: &File) -> Vec<Violation> {
+    if !file.path.starts_with("bin/") || STREAM_OWNERS.contains(&file.path.as_str()) {
+        return Vec::new();
+    }
+    let lines = code(&file.text).filter(|(_, line)| !line.contains(".is_terminal()"));
+    in_lines(file, lines, &DIRECT_OUTPUT, "print with the `Printer`, so that --json works")
 }
 
 /// Reports sleeps in tests that run in real time. The simulator and packages whose tests pause time are
@@ -117,6 +129,13 @@ mod tests {
     fn ignored_tests_are_reported() {
         let text = format!("#[test]\n{IGNORED}]\nfn a() {{}}");
         assert_eq!(violations("crates/a/src/b.rs", &text), 1);
+    }
+
+    #[test]
+    fn direct_output_of_commands_is_reported() {
+        assert_eq!(violations("bin/cli/src/a.rs", "eprintln!(\"done\");"), 1);
+        assert_eq!(violations("bin/cli/src/a.rs", "io::stdout().is_terminal()"), 0);
+        assert_eq!(violations("tools/bench/src/a.rs", "eprintln!(\"done\");"), 0);
     }
 
     #[test]

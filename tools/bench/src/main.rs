@@ -28,8 +28,8 @@ use clap::Parser as _;
 use mimalloc::MiMalloc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
-use trunkline_cli::Context;
 use trunkline_cli::bench::cores;
+use trunkline_cli::{Context, Printer};
 use trunkline_rpc::Network;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::GrpcTransport;
@@ -86,7 +86,7 @@ async fn run_cases(options: &Options) -> Result<()> {
         ));
         match runner.run(case, &mut context).await {
             Ok(result) => {
-                writeln!(context.stdout, "{}", table::of_cases(&[(case, &result)]))?;
+                context.out.summarize(&table::of_cases(&[(case, &result)]))?;
                 if options.save && case.is_published {
                     saved.insert(case.name.to_owned(), result);
                     results::save(&saved)?;
@@ -110,8 +110,7 @@ fn context() -> Context {
     Context {
         network: Network::new(GrpcTransport::new(process.clone())),
         process,
-        stdout: Box::new(io::stdout()),
-        stderr: Box::new(io::stderr()),
+        out: Printer::new(io::stdout(), io::stderr(), false),
         stdin: None,
         stdin_is_terminal: false,
         interactive: io::stderr().is_terminal(),

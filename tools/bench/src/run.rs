@@ -74,7 +74,6 @@ impl Run<'_> {
                 endpoints: cluster.endpoints().parse().ok().context("the cluster's endpoints are invalid")?,
                 datacenter: None,
                 wait_for_server: true,
-                json: false,
                 credentials: CredentialArgs { ca, token, ..CredentialArgs::default() },
             },
             failover: false,

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
+use trunkline_api::status::is_wrong_address;
 use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Status, api};
 use trunkline_rpc::Network;
@@ -97,6 +98,7 @@ impl RemoteCluster {
                     self.admin_addresses.replace(addresses);
                     return Ok(response);
                 }
+                Err(error) if is_wrong_address(&error) => return Err(error),
                 Err(error) if admin::is_local_fault(&error) && attempts < ATTEMPTS => attempts += 1,
                 Err(error) => return Err(error),
             }

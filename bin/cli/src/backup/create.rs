@@ -1,9 +1,10 @@
 //! `trunkline backup create`: takes a backup once or on a schedule, and records it in the cluster.
 
+use std::io::{self, Write};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use trunkline_backup::{CreateOptions, Location, PruneOptions};
+use trunkline_backup::{Backup, CreateOptions, Location, PruneOptions};
 use trunkline_client::api::TopicOptions;
 use trunkline_client::{Client, Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
@@ -12,7 +13,7 @@ use super::cluster::RemoteCluster;
 use super::{contents, describe_prune, keep, note_gaps, progress, rate, state};
 use crate::args::{Admin, Connection, duration};
 use crate::context::Context;
-use crate::failure::{Failure, describe};
+use crate::failure::{Exit, Failure, describe};
 use crate::output;
 
 pub(super) const EXAMPLES: &str = "Examples:
@@ -77,9 +78,12 @@ async fn run_schedule(args: &Args, cluster: &RemoteCluster, context: &mut Contex
         let started = Instant::now();
         let next = match run_once(args, cluster, context).await {
             Ok(()) => started + every,
-            Err(Failure::Failed(problem)) => {
+            Err(failure) if failure.exit() == Exit::Failed => {
                 let delay = every.min(RETRY_DELAY);
-                context.note(&format!("trunkline: {problem}; retrying in {}", output::age(delay.as_secs())));
+                context.out.report(&failure);
+                context.note(&format!("retrying in {}", output::age(delay.as_secs())));
+                // The next successful run reports a closed output.
+                let _ = context.out.flush();
                 Instant::now() + delay
             }
             Err(failure) => return Err(failure),
@@ -118,13 +122,7 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
         false => Ok(()),
     };
     // A closed standard output must neither prevent the prune nor hide an error.
-    let printed = if args.connection.json {
-        output::json(context, &backup)
-    } else {
-        let (all, new) = (contents(backup.topics, backup.messages, backup.bytes), ByteSize(backup.new_bytes));
-        writeln!(context.stdout, "backup {number} is {state}: {all}, of which {new} are new")
-    };
-    let printed = printed.and_then(|()| context.stdout.flush());
+    let printed = context.out.print(&backup, write_text).and_then(|()| context.out.flush());
     for topic in &backup.skipped_topics {
         context.note(&format!("skipped topic {topic}, which has been deleted or is being restored"));
     }
@@ -150,6 +148,11 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
         return Err(Failure::Failed(format!("backup {number} is incomplete; {next_step}")));
     }
     Ok(printed?)
+}
+
+fn write_text(backup: &Backup, out: &mut dyn Write) -> io::Result<()> {
+    let (all, new) = (contents(backup.topics, backup.messages, backup.bytes), ByteSize(backup.new_bytes));
+    writeln!(out, "backup {} is {}: {all}, of which {new} are new", backup.number, state(&backup.missing))
 }
 
 /// Creates the topic whose labels describe the last backup, unless it exists.

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter};
 use std::path::PathBuf;
 
-use serde_json::json;
+use serde::Serialize;
 use trunkline_backup::{ExportReport, ImportReport};
 
 use super::cluster::RemoteCluster;
-use super::{id_range, print_restored, progress};
+use super::{RestoredLine, id_range, progress};
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -49,6 +49,16 @@ pub struct ImportArgs {
     connection: Connection,
 }
 
+#[derive(Debug, Serialize)]
+struct ExportLine<'a> {
+    topic: &'a str,
+    topic_id: u64,
+    first_id: u64,
+    last_id: u64,
+    expired: u64,
+    file: String,
+}
+
 pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::new(context, &args.connection)?;
     let (topic, last_id) = (args.topic.as_str(), args.last_id);
@@ -59,7 +69,7 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
     }
     let Some(path) = &args.to else {
         // A progress bar would mix with the lines on a terminal.
-        let report = trunkline_backup::export(&cluster, topic, last_id, &mut context.stdout, &|_| {}).await?;
+        let report = trunkline_backup::export(&cluster, topic, last_id, context.out.raw(), &|_| {}).await?;
         return check_complete(report.expired);
     };
     let file = Output::create(path).map_err(|error| file_error(path, &error))?;
@@ -68,15 +78,11 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
             .await?;
     file.finish().map_err(|error| file_error(path, &error))?;
     let (topic_id, first_id, last_id) = (saved.topic_id, saved.first_id, saved.last_id);
-    let printed = if args.connection.json {
-        let line = json!({
-            "topic": topic, "topic_id": topic_id, "first_id": first_id, "last_id": last_id, "expired": expired,
-        });
-        output::json(context, &line)
-    } else {
-        let rest = if expired > 0 { ", except the expired ones," } else { "" };
-        writeln!(context.stdout, "{}{rest} written to {}", id_range(first_id, last_id), path.display())
-    };
+    let line = ExportLine { topic, topic_id, first_id, last_id, expired, file: path.display().to_string() };
+    let printed = context.out.print(&line, |line, out| {
+        let rest = if line.expired > 0 { ", except the expired ones," } else { "" };
+        writeln!(out, "{}{rest} written to {}", id_range(line.first_id, line.last_id), line.file)
+    });
     check_complete(expired)?;
     Ok(printed?)
 }
@@ -107,5 +113,5 @@ pub(crate) async fn import(args: ImportArgs, context: &mut Context) -> Result<()
             "warning: the input has only the IDs of {messages}; readers receive an expired range"
         ));
     }
-    Ok(print_restored(context, args.connection.json, None, &topic)?)
+    Ok(context.out.print(&RestoredLine::new(None, &topic), RestoredLine::write_text)?)
 }

@@ -1,10 +1,9 @@
 //! The results of a run, as a table or as one JSON object.
 
-use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use super::cpu::CpuLoad;
 use super::disk::DiskStats;
@@ -107,8 +106,10 @@ struct Line<'a> {
     push: Latency,
     pop: Latency,
     visible: Latency,
-    push_by_datacenter: BTreeMap<&'a str, Latency>,
-    pop_by_datacenter: BTreeMap<&'a str, Latency>,
+    #[serde(serialize_with = "by_name")]
+    push_by_datacenter: &'a [(String, Latency)],
+    #[serde(serialize_with = "by_name")]
+    pop_by_datacenter: &'a [(String, Latency)],
     visible_by_pair: &'a [PairLatency],
     sent: u64,
     acked: u64,
@@ -187,52 +188,8 @@ impl Report {
         problems
     }
 
-    fn append_fsync_p50_ms(&self) -> Option<f64> {
-        self.env.disk.append_fsync_p50.map(ms)
-    }
-
-    pub(super) fn print(&self, context: &mut Context, json: bool) -> io::Result<()> {
-        if json {
-            return output::json(context, &self.line(cores()));
-        }
-        self.table(context)?;
-        let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
-        let RunEnvironment { commit, disk, cpu, usage, memory } = &self.env;
-        let out = &mut context.stdout;
-        writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
-        writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
-        if let Some(why) = &self.first_failure {
-            writeln!(out, "first failure: {why}")?;
-        }
-        if let Some(why) = &self.first_pop_failure {
-            writeln!(out, "{} pops failed, the first: {why}", self.pops_failed)?;
-        }
-        if let Some(rate) = self.replicated_rate {
-            writeln!(out, "on disk in every store: {rate:.0} messages/s")?;
-        }
-        write!(out, "{} cores, commit {commit}", cores())?;
-        if let Some(ms) = self.append_fsync_p50_ms() {
-            write!(out, ", append and fsync of this disk: {ms:.2} ms")?;
-        }
-        if let Some(bytes) = disk.bytes_per_second {
-            write!(out, " and {:.0} MB/s", bytes / 1e6)?;
-        }
-        if let Some(CpuLoad { busy, steal }) = cpu {
-            write!(out, ", CPU {busy:.0} % busy and {steal:.1} % steal time")?;
-        }
-        for (label, value) in [
-            ("seconds of CPU", usage.cpu_seconds),
-            ("bytes over the WAN", usage.wan_bytes),
-            ("bytes of Raft", usage.raft_bytes),
-        ] {
-            if let Some(value) = value {
-                write!(out, ", {value:.0} {label}")?;
-            }
-        }
-        if let Some(slope) = memory.slope() {
-            write!(out, ", memory {:+.1} MB/min", slope / 1e6)?;
-        }
-        writeln!(out)
+    pub(super) fn print(&self, context: &mut Context) -> io::Result<()> {
+        context.out.print(&self.line(cores()), Line::write_text)
     }
 
     fn line(&self, cores: usize) -> Line<'_> {
@@ -240,8 +197,8 @@ impl Report {
             push: self.push,
             pop: self.pop,
             visible: self.visible,
-            push_by_datacenter: by_name(&self.push_by_datacenter),
-            pop_by_datacenter: by_name(&self.pop_by_datacenter),
+            push_by_datacenter: &self.push_by_datacenter,
+            pop_by_datacenter: &self.pop_by_datacenter,
             visible_by_pair: &self.visible_by_pair,
             sent: self.sent,
             acked: self.acked,
@@ -257,7 +214,7 @@ impl Report {
             replicated_rate: self.replicated_rate,
             cores,
             commit: &self.env.commit,
-            disk_append_fsync_p50_ms: self.append_fsync_p50_ms(),
+            disk_append_fsync_p50_ms: self.env.disk.append_fsync_p50.map(ms),
             disk_six_files_p50_ms: self.env.disk.concurrent_p50.map(ms),
             disk_six_files_p99_ms: self.env.disk.concurrent_p99.map(ms),
             disk_bytes_per_second: self.env.disk.bytes_per_second.map(f64::round),
@@ -268,8 +225,50 @@ impl Report {
             errors: self.problems(),
         }
     }
+}
 
-    fn table(&self, context: &mut Context) -> io::Result<()> {
+impl Line<'_> {
+    fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.write_table(out)?;
+        let Self { sent, acked, failed, popped, lost, duplicated, redelivered, .. } = self;
+        let Self { cores, commit, cpu, usage, .. } = self;
+        writeln!(out, "\nsent {sent}  acknowledged {acked}  failed {failed}  popped {popped}")?;
+        writeln!(out, "lost {lost}  duplicated {duplicated}  redelivered {redelivered}")?;
+        if let Some(why) = &self.first_failure {
+            writeln!(out, "first failure: {why}")?;
+        }
+        if let Some(why) = &self.first_pop_failure {
+            writeln!(out, "{} pops failed, the first: {why}", self.pops_failed)?;
+        }
+        if let Some(rate) = self.replicated_rate {
+            writeln!(out, "on disk in every store: {rate:.0} messages/s")?;
+        }
+        write!(out, "{cores} cores, commit {commit}")?;
+        if let Some(ms) = self.disk_append_fsync_p50_ms {
+            write!(out, ", append and fsync of this disk: {ms:.2} ms")?;
+        }
+        if let Some(bytes) = self.disk_bytes_per_second {
+            write!(out, " and {:.0} MB/s", bytes / 1e6)?;
+        }
+        if let Some(CpuLoad { busy, steal }) = cpu {
+            write!(out, ", CPU {busy:.0} % busy and {steal:.1} % steal time")?;
+        }
+        for (label, value) in [
+            ("seconds of CPU", usage.cpu_seconds),
+            ("bytes over the WAN", usage.wan_bytes),
+            ("bytes of Raft", usage.raft_bytes),
+        ] {
+            if let Some(value) = value {
+                write!(out, ", {value:.0} {label}")?;
+            }
+        }
+        if let Some(slope) = self.resident_bytes_per_minute {
+            write!(out, ", memory {:+.1} MB/min", slope / 1e6)?;
+        }
+        writeln!(out)
+    }
+
+    fn write_table(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut table = output::table(
             &["operation", "from", "to", "per second", "p50 ms", "p99 ms", "p99.9 ms"],
             &[3, 4, 5, 6],
@@ -291,12 +290,12 @@ impl Report {
         self.visible_by_pair.iter().for_each(|pair| row("visible", &pair.from, &pair.to, &pair.latency));
         row("pop", "", "all", &self.pop);
         self.pop_by_datacenter.iter().for_each(|(name, latency)| row("pop", "", name, latency));
-        output::print(context, &table)
+        output::write_table(out, &table)
     }
 }
 
-fn by_name(latencies: &[(String, Latency)]) -> BTreeMap<&str, Latency> {
-    latencies.iter().map(|(name, latency)| (name.as_str(), *latency)).collect()
+fn by_name<S: Serializer>(latencies: &[(String, Latency)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(latencies.iter().map(|(name, latency)| (name, latency)))
 }
 
 #[cfg(test)]

@@ -1,13 +1,11 @@
 //! Formats the plan, the progress and the result of a change, as text and as JSON.
 
-use std::io;
+use std::io::{self, Write};
 
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::{Serialize, Serializer};
 use trunkline_types::ByteSize;
 use trunkline_wire::internal::{ChangePlan, GetChangeResponse, StorePlan};
 
-use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{self, escape};
 
@@ -51,14 +49,19 @@ pub(crate) struct Watched {
 }
 
 /// The result of a command that starts or cancels a change.
+#[derive(Debug, Serialize)]
 pub(crate) struct Report {
+    #[serde(rename = "result")]
     pub(crate) outcome: Outcome,
     /// 0 if the request needs no change, or is an immediate edit.
+    #[serde(serialize_with = "null_if_zero")]
     pub(crate) change_id: u64,
     pub(crate) map_version: u64,
     pub(crate) copied_bytes: u64,
     /// `None` if the request was already satisfied or running.
-    pub(crate) plan: Option<ChangePlan>,
+    pub(crate) plan: Option<Plan>,
+    /// The result in words. Empty if an error follows that describes it.
+    pub(crate) message: String,
 }
 
 impl Report {
@@ -71,41 +74,72 @@ impl Report {
         self.map_version = watched.last.as_ref().map_or(self.map_version, |last| last.map_version);
     }
 
-    pub(crate) fn print_json(&self, context: &mut Context) -> io::Result<()> {
-        let line = json!({
-            "result": self.outcome, "change_id": non_zero(self.change_id), "map_version": self.map_version,
-            "copied_bytes": self.copied_bytes, "plan": self.plan.as_ref().map(plan_json),
-        });
-        output::json(context, &line)
+    /// Writes the message, and for a dry run also the plan.
+    pub(crate) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        if let Some(plan) = self.plan.as_ref().filter(|_| self.outcome == Outcome::Planned) {
+            writeln!(out, "{}", describe_plan(plan))?;
+        }
+        self.message.lines().try_for_each(|line| writeln!(out, "{}", escape(line)))
     }
 }
 
-fn non_zero(number: u64) -> Option<u64> {
-    Some(number).filter(|number| *number != 0)
+fn null_if_zero<S: Serializer>(number: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    Some(number).filter(|number| **number != 0).serialize(serializer)
 }
 
-fn bytes_after(store: &StorePlan) -> u64 {
-    store.bytes_before.saturating_add(store.bytes_gained).saturating_sub(store.bytes_lost)
+/// The JSON form of a [`ChangePlan`].
+#[derive(Debug, Serialize)]
+pub(crate) struct Plan {
+    immediate: bool,
+    bytes: u64,
+    minimum_bytes: u64,
+    rate_limit: u64,
+    duration_seconds: u64,
+    pub(crate) lowers_redundancy: bool,
+    warnings: Vec<String>,
+    added_nodes: Vec<String>,
+    pub(crate) removed_nodes: Vec<String>,
+    stores: Vec<Store>,
 }
 
-fn plan_json(plan: &ChangePlan) -> Value {
-    let stores = plan.stores.iter().map(|store| {
-        json!({
-            "name": store.name, "datacenter": store.datacenter, "capacity_bytes": store.capacity_bytes,
-            "bytes_before": store.bytes_before, "bytes_gained": store.bytes_gained, "bytes_lost": store.bytes_lost,
-            "bytes_after": bytes_after(store),
-        })
-    });
-    json!({
-        "immediate": plan.immediate, "bytes": plan.bytes, "minimum_bytes": plan.minimum_bytes,
-        "rate_limit": plan.rate_limit, "duration_seconds": plan.duration_seconds,
-        "lowers_redundancy": plan.lowers_redundancy, "warnings": plan.warnings,
-        "added_nodes": plan.added_nodes, "removed_nodes": plan.removed_nodes, "stores": stores.collect::<Vec<_>>(),
-    })
+#[derive(Debug, Serialize)]
+struct Store {
+    name: String,
+    datacenter: String,
+    capacity_bytes: u64,
+    bytes_before: u64,
+    bytes_gained: u64,
+    bytes_lost: u64,
+    bytes_after: u64,
+}
+
+impl From<ChangePlan> for Plan {
+    fn from(plan: ChangePlan) -> Self {
+        Self {
+            immediate: plan.immediate,
+            bytes: plan.bytes,
+            minimum_bytes: plan.minimum_bytes,
+            rate_limit: plan.rate_limit,
+            duration_seconds: plan.duration_seconds,
+            lowers_redundancy: plan.lowers_redundancy,
+            warnings: plan.warnings,
+            added_nodes: plan.added_nodes,
+            removed_nodes: plan.removed_nodes,
+            stores: plan.stores.into_iter().map(Store::from).collect(),
+        }
+    }
+}
+
+impl From<StorePlan> for Store {
+    fn from(store: StorePlan) -> Self {
+        let StorePlan { name, datacenter, capacity_bytes, bytes_before, bytes_gained, bytes_lost } = store;
+        let bytes_after = bytes_before.saturating_add(bytes_gained).saturating_sub(bytes_lost);
+        Self { name, datacenter, capacity_bytes, bytes_before, bytes_gained, bytes_lost, bytes_after }
+    }
 }
 
 /// Describes the effects of a change in several lines.
-pub(crate) fn describe_plan(plan: &ChangePlan) -> String {
+pub(crate) fn describe_plan(plan: &Plan) -> String {
     let mut lines = Vec::new();
     for (label, nodes) in [("Adds", &plan.added_nodes), ("Retires", &plan.removed_nodes)] {
         if !nodes.is_empty() {
@@ -115,8 +149,8 @@ pub(crate) fn describe_plan(plan: &ChangePlan) -> String {
     let headings = ["store", "datacenter", "now", "gains", "loses", "afterwards", "of its disk"];
     let mut table = output::table(&headings, &[2, 3, 4, 5, 6]);
     for store in plan.stores.iter().filter(|store| store.bytes_gained > 0 || store.bytes_lost > 0) {
-        let sizes = [store.bytes_before, store.bytes_gained, store.bytes_lost, bytes_after(store)];
-        let percent = bytes_after(store).saturating_mul(100).checked_div(store.capacity_bytes);
+        let sizes = [store.bytes_before, store.bytes_gained, store.bytes_lost, store.bytes_after];
+        let percent = store.bytes_after.saturating_mul(100).checked_div(store.capacity_bytes);
         let names = [&store.name, &store.datacenter].map(|name| escape(name).into_owned());
         let cells = names.into_iter().chain(sizes.map(|bytes| ByteSize(bytes).to_string()));
         table.add_row(cells.chain([percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent}%"))]));
@@ -142,48 +176,73 @@ pub(crate) fn describe_plan(plan: &ChangePlan) -> String {
     lines.join("\n")
 }
 
-/// Describes the phase and the copied bytes.
-pub(crate) fn describe_progress(status: &GetChangeResponse) -> String {
-    let GetChangeResponse { change_id, phase, total_bytes, copied_bytes, .. } = status;
-    if *change_id == 0 {
-        return "catching up".to_owned();
-    }
-    // New messages count as copied too, so the total may be exceeded.
-    let (copied, total) = (ByteSize(*copied_bytes), ByteSize(*total_bytes.max(copied_bytes)));
-    format!("change {change_id}, phase {}: copied {copied} of {total}", escape(phase))
+/// The JSON form of the state of the running change.
+#[derive(Debug, Serialize)]
+pub(crate) struct Progress<'a> {
+    map_version: u64,
+    /// 0 if no change is running.
+    #[serde(serialize_with = "null_if_zero")]
+    change_id: u64,
+    phase: Option<&'a str>,
+    total_bytes: u64,
+    copied_bytes: u64,
+    rate_limit: u64,
+    waiting_for: Vec<Wait<'a>>,
+    #[serde(serialize_with = "null_if_zero")]
+    last_cancelled_id: u64,
 }
 
-/// Describes the first condition that the change waits for, as a suffix of [`describe_progress`].
-pub(crate) fn describe_waits(status: &GetChangeResponse) -> String {
-    let Some((first, others)) = status.waiting_for.split_first() else { return String::new() };
-    let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
-    format!("; {} {}{more}", escape(&first.name), escape(&first.reason))
+#[derive(Debug, Serialize)]
+struct Wait<'a> {
+    name: &'a str,
+    reason: &'a str,
 }
 
-/// Prints the result of `trunkline cluster change status`.
-pub(crate) fn print_status(
-    status: &GetChangeResponse,
-    as_json: bool,
-    context: &mut Context,
-) -> io::Result<()> {
-    if as_json {
-        let waits = status.waiting_for.iter().map(|wait| json!({ "name": wait.name, "reason": wait.reason }));
-        let line = json!({
-            "map_version": status.map_version, "change_id": non_zero(status.change_id),
-            "phase": Some(&status.phase).filter(|phase| !phase.is_empty()),
-            "total_bytes": status.total_bytes, "copied_bytes": status.copied_bytes, "rate_limit": status.rate_limit,
-            "waiting_for": waits.collect::<Vec<_>>(), "last_cancelled_id": non_zero(status.last_cancelled_id),
-        });
-        return output::json(context, &line);
+impl<'a> Progress<'a> {
+    pub(crate) fn new(status: &'a GetChangeResponse) -> Self {
+        Self {
+            map_version: status.map_version,
+            change_id: status.change_id,
+            phase: Some(status.phase.as_str()).filter(|phase| !phase.is_empty()),
+            total_bytes: status.total_bytes,
+            copied_bytes: status.copied_bytes,
+            rate_limit: status.rate_limit,
+            waiting_for: status
+                .waiting_for
+                .iter()
+                .map(|wait| Wait { name: &wait.name, reason: &wait.reason })
+                .collect(),
+            last_cancelled_id: status.last_cancelled_id,
+        }
     }
-    if status.change_id == 0 {
-        writeln!(context.stdout, "no change is running (map version {})", status.map_version)?;
-    } else {
-        let rate = ByteSize(status.rate_limit);
-        writeln!(context.stdout, "{}, at up to {rate}/s from each store", describe_progress(status))?;
+
+    /// Describes the phase, the copied bytes, and the first condition that the change waits for.
+    pub(crate) fn summary(&self) -> String {
+        let Some((first, others)) = self.waiting_for.split_first() else { return self.describe_phase() };
+        let more = if others.is_empty() { String::new() } else { format!(" (and {} more)", others.len()) };
+        format!("{}; {} {}{more}", self.describe_phase(), escape(first.name), escape(first.reason))
     }
-    for wait in &status.waiting_for {
-        writeln!(context.stdout, "  {} {}", escape(&wait.name), escape(&wait.reason))?;
+
+    fn describe_phase(&self) -> String {
+        let Self { change_id, phase, total_bytes, copied_bytes, .. } = *self;
+        if change_id == 0 {
+            return "catching up".to_owned();
+        }
+        // New messages count as copied too, so the total may be exceeded.
+        let (copied, total) = (ByteSize(copied_bytes), ByteSize(total_bytes.max(copied_bytes)));
+        format!("change {change_id}, phase {}: copied {copied} of {total}", escape(phase.unwrap_or_default()))
     }
-    Ok(())
+
+    /// Writes the result of `trunkline cluster change status`.
+    pub(crate) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        if self.change_id == 0 {
+            writeln!(out, "no change is running (map version {})", self.map_version)?;
+        } else {
+            let rate = ByteSize(self.rate_limit);
+            writeln!(out, "{}, at up to {rate}/s from each store", self.describe_phase())?;
+        }
+        self.waiting_for
+            .iter()
+            .try_for_each(|wait| writeln!(out, "  {} {}", escape(wait.name), escape(wait.reason)))
+    }
 }

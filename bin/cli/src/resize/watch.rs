@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_wire::internal::{GetChangeRequest, GetChangeResponse, admin_service};
 
-use super::report::{Outcome, Watched, describe_progress, describe_waits};
+use super::report::{Outcome, Progress, Watched};
 use super::{ChangeClient, is_transient};
 use crate::admin::ADMIN_SETTING;
 use crate::args::duration;
@@ -119,8 +119,7 @@ impl Display {
             self.bar.set_length(status.total_bytes);
             self.bar.set_position(status.copied_bytes.min(status.total_bytes));
         }
-        let text = format!("{}{}", describe_progress(status), describe_waits(status));
-        self.set_text(&status.phase, text, context);
+        self.set_text(&status.phase, Progress::new(status).summary(), context);
     }
 
     fn set_text(&mut self, phase: &str, text: String, context: &mut Context) {

@@ -1,20 +1,18 @@
 //! The status of a subscription, as `trunkline lag` and `trunkline subscriptions describe` print it.
 
-use std::io;
+use std::io::{self, Write};
 
 use serde::Serialize;
 use trunkline_client::api::{ConnectedClient, Subscription, SubscriptionStatus};
-use trunkline_wire::convert::duration;
 
-use crate::context::Context;
-use crate::output;
+use super::line::Line;
+use crate::output::{self, seconds};
 
 /// The JSON form of a subscription with its progress.
 #[derive(Debug, Serialize)]
 pub(crate) struct Detail {
-    pub(crate) topic: String,
-    pub(crate) consumer: String,
-    pub(crate) position: u64,
+    #[serde(flatten)]
+    pub(crate) subscription: Line,
     generation: u64,
     pub(crate) outstanding: u64,
     pub(crate) lag_messages: u64,
@@ -28,22 +26,12 @@ pub(crate) struct Detail {
     dead_letters: u64,
     filtered: u64,
     ttl_expired: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    filter: Option<String>,
-    /// The first ID to which the filter applies, if earlier messages have another one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    filter_from: Option<u64>,
     /// The cause and the next step, if the access policy forbids the subscription's dead letters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead_letters_blocked: Option<String>,
     /// The period that the counts from `redeliveries` to `ttl_expired` cover. `None` without a dispatcher.
     dispatcher_age_seconds: Option<f64>,
     oldest_attempts: Option<Attempts>,
-    /// Only `describe` shows this option and the next.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    processing_time_max_seconds: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    delete_after_idle_seconds: Option<f64>,
     /// Only `describe` receives the clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     clients: Option<Vec<ClientDetail>>,
@@ -105,10 +93,8 @@ impl Detail {
     /// Converts one entry of a listing, which has no clients.
     pub(crate) fn new(subscription: Subscription, status: SubscriptionStatus) -> Self {
         Self {
-            topic: subscription.topic,
-            consumer: subscription.consumer,
-            position: subscription.position,
             generation: subscription.generation,
+            subscription: Line::new(subscription),
             outstanding: status.outstanding,
             lag_messages: status.lag_messages,
             lag_seconds: seconds(status.lag_time),
@@ -124,8 +110,6 @@ impl Detail {
             dead_letters: status.dead_letters,
             filtered: status.filtered,
             ttl_expired: status.ttl_expired,
-            filter: subscription.options.map(|options| options.filter).filter(|text| !text.is_empty()),
-            filter_from: Some(subscription.filter_from).filter(|&id| id > 0),
             dead_letters_blocked: Some(status.dead_letters_blocked).filter(|text| !text.is_empty()),
             dispatcher_age_seconds: seconds(status.dispatcher_age),
             oldest_attempts: status.oldest_attempts.map(|oldest| Attempts {
@@ -134,21 +118,13 @@ impl Detail {
                 client_id: oldest.client_id,
                 held: oldest.held,
             }),
-            processing_time_max_seconds: None,
-            delete_after_idle_seconds: None,
             clients: None,
         }
     }
 
     pub(super) fn with_clients(subscription: Subscription, mut status: SubscriptionStatus) -> Self {
         let clients = status.clients.drain(..).map(ClientDetail::from).collect();
-        let options = subscription.options.clone().unwrap_or_default();
-        Self {
-            processing_time_max_seconds: seconds(options.processing_time_max),
-            delete_after_idle_seconds: seconds(options.delete_after_idle),
-            clients: Some(clients),
-            ..Self::new(subscription, status)
-        }
+        Self { clients: Some(clients), ..Self::new(subscription, status) }
     }
 
     /// Formats the lag in seconds, with millisecond precision.
@@ -156,9 +132,10 @@ impl Detail {
         self.lag_seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
     }
 
-    /// Prints one line for each field, and then a table of the clients.
-    pub(super) fn print(&self, context: &mut Context, options: String) -> io::Result<()> {
-        let mut rows = vec![("topic", self.topic.clone()), ("consumer", self.consumer.clone())];
+    /// Writes one line for each field, and then a table of the clients.
+    pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let Line { topic, consumer, position, options, filter_from } = &self.subscription;
+        let mut rows = vec![("topic", topic.clone()), ("consumer", consumer.clone())];
         match &self.stall {
             Some(Stall { reason, cause, advice }) => {
                 rows.extend([
@@ -176,7 +153,7 @@ impl Detail {
             )
         };
         rows.extend([
-            ("position", self.position.to_string()),
+            ("position", position.to_string()),
             ("outstanding", self.outstanding.to_string()),
             ("lag in messages", self.lag_messages.to_string()),
             ("lag in time", self.lag()),
@@ -186,21 +163,21 @@ impl Detail {
             ("clients", self.client_count.to_string()),
             ("dispatched in", or_dash(self.dispatching_datacenter.clone())),
             ("seeks", self.generation.to_string()),
-            ("options", options),
+            ("options", options.to_string()),
         ]);
-        if let Some(filter) = &self.filter {
-            rows.extend([("filter", filter.clone()), ("skipped by the filter", recent(self.filtered))]);
+        if let Some(filter) = options.filter() {
+            rows.extend([("filter", filter.to_owned()), ("skipped by the filter", recent(self.filtered))]);
         }
-        rows.extend(self.filter_from.map(|id| ("filter changed", format!("from message {id}"))));
+        rows.extend(filter_from.map(|id| ("filter changed", format!("from message {id}"))));
         if self.ttl_expired > 0 {
             rows.push(("past their TTL", recent(self.ttl_expired)));
         }
         for (name, value) in rows {
-            writeln!(context.stdout, "{name:<24}{}", output::escape(&value))?;
+            writeln!(out, "{name:<24}{}", output::escape(&value))?;
         }
         match self.clients.as_deref() {
             None | Some([]) => Ok(()),
-            Some(clients) => print_clients(context, clients),
+            Some(clients) => write_clients(out, clients),
         }
     }
 
@@ -221,7 +198,7 @@ impl Detail {
     }
 }
 
-fn print_clients(context: &mut Context, clients: &[ClientDetail]) -> io::Result<()> {
+fn write_clients(out: &mut dyn Write, clients: &[ClientDetail]) -> io::Result<()> {
     let headings = [
         "client",
         "kind",
@@ -252,12 +229,8 @@ fn print_clients(context: &mut Context, clients: &[ClientDetail]) -> io::Result<
             ago(client.seconds_since_ack),
         ]);
     }
-    writeln!(context.stdout)?;
-    output::print(context, &table)
-}
-
-fn seconds(time: Option<prost_types::Duration>) -> Option<f64> {
-    Some(output::round(duration::to_std(time?)?.as_secs_f64()))
+    writeln!(out)?;
+    output::write_table(out, &table)
 }
 
 /// Formats a time without its fraction of a second.

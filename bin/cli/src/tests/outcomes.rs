@@ -11,10 +11,10 @@ async fn exit_codes_distinguish_usage_errors() {
     assert_eq!(exit, Exit::Failed);
     assert_eq!(
         out,
-        "{\"topic\":\"late\",\"receipt\":\"r0\",\"message_id\":null,\"error\":\"ORDERED was not reached\",\
-         \"code\":\"UNAVAILABLE\"}\n"
+        "{\"kind\":\"error\",\"topic\":\"late\",\"receipt\":\"r0\",\"message_id\":null,\
+         \"error\":\"ORDERED was not reached\",\"code\":\"UNAVAILABLE\",\"reason\":\"LEVEL_NOT_REACHED\"}\n"
     );
-    assert_eq!(err, "trunkline: ORDERED was not reached (UNAVAILABLE); stored\n");
+    assert_eq!(notes(&err), ["trunkline: ORDERED was not reached (UNAVAILABLE); stored"]);
     let (exit, _, err) = fixture.run("push orders hello --dc lax").await;
     assert_eq!(exit, Exit::Usage);
     assert_eq!(err, "trunkline: there is no endpoint of datacenter \"lax\"; there are nyc, mci, sea\n");
@@ -36,11 +36,26 @@ async fn exit_codes_distinguish_usage_errors() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn errors_are_json_objects() {
+    let fixture = Fixture::new();
+    for (args, exit, code, error) in [
+        ("topics describe nope", Exit::Failed, "NOT_FOUND", "there is no topic nope"),
+        ("cut lax", Exit::Usage, "INVALID_ARGUMENT", "datacenter is not known"),
+        ("topics update a", Exit::Usage, "INVALID_ARGUMENT", "give at least one option to change"),
+    ] {
+        let (found, out, err) = fixture.run(&format!("{args} --json")).await;
+        let line: serde_json::Value = serde_json::from_str(&out).expect(args);
+        assert_eq!((found, line["code"].as_str(), line["error"].as_str()), (exit, Some(code), Some(error)));
+        assert!(notes(&err)[0].contains(error), "{err}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn lag_fails_for_unknown_names() {
     let fixture = Fixture::new();
     for (args, expected) in [
         ("lag nope", "trunkline: there is no topic nope (NOT_FOUND)\n"),
-        ("lag a nobody --json", "trunkline: there is no subscription of nobody to a (NOT_FOUND)\n"),
+        ("lag a nobody", "trunkline: there is no subscription of nobody to a (NOT_FOUND)\n"),
     ] {
         let (exit, out, err) = fixture.run(args).await;
         assert_eq!((exit, out.as_str(), err.as_str()), (Exit::Failed, "", expected), "{args}");
@@ -80,11 +95,10 @@ async fn confirm_fails_on_unreachable_voter() {
 
 #[tokio::test(start_paused = true)]
 async fn output_is_flushed_before_the_error_is_printed() {
-    let (mut context, terminal) = crate::context::testing::buffered();
-    (context.stdout, context.stderr) =
-        (Box::new(std::io::BufWriter::new(terminal.clone())), Box::new(terminal.clone()));
-    writeln!(context.stdout, "partial").unwrap();
-    assert_eq!(context.finish(Err(crate::Failure::Failed("broken".to_owned()))), Exit::Failed);
+    let terminal = Buffer::default();
+    let mut out = crate::Printer::new(std::io::BufWriter::new(terminal.clone()), terminal.clone(), false);
+    out.summarize("partial").unwrap();
+    assert_eq!(out.finish(Err(crate::Failure::Failed("broken".to_owned()))), Exit::Failed);
     assert_eq!(text(&terminal), "partial\ntrunkline: broken\n");
 }
 

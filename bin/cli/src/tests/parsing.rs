@@ -74,7 +74,6 @@ fn invalid_arguments_fail_at_parsing() {
 
 #[test]
 fn every_help_has_an_example() {
-    use clap::CommandFactory as _;
     let mut cli = TestCli::command();
     cli.build();
     cli.clone().debug_assert();

@@ -62,7 +62,7 @@ async fn interrupt_acks_printed_messages() {
 async fn closed_output_releases_unprinted_messages() {
     let fixture = Fixture::new();
     let (exit, _, err) = fixture
-        .run_with("pop orders billing --max 2", |context| context.stdout = Box::new(ClosingOutput(1)))
+        .run_with("pop orders billing --max 2", |context| context.out.set_stdout(ClosingOutput(1)))
         .await;
     assert_eq!((exit, err.as_str()), (Exit::Done, ""));
     assert_eq!(fixture.acked(), [vec![1]], "only what was printed");
@@ -77,4 +77,13 @@ async fn consume_fails_if_an_ack_fails() {
     let (exit, out, err) = fixture.run("consume orders billing --max 1").await;
     assert_eq!((exit, out.lines().count()), (Exit::Failed, 1));
     assert!(err.contains("printed messages may be redelivered"), "{err}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_arguments_fail_before_the_pop() {
+    let fixture = Fixture::new();
+    for args in ["pop orders billing --output /nowhere/at/all", "--json pop orders billing --raw"] {
+        assert_eq!(fixture.run(args).await.0, Exit::Usage, "{args}");
+    }
+    assert!(fixture.server.pop_tokens().is_empty());
 }

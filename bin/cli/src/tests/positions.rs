@@ -160,7 +160,7 @@ async fn subscriptions_update_and_delete() {
     let (exit, out, _) = fixture.run("subscriptions update orders billing --ack-deadline 2m").await;
     assert_eq!(
         (exit, out.as_str()),
-        (Exit::Done, "billing of orders: ack deadline 2m, ack mode on next pop\n")
+        (Exit::Done, "billing of orders: ack deadline 2m, ack mode on-next-pop\n")
     );
     let all = "--ack-mode explicit --retry 1s..5m --dead-letter dead --attempts 9";
     let (_, out, _) = fixture.run(&format!("subscriptions update orders billing {all}")).await;
@@ -176,8 +176,22 @@ async fn subscriptions_update_and_delete() {
     assert!(err.starts_with("trunkline: give at least one option to change; "), "{err}");
     let (_, out, _) = fixture.run("subscriptions describe orders billing").await;
     let ends = "dispatched in           nyc\nseeks                   2\n\
-                options                 ack deadline 30s, ack mode on next pop\n";
+                options                 ack deadline 30s, ack mode on-next-pop\n";
     assert!(out.ends_with(ends), "{out}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn json_has_the_options_as_the_flags_spell_them() {
+    let flags =
+        "--ack-mode on-next-pop --retry 1500ms..5m --dead-letter dead --attempts 9 --label team=mail --json";
+    let (_, out, _) = start_server().0.run(&format!("subscriptions update orders billing {flags}")).await;
+    let expected = serde_json::json!({
+        "topic": "orders", "consumer": "billing", "position": 7, "ack_mode": "on-next-pop",
+        "retry": { "min_seconds": 1.5, "max_seconds": 300.0 },
+        "dead_letter": { "topic": "dead", "attempts": 9, "ttl_expired": false },
+        "labels": { "team": "mail" }, "updated": ["ack_mode", "retry", "dead_letter", "labels"],
+    });
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&out).expect(&out), expected);
 }
 
 #[tokio::test(start_paused = true)]
@@ -194,17 +208,20 @@ async fn lag_reports_partial_failures() {
     let (fixture, _) = start_server();
     let (exit, out, err) = fixture.run("lag --json").await;
     assert_eq!(exit, Exit::Failed, "one status is unavailable");
-    assert_eq!(err, "trunkline: b of orders: no store answers (UNAVAILABLE)\n");
+    assert_eq!(notes(&err), ["trunkline: b of orders: no store answers (UNAVAILABLE)"]);
+    let error = "{\"kind\":\"error\",\"topic\":\"orders\",\"consumer\":\"b\",\"error\":\"no store answers\",\
+                 \"code\":\"UNAVAILABLE\",\"reason\":\"UNREACHABLE\"}\n";
     let line = |consumer: &str, lag: u64, seconds: &str| {
         format!(
-            "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"generation\":2,\"outstanding\":1,\
+            "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"ack_deadline_seconds\":30.0,\
+             \"labels\":{{}},\"generation\":2,\"outstanding\":1,\
              \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"oldest_unacknowledged\":8,\
              \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
              \"dead_letters\":0,\"filtered\":0,\"ttl_expired\":0,\
              \"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
         )
     };
-    assert_eq!(out, line("a", 3, "6.25") + &line("c", 9, "null"));
+    assert_eq!(out, [error.to_owned(), line("a", 3, "6.25"), line("c", 9, "null")].concat());
     let (_, out, _) = fixture.run("lag").await;
     assert!(out.contains("6.250s") && out.contains(" ? "), "{out}");
 }

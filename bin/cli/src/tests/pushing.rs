@@ -2,6 +2,9 @@
 
 use std::io::Cursor;
 
+use trunkline_api::status::{not_stored, wrong_address};
+use trunkline_api::v1::{GetReceiptResponse, PushResponse, push_service};
+
 use super::*;
 
 fn rejected() -> PushResult {
@@ -24,6 +27,35 @@ async fn push_prints_id_and_receipt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn push_reports_that_it_created_the_topic() {
+    let fixture = Fixture::new();
+    let missing = || not_stored(&not_found("there is no topic ordrs"));
+    fixture.server.fail_calls([missing()]);
+    let (exit, _, err) = fixture.run("push ordrs hello").await;
+    assert_eq!((exit, err.as_str()), (Exit::Done, "created topic ordrs, because it did not exist\n"));
+    fixture.server.fail_calls([missing()]);
+    assert!(fixture.run("push ordrs hello --json").await.1.contains("\"topic_created\":true"));
+    // A message that may have been stored is not pushed again.
+    fixture.server.fail_calls([not_found("the topic was deleted")]);
+    assert_eq!(fixture.run("push orders hello").await.0, Exit::Failed);
+    assert_eq!(fixture.server.accepted(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_datacenter_fails_at_once() {
+    let fixture = Fixture::new();
+    let removed = || wrong_address(reason::DRAINING, "datacenter sea has been removed");
+    let router = Router::new()
+        .unary(push_service::GET_RECEIPT, move |_, _| async move { Err::<GetReceiptResponse, _>(removed()) })
+        .unary(push_service::PUSH, move |_, _| async move { Err::<PushResponse, _>(removed()) });
+    fixture.network.listen(&fixture.server.process, "127.0.0.1:7301", router);
+    let started = tokio::time::Instant::now();
+    let (exit, _, err) = fixture.run("push orders hello --dc sea").await;
+    assert!(exit == Exit::Failed && err.contains("has been removed"), "{exit:?} {err}");
+    assert!(started.elapsed() < Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
 async fn push_reports_duplicates() {
     let fixture = Fixture::new();
     fixture.server.script_results(vec![PushResult { duplicate: true, ..result(6) }; 2]);
@@ -42,11 +74,12 @@ async fn push_sends_a_delay_or_a_due_time() {
     let (_, out, _) = fixture.run("push orders hello --delay 10m").await;
     assert_eq!(out, "pushed to orders; the message gets its ID when it is due\nreceipt r6\n");
     assert_eq!(fixture.run("push orders hello --at 1970-01-02").await.0, Exit::Done);
+    assert_eq!(fixture.run("push orders hello --at 1970-01-01T19:00:00.5-05:00").await.0, Exit::Done);
     for wrong in ["--at 10m", "--at 7", "--delay soon", "--delay 1s --at 1970-01-02"] {
         assert!(parse(&format!("push orders hello {wrong}")).is_err(), "{wrong}");
     }
     let due_times: Vec<_> = fixture.server.messages().iter().map(|message| message.due_ms(5)).collect();
-    assert_eq!(due_times, [Some(600_005), Some(86_400_000)]);
+    assert_eq!(due_times, [Some(600_005), Some(86_400_000), Some(86_400_500)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,17 +107,19 @@ async fn lines_report_results_in_order() {
     assert_eq!(exit, Exit::Failed);
     let lines: Vec<_> = out.lines().collect();
     assert_eq!(lines[0], "{\"topic\":\"orders\",\"receipt\":\"r0\",\"message_id\":1}");
-    assert!(
-        lines[1].ends_with(
-            "\"error\":\"messages[0].payload is bad\",\"code\":\"INVALID_ARGUMENT\",\"stored\":\"no\"}"
-        ),
-        "{}",
-        lines[1]
+    assert_eq!(
+        lines[1],
+        "{\"kind\":\"error\",\"topic\":\"orders\",\"line\":2,\"receipt\":null,\"message_id\":null,\"stored\":\"no\",\
+         \"error\":\"messages[0].payload is bad\",\"code\":\"INVALID_ARGUMENT\",\"reason\":\"INVALID\"}"
     );
     assert_eq!(lines[2], "{\"topic\":\"orders\",\"receipt\":\"r2\",\"message_id\":3}");
     assert_eq!(
-        err,
-        "trunkline: line 2: messages[0].payload is bad (INVALID_ARGUMENT); not stored\ntrunkline: 1 of 3 messages failed\n"
+        notes(&err),
+        [
+            "trunkline: line 2: messages[0].payload is bad (INVALID_ARGUMENT); not stored",
+            "pushed 2 messages to orders",
+            "trunkline: 1 of 3 messages failed"
+        ]
     );
 }
 
@@ -111,8 +146,8 @@ async fn closed_output_neither_stops_nor_hides_pushes() {
     fixture.server.script_results([result(0), result(1), rejected()]);
     let prepare = |context: &mut Context| {
         context.stdin = Some(Box::new(Cursor::new(b"one\ntwo\nbad\n".to_vec())));
-        context.stdout = Box::new(ClosingOutput(0));
+        context.out.set_stdout(ClosingOutput(0));
     };
     let (exit, _, err) = fixture.run_with("push orders --lines --json", prepare).await;
-    assert!(exit == Exit::Failed && err.ends_with("1 of 3 messages failed\n"), "{exit:?} {err}");
+    assert!(exit == Exit::Failed && err.contains("1 of 3 messages failed"), "{exit:?} {err}");
 }

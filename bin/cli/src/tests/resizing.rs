@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use serde_json::Value;
 use trunkline_api::Status;
+use trunkline_api::status::wrong_address;
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
     ChangeClusterRequest, ChangeClusterResponse, ChangeOutcome, ChangePlan, ChangeWait, GetChangeResponse,
@@ -107,7 +108,7 @@ async fn exit_code_reports_how_the_change_ended() {
             start_server(vec![Ok(status(PLANNED, 0, 0)), Err(outage), Ok(status(ID, ID, 0)), Ok(last)]);
         let (exit, out, err) =
             fixture.run("stores drain nyc-1 --yes --json --timeout 1m --admin 127.0.0.1:7120").await;
-        let line: Value = serde_json::from_str(&out).expect(&err);
+        let line: Value = serde_json::from_str(out.lines().next().expect(&err)).expect(&out);
         assert_eq!((exit, line["result"].as_str()), (expected, Some(result)), "{err}");
         assert_eq!(line["copied_bytes"], 1_000 * ID);
     }
@@ -121,5 +122,23 @@ async fn replacement_waits_only_for_the_new_node() {
         let (fixture, _) = start_server(vec![Ok(GetChangeResponse { waiting_for, ..status(ID, 0, 0) })]);
         let (exit, out, _) = fixture.run("nodes replace old new:1 --yes --timeout 1m").await;
         assert_eq!((exit, out.contains("old is replaced by node")), (expected, expected == Exit::Done));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_process_fails_at_once_unless_another_may_recover() {
+    let fixture = Fixture::new();
+    let (wrong, recovering) =
+        (wrong_address(reason::REFUSED, "no voter"), unavailable(reason::NO_QUORUM, "no quorum"));
+    for (address, error) in [("127.0.0.1:8120", wrong), ("127.0.0.1:8220", recovering)] {
+        let router = Router::new().unary(admin_service::CHANGE_CLUSTER, move |_, _| {
+            std::future::ready(Err::<ChangeClusterResponse, _>(error.clone()))
+        });
+        fixture.network.listen(&fixture.server.process, address, router);
+    }
+    for (admin, is_retried) in [("127.0.0.1:8120", false), ("127.0.0.1:8220,127.0.0.1:8120", true)] {
+        let started = tokio::time::Instant::now();
+        assert_eq!(fixture.run(&format!("stores add a:1 --admin {admin}")).await.0, Exit::Failed);
+        assert_eq!(started.elapsed() > Duration::from_secs(1), is_retried, "{admin}");
     }
 }

@@ -1,72 +1,118 @@
-//! The text that `trunkline dev` prints once the cluster is ready.
+//! The addresses and hints that `trunkline dev` prints once the cluster is ready.
 
-use std::fmt::Write as _;
+use std::io::{self, Write};
 
 use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
+use serde::Serialize;
 
 use super::layout::Layout;
 
-/// Returns a table of endpoints and a list of commands to try.
-pub(super) fn welcome(layout: &Layout, is_secure: bool, waiting: &[String]) -> String {
-    let mut table = Table::new();
-    table.load_preset(UTF8_HORIZONTAL_ONLY).set_header([
-        "datacenter",
-        "clients (gRPC)",
-        "admin (HTTP, gRPC)",
-    ]);
-    for datacenter in layout.datacenters() {
-        table.add_row([datacenter.0.clone(), layout.clients(&datacenter), layout.admin(&datacenter)]);
-    }
-    let mut text = String::new();
-    let _ = writeln!(
-        text,
-        "Trunkline runs: three datacenters, wan {}, data in {}.",
-        layout.latency,
-        layout.data.display()
-    );
-    let _ = writeln!(text, "{table}\n");
-    for node in waiting {
-        let _ = writeln!(
-            text,
-            "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}"
-        );
-    }
-    if let Some(datacenter) = layout.datacenters().next().filter(|_| layout.has_console) {
-        let (scheme, login) = if is_secure { ("https", " (sign in with admin.token)") } else { ("http", "") };
-        let _ = writeln!(text, "Web console: {scheme}://{}/{login}\n", layout.admin(&datacenter));
-    }
-    let endpoints = if layout.base_port == super::BASE_PORT { String::new() } else { export(layout) };
-    let credentials = if is_secure { export_credentials(layout) } else { String::new() };
-    let _ = write!(
-        text,
-        "Try, in another terminal:\n{endpoints}{credentials}  \
-         trunkline subscribe orders billing\n  \
-         trunkline push orders 'hello, world' --ack ordered\n  \
-         trunkline pop orders billing\n  \
-         trunkline status\n  \
-         trunkline probe          (check the SLOs)\n  \
-         trunkline cut sea        (and: trunkline heal sea)\n\
-         Stop with Ctrl-C; pushed messages are kept across restarts.\n"
-    );
-    text
+/// The description of the running cluster.
+#[derive(Debug, Serialize)]
+pub(super) struct Welcome {
+    wan: String,
+    data: String,
+    datacenters: Vec<Datacenter>,
+    /// The value for `--endpoints`.
+    endpoints: String,
+    /// Whether clients find the cluster without `--endpoints` and `--admin`.
+    default_ports: bool,
+    /// The URL of the web console.
+    console: Option<String>,
+    /// With `--secure`, the path of the CA certificate.
+    ca: Option<String>,
+    /// With `--secure`, the path of the administrator's token.
+    token: Option<String>,
+    /// The nodes that are new and have not joined the cluster.
+    waiting: Vec<String>,
 }
 
-/// Returns the shell command that gives clients the paths of the CA certificate and of the administrator's token.
-fn export_credentials(layout: &Layout) -> String {
-    let data = std::path::absolute(&layout.data).unwrap_or_else(|_| layout.data.clone());
-    let [ca, token] = ["ca.pem", "admin.token"].map(|name| shell_word(&data.join(name).to_string_lossy()));
-    format!("  export TRUNKLINE_CA={ca} TRUNKLINE_TOKEN={token}\n")
+#[derive(Debug, Serialize)]
+struct Datacenter {
+    name: String,
+    clients: String,
+    admin: String,
+}
+
+impl Welcome {
+    pub(super) fn new(layout: &Layout, is_secure: bool, waiting: Vec<String>) -> Self {
+        let datacenters = layout.datacenters().map(|name| Datacenter {
+            clients: layout.clients(&name),
+            admin: layout.admin(&name),
+            name: name.0,
+        });
+        let datacenters: Vec<Datacenter> = datacenters.collect();
+        let scheme = if is_secure { "https" } else { "http" };
+        let console = datacenters.first().map(|first| format!("{scheme}://{}/", first.admin));
+        let data = std::path::absolute(&layout.data).unwrap_or_else(|_| layout.data.clone());
+        let [ca, token] =
+            ["ca.pem", "admin.token"].map(|name| is_secure.then(|| data.join(name).display().to_string()));
+        Self {
+            wan: layout.latency.to_string(),
+            data: layout.data.display().to_string(),
+            datacenters,
+            endpoints: layout.endpoints(),
+            default_ports: layout.base_port == super::BASE_PORT,
+            console: console.filter(|_| layout.has_console),
+            ca,
+            token,
+            waiting,
+        }
+    }
+
+    /// Writes a table of endpoints and a list of commands to try.
+    pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
+        let mut table = Table::new();
+        table.load_preset(UTF8_HORIZONTAL_ONLY).set_header([
+            "datacenter",
+            "clients (gRPC)",
+            "admin (HTTP, gRPC)",
+        ]);
+        for Datacenter { name, clients, admin } in &self.datacenters {
+            table.add_row([name, clients, admin]);
+        }
+        writeln!(out, "Trunkline runs: three datacenters, wan {}, data in {}.", self.wan, self.data)?;
+        writeln!(out, "{table}\n")?;
+        for node in &self.waiting {
+            writeln!(
+                out,
+                "{node} is new and has not joined the cluster; run: trunkline nodes replace {node} {node}"
+            )?;
+        }
+        if let Some(url) = &self.console {
+            let login = if self.token.is_some() { " (sign in with admin.token)" } else { "" };
+            writeln!(out, "Web console: {url}{login}\n")?;
+        }
+        writeln!(out, "Try, in another terminal:")?;
+        if !self.default_ports {
+            let admin: Vec<&str> =
+                self.datacenters.iter().map(|datacenter| datacenter.admin.as_str()).collect();
+            writeln!(
+                out,
+                "  export TRUNKLINE_ENDPOINTS={} TRUNKLINE_ADMIN={}",
+                self.endpoints,
+                admin.join(",")
+            )?;
+        }
+        if let (Some(ca), Some(token)) = (&self.ca, &self.token) {
+            writeln!(out, "  export TRUNKLINE_CA={} TRUNKLINE_TOKEN={}", shell_word(ca), shell_word(token))?;
+        }
+        writeln!(
+            out,
+            "  trunkline subscribe orders billing\n  \
+             trunkline push orders 'hello, world' --ack ordered\n  \
+             trunkline pop orders billing\n  \
+             trunkline status\n  \
+             trunkline probe          (check the SLOs)\n  \
+             trunkline cut sea        (and: trunkline heal sea)\n\
+             Stop with Ctrl-C; pushed messages are kept across restarts."
+        )
+    }
 }
 
 /// Quotes `text` for a POSIX shell, if necessary.
 fn shell_word(text: &str) -> String {
     let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
     if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
-}
-
-/// Returns the shell command that points clients at non-default ports.
-fn export(layout: &Layout) -> String {
-    let admin: Vec<String> = layout.datacenters().map(|datacenter| layout.admin(&datacenter)).collect();
-    format!("  export TRUNKLINE_ENDPOINTS={} TRUNKLINE_ADMIN={}\n", layout.endpoints(), admin.join(","))
 }

@@ -1,10 +1,11 @@
 //! `trunkline config`: shows and checks the configuration that `trunkline serve` would use.
 
-use std::fmt::Write as _;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
 
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
+use trunkline_cli::Printer;
 use trunkline_types::Role;
 
 use super::ConfigArgs;
@@ -32,9 +33,6 @@ enum Command {
         roles: Vec<Role>,
         #[command(flatten)]
         config: ConfigArgs,
-        /// Print one JSON object per line
-        #[arg(long)]
-        json: bool,
     },
     /// Validate the configuration and the files that it names, without opening a port or a data directory
     #[command(after_help = "Examples:
@@ -48,60 +46,82 @@ enum Command {
     },
 }
 
+/// The JSON form of a setting.
+#[derive(Debug, Serialize)]
+struct Line<'a> {
+    key: &'a str,
+    /// Without secrets.
+    value: Value,
+    source: &'a str,
+    reloadable: bool,
+}
+
+/// The JSON form of a check that has passed.
+#[derive(Debug, Serialize)]
+struct Checked {
+    valid: bool,
+    roles: Vec<&'static str>,
+    warnings: Vec<&'static str>,
+}
+
 impl Inspect {
-    pub(crate) fn run(self) -> anyhow::Result<()> {
-        let text = match self.command {
-            Command::Show { config, json, roles: _ } => {
+    pub(crate) fn run(self, out: &mut Printer) -> anyhow::Result<()> {
+        match self.command {
+            Command::Show { config, roles: _ } => {
                 let settings = config.sources()?.settings()?;
-                if json { as_json(&settings) } else { as_toml(&settings)? }
+                out.print_all(&lines(&settings), write_toml)?;
             }
             Command::Check { roles, config: args } => {
                 let config = args.sources()?.config()?;
                 config.check(&roles)?;
-                for warning in config.warnings(&roles) {
-                    eprintln!("warning: {warning}");
+                let warnings = config.warnings(&roles);
+                for warning in &warnings {
+                    out.note(&format!("warning: {warning}"));
                 }
-                let names: Vec<&str> = roles.iter().map(|role| role.as_str()).collect();
-                match names.is_empty() {
-                    true => {
-                        "the configuration is valid; give the roles to check their listeners too\n".to_owned()
-                    }
-                    false => format!("the configuration is valid for {}\n", names.join(", ")),
-                }
+                let line = Checked {
+                    valid: true,
+                    roles: roles.iter().map(|role| role.as_str()).collect(),
+                    warnings,
+                };
+                out.print(&line, |line, out| match line.roles.is_empty() {
+                    true => writeln!(
+                        out,
+                        "the configuration is valid; give the roles to check their listeners too"
+                    ),
+                    false => writeln!(out, "the configuration is valid for {}", line.roles.join(", ")),
+                })?;
             }
-        };
-        match io::stdout().write_all(text.as_bytes()) {
-            Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error.into()),
-            _ => Ok(()),
         }
+        Ok(())
     }
 }
 
-fn as_json(settings: &[Setting]) -> String {
-    let line = |setting: &Setting| {
-        let Setting { key, source, .. } = setting;
-        let (value, reloadable) = (setting.public_value(), setting.is_reloadable());
-        json!({ "key": key, "value": value, "source": source, "reloadable": reloadable }).to_string() + "\n"
-    };
-    settings.iter().map(line).collect()
+fn lines(settings: &[Setting]) -> Vec<Line<'_>> {
+    let lines = settings.iter().map(|setting| Line {
+        key: &setting.key,
+        value: setting.public_value(),
+        source: &setting.source,
+        reloadable: setting.is_reloadable(),
+    });
+    lines.collect()
 }
 
-fn as_toml(settings: &[Setting]) -> anyhow::Result<String> {
-    let (mut text, mut current) = (String::new(), "");
-    for setting in settings {
-        let (section, key) = setting.key.split_once('.').expect("every key is in a section");
+fn write_toml(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
+    let mut current = "";
+    for line in lines {
+        let (section, key) = line.key.split_once('.').expect("every key is in a section");
         if section != current {
-            writeln!(text, "{}[{section}]", if current.is_empty() { "" } else { "\n" })?;
+            writeln!(out, "{}[{section}]", if current.is_empty() { "" } else { "\n" })?;
             current = section;
         }
-        let assignment = match setting.public_value() {
-            serde_json::Value::Null => format!("# {key} is not set"),
-            value => format!("{key} = {}", toml::Value::try_from(value)?),
+        let assignment = match &line.value {
+            Value::Null => format!("# {key} is not set"),
+            value => format!("{key} = {}", toml::Value::try_from(value).map_err(io::Error::other)?),
         };
-        let reloadable = if setting.is_reloadable() { ", reloadable" } else { "" };
-        writeln!(text, "{assignment:<SOURCE_COLUMN$} # {}{reloadable}", setting.source)?;
+        let reloadable = if line.reloadable { ", reloadable" } else { "" };
+        writeln!(out, "{assignment:<SOURCE_COLUMN$} # {}{reloadable}", line.source)?;
     }
-    Ok(text)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -117,7 +137,9 @@ mod tests {
             let settings = Sources::read(file.path(), &[]).unwrap().settings().unwrap();
             let pairs: Vec<_> =
                 settings.iter().map(|setting| (setting.key.clone(), setting.value.clone())).collect();
-            (as_toml(&settings).unwrap(), pairs)
+            let mut shown = Vec::new();
+            write_toml(&lines(&settings), &mut shown).unwrap();
+            (String::from_utf8(shown).unwrap(), pairs)
         };
         let (shown, original) = values(
             "storage.block-cache = 123456789\n\

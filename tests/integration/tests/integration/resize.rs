@@ -163,7 +163,7 @@ async fn healthy_nodes(cluster: &TestCluster) -> Vec<String> {
         };
         let problems: Vec<&str> = stdout.lines().filter(is_problem).collect();
         assert!(Instant::now() < deadline, "the cluster is not healthy: {problems:#?}");
-        (problems.is_empty() && !stdout.is_empty()).then(|| stdout.clone())
+        (problems.is_empty() && stdout.contains(r#""kind":"cluster""#)).then(|| stdout.clone())
     })
     .await;
     let lines = stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));

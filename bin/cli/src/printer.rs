@@ -1,0 +1,165 @@
+//! The standard output and standard error of a command, as text or as JSON.
+//!
+//! A command passes a value and a function that formats it. With `--json`, the value is serialized instead. The function
+//! is a function pointer, so it cannot capture anything, and the text can show only what the JSON has.
+
+use std::fmt;
+use std::io::{self, Write};
+
+use comfy_table::Table;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::failure::{Exit, Failure};
+use crate::output;
+
+/// Prints the results, notes and errors of a command.
+///
+/// With `--json`, every line of both streams is one JSON object. Standard output has the results and errors, and
+/// standard error has each of its usual lines as `{"note": TEXT}`.
+///
+/// The methods that return an [`io::Result`] fail if standard output cannot be written.
+pub struct Printer {
+    stdout: Box<dyn Write + Send>,
+    stderr: Box<dyn Write + Send>,
+    json: bool,
+}
+
+/// A table whose rows are added with [`Printer::add_row`].
+#[derive(Debug)]
+pub(crate) struct Listing(Table);
+
+impl Listing {
+    /// Creates an empty listing. `right` lists the indexes of right-aligned columns.
+    pub(crate) fn new(headings: &[&str], right: &[usize]) -> Self {
+        Self(output::table(headings, right))
+    }
+}
+
+impl fmt::Debug for Printer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Printer").field("json", &self.json).finish_non_exhaustive()
+    }
+}
+
+impl Printer {
+    /// Creates a printer that writes JSON if `json` is set, and text otherwise.
+    pub fn new(stdout: impl Write + Send + 'static, stderr: impl Write + Send + 'static, json: bool) -> Self {
+        Self { stdout: Box::new(stdout), stderr: Box::new(stderr), json }
+    }
+
+    /// Replaces the destination of results.
+    pub fn set_stdout(&mut self, stdout: impl Write + Send + 'static) {
+        self.stdout = Box::new(stdout);
+    }
+
+    /// Prints a result: with `text`, or as one line of JSON.
+    pub fn print<T: Serialize>(
+        &mut self,
+        value: &T,
+        text: fn(&T, &mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.json { self.write_json(value) } else { text(value, &mut self.stdout) }
+    }
+
+    /// Prints a result that has several parts: all together with `text`, or each as one line of JSON.
+    pub fn print_all<T: Serialize>(
+        &mut self,
+        values: &[T],
+        text: fn(&[T], &mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        if self.json {
+            values.iter().try_for_each(|value| self.write_json(value))
+        } else {
+            text(values, &mut self.stdout)
+        }
+    }
+
+    /// Adds the `cells` of `row` to `listing`, or prints `row` at once as one line of JSON.
+    pub(crate) fn add_row<T: Serialize>(
+        &mut self,
+        listing: &mut Listing,
+        row: &T,
+        cells: fn(&T) -> Vec<String>,
+    ) -> io::Result<()> {
+        if self.json {
+            return self.write_json(row);
+        }
+        listing.0.add_row(cells(row));
+        Ok(())
+    }
+
+    /// Prints the rows that [`Self::add_row`] has not printed yet.
+    pub(crate) fn print_listing(&mut self, listing: &Listing) -> io::Result<()> {
+        if self.json { Ok(()) } else { output::write_table(&mut self.stdout, &listing.0) }
+    }
+
+    /// Prints a line that sums up the results. With `--json`, it is a note, so that standard output has only the results.
+    pub fn summarize(&mut self, text: &str) -> io::Result<()> {
+        if !self.json {
+            return writeln!(self.stdout, "{text}");
+        }
+        self.note(text);
+        Ok(())
+    }
+
+    /// Prints a result whose text goes to standard error, because it is meant only for people. With `--json`, prints the
+    /// object `fields` instead, with `text` as its field `message`.
+    pub fn announce(&mut self, mut fields: Value, text: &str) -> io::Result<()> {
+        if self.json {
+            fields["message"] = text.into();
+            return self.write_json(&fields);
+        }
+        self.note(text);
+        Ok(())
+    }
+
+    /// Prints a warning, a hint or a line of progress to standard error.
+    pub fn note(&mut self, text: &str) {
+        let line = if self.json { json!({ "note": text }).to_string() } else { text.to_owned() };
+        // There is nowhere to report a failure to write to standard error.
+        let _ = writeln!(self.stderr, "{line}");
+    }
+
+    /// Prints a failure to standard error and, with `--json`, also as an error object to standard output.
+    pub fn report(&mut self, failure: &Failure) {
+        let Some(line) = failure.to_line() else { return };
+        // The note remains if standard output is closed.
+        let _ = self.print(&line, |line, out| line.write_receipt(out));
+        self.note(&format!("trunkline: {failure}"));
+    }
+
+    /// Writes a question to the terminal. It is text even with `--json`, because a person answers it.
+    pub(crate) fn prompt(&mut self, question: &str) -> io::Result<()> {
+        self.stderr.write_all(question.as_bytes())?;
+        self.stderr.flush()
+    }
+
+    /// Returns whether `--json` is given.
+    pub(crate) fn is_json(&self) -> bool {
+        self.json
+    }
+
+    /// Returns standard output, for data that has a format of its own: raw payloads and exports.
+    pub(crate) fn raw(&mut self) -> &mut (dyn Write + Send) {
+        &mut *self.stdout
+    }
+
+    /// Flushes standard output.
+    pub fn flush(&mut self) -> io::Result<()> {
+        self.stdout.flush()
+    }
+
+    /// Flushes the output, prints the error if there is one, and returns the exit code.
+    pub fn finish(mut self, result: Result<(), Failure>) -> Exit {
+        let Err(failure) = result.and(self.flush().map_err(Failure::from)) else { return Exit::Done };
+        // Dropping the buffer writes the error. A flush could wait for the reader of a pipe.
+        self.report(&failure);
+        failure.exit()
+    }
+
+    fn write_json(&mut self, value: &impl Serialize) -> io::Result<()> {
+        serde_json::to_writer(&mut self.stdout, value).map_err(io::Error::from)?;
+        self.stdout.write_all(b"\n")
+    }
+}
