@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use prost::Message as _;
+use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{FileDescriptorProto, FileDescriptorSet};
 
 /// The location of proto/, relative to the crate that is being built.
@@ -49,7 +50,7 @@ pub(crate) fn generate(
     package: &str,
 ) -> Result<(), Box<dyn Error>> {
     write(&format!("{package}.bin"), descriptors.encode_to_vec())?;
-    write(&format!("{package}.methods.rs"), method_constants(package, &services(&descriptors, package))?)?;
+    write(&format!("{package}.methods.rs"), method_constants(&descriptors, package)?)?;
     builder
         .build_client(false)
         .build_server(false)
@@ -120,25 +121,46 @@ fn comment(file: &FileDescriptorProto, path: &[i32]) -> String {
 }
 
 /// Renders a module for each service, with a constant for each method, such as `push_service::PUSH`.
-fn method_constants(package: &str, services: &[Service]) -> Result<String, fmt::Error> {
+fn method_constants(descriptors: &FileDescriptorSet, package: &str) -> Result<String, fmt::Error> {
     let mut code = String::new();
-    for service in services {
+    for service in services(descriptors, package) {
         let full_name = format!("{package}.{}", service.name);
         writeln!(code, "/// The methods of `{full_name}`.\n///")?;
         write_doc(&mut code, "", &service.comment)?;
         writeln!(code, "pub mod {} {{", snake_case(&service.name))?;
         for Method { name, comment, request, response, is_streaming } in &service.methods {
             let (constant, kind) = (constant_name(name), if *is_streaming { "Streaming" } else { "Unary" });
+            let [topic, consumer] = ["topic", "consumer"].map(|field| {
+                if is_public_string(descriptors, package, request, field) {
+                    format!("_request.{field}.as_str()")
+                } else {
+                    String::from("\"\"")
+                }
+            });
             write_doc(&mut code, "    ", comment)?;
             writeln!(
                 code,
-                r#"    pub const {constant}: crate::method::{kind}<super::{request}, super::{response}> =
-        crate::method::{kind}::new("/{full_name}/{name}");"#
+                r#"    pub const {constant}: crate::method::{kind}<super::{request}, super::{response}> = {{
+        fn names(_request: &super::{request}) -> (&str, &str) {{ ({topic}, {consumer}) }}
+        crate::method::{kind}::with_names("/{full_name}/{name}", names)
+    }};"#
             )?;
         }
         writeln!(code, "}}")?;
     }
     Ok(code)
+}
+
+/// Returns whether `message` belongs to the public API, and has a `field` that is a plain string.
+fn is_public_string(descriptors: &FileDescriptorSet, package: &str, message: &str, field: &str) -> bool {
+    let files = descriptors.file.iter().filter(|file| package == PUBLIC && file.package() == package);
+    let messages = files.flat_map(|file| &file.message_type).filter(|found| found.name() == message);
+    messages.flat_map(|found| &found.field).any(|found| {
+        found.name() == field
+            && found.r#type() == Type::String
+            && found.label() != Label::Repeated
+            && found.oneof_index.is_none()
+    })
 }
 
 /// Writes a proto comment as a doc comment. Removes its indentation, which rustdoc would take for code.

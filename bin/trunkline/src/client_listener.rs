@@ -57,7 +57,9 @@ impl ClientListener {
     ) -> Result<Self, BindError> {
         let bound = BoundSocket::bind(address).await?;
         let policies = Policies::default();
-        let protection = env.protection(roles[0], Audience::Principals(policies.clone()));
+        let mut protection = env.protection(roles[0], Audience::Principals(policies.clone()));
+        // A call that reaches a node gets the name of that node instead.
+        protection.traces = env.tracer.traces(&format!("{datacenter}-clients"));
         let routes = crate::gateways::starting_routes();
         let client_routes = Arc::new(ClientRoutes {
             routes: routes.clone(),

@@ -17,7 +17,7 @@ use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
-use trunkline_telemetry::{Guard, RELOAD_TARGET};
+use trunkline_telemetry::{Guard, RELOAD_TARGET, Tracer};
 use trunkline_tls::NodeRole;
 use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
@@ -127,7 +127,6 @@ impl Dev {
             ..trunkline_telemetry::Options::default()
         };
         telemetry.validate().map_err(StartupError::new)?;
-        let traced = telemetry.otlp_endpoint.is_some();
         let logging = trunkline_telemetry::init(&telemetry, "trunkline")?;
         let _panics = trunkline_telemetry::abort_on_panic();
         let mut signals = Signals::listen();
@@ -142,7 +141,7 @@ impl Dev {
         let cluster = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            cluster = Cluster::start(layout, certs, options, traced) => cluster?,
+            cluster = Cluster::start(layout, certs, options, logging.tracer()) => cluster?,
         };
         let outcome = tokio::select! {
             biased;
@@ -200,7 +199,7 @@ impl Cluster {
         layout: Layout,
         certs: Option<DevCerts>,
         options: Options,
-        traced: bool,
+        tracer: Tracer,
     ) -> Result<Self, StartupError> {
         let env = Environment {
             cluster_name: CLUSTER.to_owned(),
@@ -214,7 +213,7 @@ impl Cluster {
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),
             round_trips: Some(layout.round_trips()),
-            traced,
+            tracer,
             newest_map: None,
             audit: certs.is_some().then(AuditLog::default),
             security: certs.as_ref().map(DevCerts::load).transpose()?.map(Arc::new),
@@ -222,6 +221,7 @@ impl Cluster {
             hosts: Arc::from(["host.docker.internal".to_owned()]),
         };
         env.start_security();
+        env.register_tracer();
         let (embedded, client_listeners) = EmbeddedNodes::start(&layout, env.clone()).await?;
         let mut admins = Vec::new();
         for datacenter in layout.datacenters() {

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
-use trunkline_rpc::{Network, Process};
+use trunkline_rpc::{Network, Process, Traces};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
+use trunkline_telemetry::Tracer;
 use trunkline_transport::{
     Audience, AuditLog, Credentials, GrpcTransport, InProcessTransport, Protection, RetryableDenials, Wan,
     WanDialer,
@@ -50,8 +51,7 @@ pub(crate) struct Environment {
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) in_process: InProcessTransport,
     pub(crate) round_trips: Option<RoundTrips>,
-    /// Whether calls create trace spans.
-    pub(crate) traced: bool,
+    pub(crate) tracer: Tracer,
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
     pub(crate) audit: Option<AuditLog>,
@@ -78,10 +78,22 @@ impl Environment {
         self.metrics.put("security of the process".to_owned(), registry);
     }
 
+    /// Registers the metrics of the tracer.
+    pub(crate) fn register_tracer(&self) {
+        let mut registry = Registry::with_prefix("trunkline");
+        self.tracer.register(&mut registry);
+        self.metrics.put("tracer of the process".to_owned(), registry);
+    }
+
     /// Returns the protection of a listener that presents the certificate of `role`.
     pub(crate) fn protection(&self, role: Role, audience: Audience) -> Protection {
         let security = self.security.as_ref().map(|security| Arc::new(security.listener(role, audience)));
-        Protection { audit: self.audit.clone(), security, hosts: self.hosts.clone() }
+        Protection {
+            audit: self.audit.clone(),
+            security,
+            hosts: self.hosts.clone(),
+            traces: Traces::default(),
+        }
     }
 
     /// Returns the network on which a caller in `datacenter` reaches nodes, with the certificate of `role`.

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
+use trunkline_telemetry::Tracer;
 use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
@@ -77,7 +78,7 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Server::start(&config, &self.roles) => process,
+            process = Server::start(&config, &self.roles, logging.tracer()) => process,
         };
         let mut process = match process {
             // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
@@ -130,7 +131,7 @@ struct Server {
 }
 
 impl Server {
-    async fn start(config: &Config, roles: &[Role]) -> Result<Self, StartupError> {
+    async fn start(config: &Config, roles: &[Role], tracer: Tracer) -> Result<Self, StartupError> {
         for warning in config.warnings(roles) {
             tracing::warn!("{warning}");
         }
@@ -149,7 +150,7 @@ impl Server {
             wan: None,
             in_process: InProcessTransport::default(),
             round_trips: None,
-            traced: config.telemetry.otlp_endpoint.is_some(),
+            tracer,
             newest_map: None,
             audit: Some(AuditLog::default()),
             security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
@@ -157,6 +158,7 @@ impl Server {
             probe_credentials: config.probe_credentials(),
         };
         env.start_security();
+        env.register_tracer();
         let client_listener = open_client_listener(config, roles, &env).await?;
         let starts = roles.iter().map(|role| {
             let routes =

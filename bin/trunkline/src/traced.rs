@@ -1,43 +1,60 @@
-//! Runs each call in a child span of its caller's span, so that a push or pop can be traced across services.
+//! Connects the handlers of a node to the spans of their calls.
 
 use std::sync::Arc;
 
-use tracing::{Instrument as _, Span};
-use trunkline_rpc::{CallContext, Handler, Router};
-use trunkline_telemetry::{MissingParent, current_traceparent, server_span};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use trunkline_api::Status;
+use trunkline_rpc::{CallContext, Handler, Router, Traces};
 
-/// Wraps every handler of `router` in a span. The handler receives that span's traceparent and propagates it
-/// in its own calls.
-pub(crate) fn traced(router: Router, beginning: MissingParent, node: &str) -> Router {
-    let node: Arc<str> = node.into();
+type Response = BoxFuture<'static, Result<Bytes, Status>>;
+
+/// Runs each unary call from another node in a child of its caller's span. No listener can do this, because calls within
+/// a process pass through none.
+pub(crate) fn trace_internal(router: Router, traces: &Traces) -> Router {
+    if !traces.is_on() {
+        return router;
+    }
     router.map(|path, handler| {
-        let node = node.clone();
-        let enter = move |context| enter(context, beginning, path, &node);
+        let Handler::Unary(unary) = &handler else { return handler };
+        let (unary, traces) = (unary.clone(), traces.clone());
+        Handler::Unary(Arc::new(move |context: CallContext, request: Bytes| -> Response {
+            let Some(span) = traces.node_call(context.trace.as_deref(), path) else {
+                return unary(context, request);
+            };
+            let response = unary(CallContext { trace: Some(span.traceparent()), ..context }, request);
+            Box::pin(async move {
+                let outcome = response.await;
+                span.set_outcome(outcome.as_ref().map(drop));
+                outcome
+            })
+        }))
+    })
+}
+
+/// Adds the name of the `node` to the span that the listener has started for a client's call.
+pub(crate) fn trace_public(router: Router, traces: &Traces, node: &str) -> Router {
+    if !traces.is_on() {
+        return router;
+    }
+    router.map(|_, handler| {
+        let node = node.to_owned();
+        let name_node = move |context: &CallContext| {
+            if let Some(span) = context.caller.trace.span() {
+                span.attribute("node", node.clone());
+            }
+        };
         match handler {
-            Handler::Unary(handler) => Handler::Unary(Arc::new(move |context, request| {
-                let (span, context) = enter(context);
-                Box::pin(span.in_scope(|| handler(context, request)).instrument(span))
+            Handler::Unary(unary) => Handler::Unary(Arc::new(move |context: CallContext, request| {
+                name_node(&context);
+                unary(context, request)
             })),
-            Handler::Streaming(handler) => {
-                Handler::Streaming(Arc::new(move |context, requests, responder| {
-                    let (span, context) = enter(context);
-                    Box::pin(span.in_scope(|| handler(context, requests, responder)).instrument(span))
+            Handler::Streaming(stream) => {
+                Handler::Streaming(Arc::new(move |context: CallContext, requests, responder| {
+                    name_node(&context);
+                    stream(context, requests, responder)
                 }))
             }
         }
     })
-}
-
-fn enter(
-    context: CallContext,
-    beginning: MissingParent,
-    path: &'static str,
-    node: &str,
-) -> (Span, CallContext) {
-    let span = server_span(context.trace.as_deref(), beginning, path, node);
-    if span.is_none() {
-        return (span, context);
-    }
-    let trace = span.in_scope(current_traceparent).or(context.trace);
-    (span, CallContext { trace, ..context })
 }

@@ -246,7 +246,7 @@ fn within(
     Err(invalid(field.to_string(), format!("is {time}, from {min} to {max} are allowed")))
 }
 
-fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
+pub(crate) fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
     pairs.iter().map(|(name, value)| name.len() + value.len()).sum()
 }
 

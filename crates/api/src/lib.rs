@@ -11,6 +11,7 @@
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
+//! - [`trace`]: the trace context of a call or a message.
 
 pub mod cause;
 pub mod check;
@@ -25,6 +26,7 @@ mod restore;
 pub mod retry;
 pub mod status;
 pub mod subscription_options;
+pub mod trace;
 pub mod v1;
 
 pub use descriptors::DESCRIPTORS;

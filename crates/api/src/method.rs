@@ -4,19 +4,33 @@
 use std::fmt;
 use std::marker::PhantomData;
 
+/// Returns the topic and the consumer that a request names. Each is empty if the request has no such field.
+pub type Names<Q> = fn(&Q) -> (&str, &str);
+
 macro_rules! method {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         pub struct $name<Q, A> {
             path: &'static str,
+            names: Option<Names<Q>>,
             types: PhantomData<fn(Q) -> A>,
         }
 
         impl<Q, A> $name<Q, A> {
             /// Creates a typed name for the gRPC method at `path`, which has the form `/package.Service/Method`.
-            /// Called by the code that is generated from proto/.
             pub const fn new(path: &'static str) -> Self {
-                Self { path, types: PhantomData }
+                Self { path, names: None, types: PhantomData }
+            }
+
+            /// Like [`Self::new`], for a method whose request may name a topic or a consumer. Called by the code that
+            /// is generated from proto/.
+            pub const fn with_names(path: &'static str, names: Names<Q>) -> Self {
+                Self { path, names: Some(names), types: PhantomData }
+            }
+
+            /// Returns the topic and the consumer that `request` names, without validating them. See [`Names`].
+            pub fn names<'a>(&self, request: &'a Q) -> (&'a str, &'a str) {
+                self.names.map_or(("", ""), |names| names(request))
             }
 
             /// Returns the HTTP/2 path, in the form `/package.Service/Method`.

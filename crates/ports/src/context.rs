@@ -5,12 +5,11 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Network, Process};
+use trunkline_rpc::{Network, Process, Traces};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
 use trunkline_wire::internal::Envelope;
 
 use crate::batching::Batching;
-use crate::traces::Traces;
 
 /// Describes a running node: its ID, role, datacenter, address and name, and which start of the node this is.
 #[derive(Clone, Debug)]

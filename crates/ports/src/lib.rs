@@ -5,7 +5,6 @@
 //! - [`services`]: a server trait for each gRPC service, generated from proto/.
 //! - [`storage`]: an ordered key-value store that acknowledges writes after fsync.
 //! - [`consensus`]: Raft groups.
-//! - [`traces`]: trace spans for work on shared streams.
 //! - [`batching`]: the policy that decides when a node flushes its sends and writes.
 //! - [`context`]: the [`NodeContext`] that bundles these for a service.
 //!
@@ -17,7 +16,6 @@ pub mod consensus;
 pub mod context;
 pub mod services;
 pub mod storage;
-pub mod traces;
 
 pub use batching::Batching;
 pub use consensus::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
@@ -25,4 +23,4 @@ pub use context::{Identity, NodeContext};
 pub use storage::{
     Batch, ColumnFamily, DiskFill, FreeSpace, KeyRange, ScanLimit, Storage, StorageError, Verified,
 };
-pub use traces::{Span, Traces};
+pub use trunkline_rpc::{Span, Traces};

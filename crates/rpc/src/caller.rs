@@ -9,6 +9,8 @@ use trunkline_api::Status;
 use trunkline_types::Role;
 use trunkline_types::access::Principal;
 
+use crate::spans::CallTrace;
+
 /// The `tracing` target of audit records.
 pub const AUDIT_TARGET: &str = "audit";
 
@@ -26,6 +28,8 @@ pub struct Caller {
     pub is_admitted: bool,
     /// The audit record of the call. `None` unless every call of its method gets one.
     pub record: Option<Arc<dyn AuditRecord>>,
+    /// The trace of the call.
+    pub trace: CallTrace,
 }
 
 /// The audit record of a call in progress.
@@ -54,7 +58,14 @@ impl Caller {
 
     /// Creates a caller without an address.
     pub const fn new(authentication: Authentication) -> Self {
-        Self { authentication, address: None, forwarded_for: None, is_admitted: false, record: None }
+        Self {
+            authentication,
+            address: None,
+            forwarded_for: None,
+            is_admitted: false,
+            record: None,
+            trace: CallTrace::NONE,
+        }
     }
 
     /// Returns the principal, if the caller is an authenticated client.

@@ -7,6 +7,7 @@
 //! - [`transcoder`]: the translation of REST requests to calls.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
+//! - [`spans`]: the spans of calls and messages.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
 //! - [`process`]: tasks, the wall clock, random numbers and process exit.
 //! - [`backoff`]: delays between retries.
@@ -19,6 +20,7 @@ pub mod network;
 pub mod process;
 mod responder;
 pub mod router;
+pub mod spans;
 pub mod trace;
 pub mod transcoder;
 
@@ -32,4 +34,5 @@ pub use network::{
 pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};
+pub use spans::{CallTrace, Span, Traces};
 pub use transcoder::{RestTarget, Transcoder};

@@ -32,7 +32,7 @@ pub struct CallContext {
     /// The time at which the caller stops waiting. If the caller set none, this is the default deadline for
     /// unary calls, and a time far in the future for streams.
     pub deadline: Instant,
-    /// The W3C `traceparent` of the call's span.
+    /// The W3C `traceparent` for the calls to other nodes that this call causes.
     pub trace: Option<String>,
     /// Counts the caller's unread responses. Set for calls that come through a listener for clients.
     pub meter: Option<Arc<dyn ResponseMeter>>,
@@ -169,6 +169,8 @@ impl Router {
             Audit::Target(target) => Some(target),
         };
         let typed: TypedUnary<Q, A> = Arc::new(move |context: CallContext, request: Q| {
+            let (topic, consumer) = method.names(&request);
+            context.caller.trace.set_names(topic, consumer);
             if let Some(target) = target {
                 context.caller.add_to_record(|| target(&request));
             }

@@ -3,11 +3,11 @@
 //! - [`options`]: the `[telemetry]` section of the configuration file.
 //! - [`setup`]: [`init`] installs logging and tracing, and its [`Guard`] flushes traces at exit.
 //! - `format`: adds the node's name to each log line, and limits the rate of each log statement.
-//! - [`trace`]: propagates W3C trace context between nodes.
+//! - [`trace`]: the [`Tracer`] records spans, and limits their rate per principal.
 //! - [`panics`]: [`abort_on_panic`] logs a panic and aborts the process.
 //!
 //! Logs go to standard error, which leaves standard output to commands. Tracing is off unless an endpoint is
-//! configured. While it is off, no spans are created and no trace context is sent.
+//! configured. While it is off, no spans are created and no message is changed.
 
 mod audit_file;
 mod format;
@@ -19,4 +19,4 @@ pub mod trace;
 pub use options::{LogFormat, Options};
 pub use panics::abort_on_panic;
 pub use setup::{Guard, RELOAD_TARGET, check, init};
-pub use trace::{MissingParent, current_traceparent, server_span, traces};
+pub use trace::Tracer;

@@ -21,6 +21,9 @@ pub const WARNINGS_FILTER: &str = "warn,openraft=error,openraft::raft::raft_inne
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api=off,\
                       openraft::core::heartbeat=off,h2=warn,hyper=warn,tower=warn,tonic=warn,opentelemetry=warn";
 
+/// The highest limit on the spans of one principal. The queue of the exporter grows with that limit.
+const SPANS_PER_SECOND_MAX: u64 = 20_000;
+
 /// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -50,6 +53,9 @@ pub struct Options {
     /// The fraction of traces started on this node that are sampled, from 0 to 1. Traces started elsewhere
     /// keep their sampling decision. Default: 1.
     pub trace_sample_ratio: f64,
+    /// The number of spans per second that a process records for the calls and messages of one principal, in bursts of
+    /// up to five seconds. All clients without a principal share one limit. Further work is not traced. Default: 1000.
+    pub trace_spans_per_second: u64,
 }
 
 impl Default for Options {
@@ -60,6 +66,7 @@ impl Default for Options {
             audit_file: None,
             otlp_endpoint: None,
             trace_sample_ratio: 1.0,
+            trace_spans_per_second: 1_000,
         }
     }
 }
@@ -73,6 +80,11 @@ impl Options {
         filter(&self.log_filter)?;
         if !(0.0..=1.0).contains(&self.trace_sample_ratio) {
             return Err("telemetry.trace-sample-ratio must be between 0 and 1".into());
+        }
+        if !(1..=SPANS_PER_SECOND_MAX).contains(&self.trace_spans_per_second) {
+            return Err(format!(
+                "telemetry.trace-spans-per-second must be between 1 and {SPANS_PER_SECOND_MAX}"
+            ));
         }
         match &self.otlp_endpoint {
             Some(endpoint) if !endpoint.starts_with("http://") => {
@@ -104,6 +116,7 @@ mod tests {
             (Options { log_filter: "info,=".into(), ..Options::default() }, "telemetry.log-filter"),
             (Options { trace_sample_ratio: 1.5, ..Options::default() }, "telemetry.trace-sample-ratio"),
             (Options { trace_sample_ratio: f64::NAN, ..Options::default() }, "telemetry.trace-sample-ratio"),
+            (Options { trace_spans_per_second: 0, ..Options::default() }, "telemetry.trace-spans-per-second"),
             (
                 Options { otlp_endpoint: Some("host:4317".into()), ..Options::default() },
                 "telemetry.otlp-endpoint",

@@ -1,4 +1,4 @@
-//! Installs the global logging and tracing subscriber.
+//! Installs the global logging subscriber, and starts the exporter of traces.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider, TracerProviderBuilder};
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, TracerProviderBuilder,
+};
 use tracing::{Metadata, Subscriber};
 use tracing_subscriber::filter::{EnvFilter, FilterExt as _, LevelFilter, filter_fn};
 use tracing_subscriber::layer::{Filter, Layer, SubscriberExt as _};
@@ -22,10 +23,14 @@ use trunkline_rpc::caller::AUDIT_TARGET;
 use crate::audit_file::AuditFile;
 use crate::format::NodeFormat;
 use crate::options::{LogFormat, Options, filter};
-use crate::trace;
+use crate::trace::{BURST, Tracer};
 
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The exporter's queue holds this many bursts of one principal, so that one leaves room for the others.
+const QUEUED_BURSTS: u64 = 4;
+/// The minimum size of that queue, in spans.
+const QUEUED_SPANS_MIN: usize = 2_048;
 
 /// The target of the lines that report the result of SIGHUP. No log filter hides them, because an operator waits for
 /// them.
@@ -35,11 +40,17 @@ pub const RELOAD_TARGET: &str = "trunkline::reload";
 #[must_use = "traces are flushed when it is dropped"]
 pub struct Guard {
     traces: Option<SdkTracerProvider>,
+    tracer: Tracer,
     log_filter: reload::Handle<EnvFilter, Registry>,
     audit_file: Option<Arc<AuditFile>>,
 }
 
 impl Guard {
+    /// Returns the tracer of the process. It records nothing unless an endpoint is configured.
+    pub fn tracer(&self) -> Tracer {
+        self.tracer.clone()
+    }
+
     /// Replaces the log filter. If `directives` are invalid, logs an error and keeps the filter.
     pub fn set_log_filter(&self, directives: &str) {
         let reload = |new| self.log_filter.reload(with_reload_target(new)).map_err(|error| error.to_string());
@@ -87,7 +98,7 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
         _ => filter(&options.log_filter).map_err(anyhow::Error::msg)?,
     };
     let traces = match &options.otlp_endpoint {
-        Some(endpoint) => Some(provider(endpoint, options.trace_sample_ratio, service)?),
+        Some(endpoint) => Some(provider(endpoint, options, service)?),
         None => None,
     };
     let open = |path: &Path| {
@@ -97,14 +108,9 @@ pub fn init(options: &Options, service: &'static str) -> anyhow::Result<Guard> {
     let (filter, log_filter) = reload::Layer::<EnvFilter, Registry>::new(with_reload_target(filter));
     let mut layers = vec![log_layer(options.log_format, filter, audit_file.is_none())];
     layers.extend(audit_file.clone().map(audit_layer));
-    let subscriber = tracing_subscriber::registry().with(layers);
-    // `with(None)` would be shorter, but an absent layer enables every span of every dependency.
-    match &traces {
-        Some(provider) => subscriber.with(trace_layer(provider, service)).try_init(),
-        None => subscriber.try_init(),
-    }
-    .context("logging is already initialized")?;
-    Ok(Guard { traces, log_filter, audit_file })
+    tracing_subscriber::registry().with(layers).try_init().context("logging is already initialized")?;
+    let tracer = traces.as_ref().map(|provider| Tracer::new(provider, options)).unwrap_or_default();
+    Ok(Guard { traces, tracer, log_filter, audit_file })
 }
 
 /// Checks that [`init`] can use the audit file and the endpoint, without creating a file or connecting. Must be called
@@ -137,13 +143,18 @@ fn exporter(endpoint: &str) -> anyhow::Result<SpanExporter> {
         .with_context(|| format!("telemetry.otlp-endpoint {endpoint:?}"))
 }
 
-fn provider(endpoint: &str, sample_ratio: f64, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
-    Ok(provider_builder(sample_ratio, service).with_batch_exporter(exporter(endpoint)?).build())
+fn provider(endpoint: &str, options: &Options, service: &'static str) -> anyhow::Result<SdkTracerProvider> {
+    let queued_spans = usize::try_from(QUEUED_BURSTS * BURST.as_secs() * options.trace_spans_per_second)?;
+    let config =
+        BatchConfigBuilder::default().with_max_queue_size(queued_spans.max(QUEUED_SPANS_MIN)).build();
+    let processor = BatchSpanProcessor::builder(exporter(endpoint)?).with_batch_config(config).build();
+    Ok(provider_builder(service).with_span_processor(processor).build())
 }
 
-fn provider_builder(sample_ratio: f64, service: &'static str) -> TracerProviderBuilder {
+/// Returns a builder whose provider records every span, because only sampled ones are started.
+pub(crate) fn provider_builder(service: &'static str) -> TracerProviderBuilder {
     SdkTracerProvider::builder()
-        .with_sampler(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(sample_ratio))))
+        .with_sampler(Sampler::AlwaysOn)
         .with_resource(Resource::builder().with_service_name(service).build())
 }
 
@@ -158,7 +169,7 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
 {
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
-    let logs = filter_fn(|metadata| !is_trace(metadata) && !is_audit(metadata));
+    let logs = filter_fn(|metadata| !is_audit(metadata));
     let audit = filter_fn(move |metadata| has_audit && is_audit(metadata));
     let filter = filter
         .and(logs.with_max_level_hint(LevelFilter::TRACE))
@@ -185,23 +196,8 @@ where
     lines.with_filter(filter_fn(is_audit).with_max_level_hint(LevelFilter::INFO)).boxed()
 }
 
-fn trace_layer<S>(provider: &SdkTracerProvider, service: &'static str) -> impl Layer<S> + Send + Sync + use<S>
-where
-    S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
-{
-    tracing_opentelemetry::layer()
-        .with_tracer(provider.tracer(service))
-        .with_location(false)
-        .with_threads(false)
-        .with_filter(filter_fn(is_trace).with_max_level_hint(LevelFilter::INFO))
-}
-
 fn is_audit(metadata: &Metadata<'_>) -> bool {
     metadata.target() == AUDIT_TARGET
-}
-
-fn is_trace(metadata: &Metadata<'_>) -> bool {
-    metadata.target() == trace::TARGET
 }
 
 #[cfg(test)]

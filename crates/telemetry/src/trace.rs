@@ -1,161 +1,219 @@
-//! Propagation of W3C trace context between nodes.
-//!
-//! A caller puts [`current_traceparent`] into `CallOptions::trace`. The server creates a [`server_span`] from
-//! `CallContext::trace`, and runs the handler in it. Work on a shared stream has no call of its own, and gets
-//! its spans from [`traces`].
+//! Records the spans of [`trunkline_rpc::spans`] with OpenTelemetry's SDK, and limits their rate per principal.
 
-use std::fmt::Write as _;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-use opentelemetry::Context;
-use opentelemetry::trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState};
-use tracing::Span;
-use tracing_opentelemetry::OpenTelemetrySpanExt as _;
-use trunkline_ports::Traces;
-use trunkline_ports::traces::{SpanPort, TracesPort};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanContext, SpanId, SpanKind as OtelKind, Status, TraceContextExt as _,
+    TraceFlags, TraceId, TracerProvider as _,
+};
+use opentelemetry::{Context, KeyValue, Value};
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, Span as SdkSpan};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+use trunkline_api::trace::TraceContext;
+use trunkline_rpc::spans::{SpanKind, SpanPort, TracesPort};
+use trunkline_rpc::{Span, Traces};
+use trunkline_types::RateLimiter;
 
-/// The `tracing` target of the spans that are exported as traces. They do not appear in logs.
-pub const TARGET: &str = "trunkline::trace";
+use crate::options::Options;
 
-/// Returns the current span as a `traceparent` header (<https://www.w3.org/TR/trace-context/>), or `None` if
-/// there is no traced span.
-pub fn current_traceparent() -> Option<String> {
-    traceparent_of(&Span::current())
+/// A principal can record the spans of this much time at once.
+pub(crate) const BURST: Duration = Duration::from_secs(5);
+
+/// Records the spans of all nodes of a process. Cheap to clone. The default value records nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Tracer {
+    recorder: Option<Arc<Recorder>>,
+    limited: Counter,
 }
 
-fn traceparent_of(span: &Span) -> Option<String> {
-    if span.is_none() {
-        return None;
+#[derive(Debug)]
+struct Recorder {
+    sdk: SdkTracer,
+    sample_ratio: f64,
+    rates: Mutex<SpanRates>,
+}
+
+impl Tracer {
+    pub(crate) fn new(provider: &SdkTracerProvider, options: &Options) -> Self {
+        let recorder = Recorder {
+            sdk: provider.tracer("trunkline"),
+            sample_ratio: options.trace_sample_ratio,
+            rates: Mutex::new(SpanRates::new(options.trace_spans_per_second, now())),
+        };
+        Self { recorder: Some(Arc::new(recorder)), limited: Counter::default() }
     }
-    let context = span.context();
-    let context = context.span().span_context().clone();
-    context.is_valid().then(|| format_traceparent(&context))
-}
 
-/// Selects how to trace a call that arrives without a `traceparent`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MissingParent {
-    /// Start a new trace. Used for calls from clients.
-    StartTrace,
-    /// Do not trace the call. Used for background calls between nodes.
-    Ignore,
-}
-
-/// Creates the tracing span `name` for a call that the node `node` has received.
-///
-/// The span is a child of the caller's span, which the `traceparent` header identifies. If that header is absent or
-/// invalid, `missing_parent` decides whether a new trace starts. Returns a disabled span if tracing is off or the
-/// caller's trace is not sampled.
-pub fn server_span(
-    traceparent: Option<&str>,
-    missing_parent: MissingParent,
-    name: &'static str,
-    node: &str,
-) -> Span {
-    let parent = traceparent.and_then(parse_traceparent);
-    let is_recorded =
-        parent.as_ref().map_or(missing_parent == MissingParent::StartTrace, SpanContext::is_sampled);
-    if !is_recorded {
-        return Span::none();
+    /// Returns the handle with which a node starts spans. They have `node` in the attribute of that name.
+    pub fn traces(&self, node: &str) -> Traces {
+        let Some(recorder) = self.recorder.clone() else { return Traces::default() };
+        Traces::new(NodeTraces { recorder, limited: self.limited.clone(), node: node.into() })
     }
-    let span = tracing::info_span!(target: TARGET, "call", otel.name = name, otel.kind = "server", node);
-    if let Some(parent) = parent {
-        // This fails only if tracing is off.
-        let _ = span.set_parent(Context::new().with_remote_span_context(parent));
+
+    /// Adds the counter of the spans that exceed their principal's limit to `registry`.
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "Sampled spans that were not recorded, because their principal had reached \
+                    `telemetry.trace-spans-per-second`";
+        registry.register("trace_spans_limited", help, self.limited.clone());
     }
-    span
 }
 
-/// Returns the handle with which services create trace spans. Each span is labeled with the node name `node`.
-pub fn traces(node: &str) -> Traces {
-    Traces::new(NodeTraces { name: node.to_owned() })
+#[allow(clippy::disallowed_methods, reason = "the simulator does not use this tracer")]
+fn now() -> Instant {
+    Instant::now()
+}
+
+/// The rate limits of the principals that have recently recorded spans.
+#[derive(Debug)]
+struct SpanRates {
+    per_second: u64,
+    by_principal: BTreeMap<Option<NonZeroU64>, RateLimiter<Instant>>,
+    pruned_at: Instant,
+}
+
+impl SpanRates {
+    fn new(per_second: u64, now: Instant) -> Self {
+        Self { per_second, by_principal: BTreeMap::new(), pruned_at: now }
+    }
+
+    fn admit(&mut self, principal: Option<NonZeroU64>, now: Instant) -> bool {
+        if now.saturating_duration_since(self.pruned_at) >= BURST {
+            self.by_principal.retain(|_, limiter| !limiter.is_full(now));
+            self.pruned_at = now;
+        }
+        let unused = || RateLimiter::new(self.per_second, BURST, now).filled();
+        let limiter = self.by_principal.entry(principal).or_insert_with(unused);
+        limiter.charge(1, now);
+        let is_admitted = limiter.wait(now).is_zero();
+        if !is_admitted {
+            limiter.refund(1, now);
+        }
+        is_admitted
+    }
 }
 
 struct NodeTraces {
-    name: String,
+    recorder: Arc<Recorder>,
+    limited: Counter,
+    node: Arc<str>,
 }
 
 impl TracesPort for NodeTraces {
-    fn child_span(&self, traceparent: &str, name: &'static str) -> Option<trunkline_ports::Span> {
-        let parent = parse_traceparent(traceparent).filter(SpanContext::is_sampled)?;
-        let span = tracing::info_span!(target: TARGET, "work", otel.name = name, node = self.name);
-        // This fails if tracing is off.
-        span.set_parent(Context::new().with_remote_span_context(parent)).ok()?;
-        Some(Arc::new(WorkSpan(span)))
+    fn samples_new_trace(&self) -> bool {
+        rand::random_bool(self.recorder.sample_ratio)
+    }
+
+    fn admit(&self, principal: Option<NonZeroU64>) -> bool {
+        let now = now();
+        let is_admitted = lock(&self.recorder.rates).admit(principal, now);
+        if !is_admitted {
+            self.limited.inc();
+        }
+        is_admitted
+    }
+
+    fn start(&self, name: String, kind: SpanKind, parent: Option<&TraceContext>) -> Span {
+        let kind = match kind {
+            SpanKind::Server => OtelKind::Server,
+            SpanKind::Producer => OtelKind::Producer,
+            SpanKind::Consumer => OtelKind::Consumer,
+            SpanKind::Internal => OtelKind::Internal,
+        };
+        let within = parent
+            .map_or_else(Context::new, |parent| Context::new().with_remote_span_context(to_sdk(parent)));
+        let sdk =
+            SpanBuilder::from_name(name).with_kind(kind).start_with_context(&self.recorder.sdk, &within);
+        let context = TraceContext {
+            trace_id: sdk.span_context().trace_id().to_bytes(),
+            span_id: sdk.span_context().span_id().to_bytes(),
+            is_sampled: true,
+            state: parent.map(|parent| parent.state.clone()).unwrap_or_default(),
+        };
+        let attributes = BTreeMap::from([("node", Value::from(self.node.clone()))]);
+        Arc::new(RecordedSpan { context, open: Mutex::new(Some(OpenSpan { sdk, attributes, error: None })) })
     }
 }
 
 #[derive(Debug)]
-struct WorkSpan(Span);
-
-impl SpanPort for WorkSpan {
-    fn traceparent(&self) -> String {
-        traceparent_of(&self.0).unwrap_or_default()
-    }
-
-    fn attribute(&self, name: &'static str, value: String) {
-        self.0.set_attribute(name, value);
-    }
-
-    fn event(&self, name: &'static str) {
-        self.0.add_event(name, Vec::new());
-    }
+struct RecordedSpan {
+    context: TraceContext,
+    /// `None` once the span has ended.
+    open: Mutex<Option<OpenSpan>>,
 }
 
-fn format_traceparent(context: &SpanContext) -> String {
-    let mut text = String::with_capacity(55);
-    let flags = context.trace_flags() & TraceFlags::SAMPLED;
-    let _ = write!(text, "00-{}-{}-{:02x}", context.trace_id(), context.span_id(), flags.to_u8());
-    text
+/// The SDK gets the attributes and the error only at the end, because it does not replace earlier ones.
+#[derive(Debug)]
+struct OpenSpan {
+    sdk: SdkSpan,
+    attributes: BTreeMap<&'static str, Value>,
+    error: Option<String>,
 }
 
-/// Parses a `traceparent` header. Returns `None` if it is invalid, because that must not fail the call.
-fn parse_traceparent(text: &str) -> Option<SpanContext> {
-    let mut parts = text.trim().split('-');
-    let (version, trace, span, flags) = (parts.next()?, parts.next()?, parts.next()?, parts.next()?);
-    let lengths = [version.len(), trace.len(), span.len(), flags.len()];
-    if lengths != [2, 32, 16, 2] || version == "ff" || (version == "00" && parts.next().is_some()) {
-        return None;
-    }
-    let lower = |part: &str| part.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
-    if ![version, trace, span, flags].into_iter().all(lower) {
-        return None;
-    }
-    let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?) & TraceFlags::SAMPLED;
-    let (trace, span) = (TraceId::from_hex(trace).ok()?, SpanId::from_hex(span).ok()?);
-    let context = SpanContext::new(trace, span, flags, true, TraceState::default());
-    context.is_valid().then_some(context)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-
-    #[test]
-    fn traceparent_round_trips() {
-        assert_eq!(format_traceparent(&parse_traceparent(PARENT).unwrap()), PARENT);
-        let unsampled = PARENT.replace("-01", "-00");
-        assert_eq!(format_traceparent(&parse_traceparent(&unsampled).unwrap()), unsampled);
-        let later = "cc-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-what the future brings";
-        assert_eq!(format_traceparent(&parse_traceparent(later).unwrap()), PARENT);
-    }
-
-    #[test]
-    fn rejects_invalid_traceparents() {
-        for text in [
-            "",
-            "00",
-            "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
-            "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01-more",
-            "ff-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
-            "00-00000000000000000000000000000000-b7ad6b7169203331-01",
-            "00-0af7651916cd43dd8448eb211c80319c-0000000000000000-01",
-            "00-0AF7651916CD43DD8448EB211C80319C-B7AD6B7169203331-01",
-            "00-0af7651916cd43dd8448eb211c8031-9c-b7ad6b7169203331-01",
-        ] {
-            assert!(parse_traceparent(text).is_none(), "{text:?}");
+impl RecordedSpan {
+    fn change(&self, change: impl FnOnce(&mut OpenSpan)) {
+        if let Some(open) = lock(&self.open).as_mut() {
+            change(open);
         }
     }
 }
+
+impl SpanPort for RecordedSpan {
+    fn context(&self) -> &TraceContext {
+        &self.context
+    }
+
+    fn attribute(&self, name: &'static str, value: String) {
+        self.change(|open| _ = open.attributes.insert(name, value.into()));
+    }
+
+    fn number(&self, name: &'static str, value: i64) {
+        self.change(|open| _ = open.attributes.insert(name, value.into()));
+    }
+
+    fn event(&self, name: &'static str) {
+        self.change(|open| open.sdk.add_event(name, Vec::new()));
+    }
+
+    fn link(&self, to: &TraceContext) {
+        self.change(|open| open.sdk.add_link(to_sdk(to), Vec::new()));
+    }
+
+    fn set_error(&self, description: String) {
+        self.change(|open| open.error = Some(description));
+    }
+
+    fn end(&self) {
+        let Some(OpenSpan { mut sdk, attributes, error }) = lock(&self.open).take() else { return };
+        sdk.set_attributes(attributes.into_iter().map(|(name, value)| KeyValue::new(name, value)));
+        if let Some(description) = error {
+            sdk.set_status(Status::error(description));
+        }
+        sdk.end();
+    }
+}
+
+impl Drop for RecordedSpan {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+fn to_sdk(context: &TraceContext) -> SpanContext {
+    SpanContext::new(
+        TraceId::from_bytes(context.trace_id),
+        SpanId::from_bytes(context.span_id),
+        TraceFlags::default().with_sampled(context.is_sampled),
+        true,
+        context.state.parse().unwrap_or_default(),
+    )
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

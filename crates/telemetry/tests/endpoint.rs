@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
 
-use trunkline_telemetry::{MissingParent, Options, init, server_span};
+use trunkline_telemetry::{Options, init};
 
 const NAME: &str = "a span to be found on the wire";
 
@@ -15,8 +15,7 @@ async fn guard_flushes_spans_to_endpoint() {
     options.validate().unwrap();
     let guard = init(&options, "trunkline-test").unwrap();
     assert!(init(&Options::default(), "trunkline-test").is_err(), "a second call is refused");
-    server_span(None, MissingParent::StartTrace, NAME, "nyc-push")
-        .in_scope(|| tracing::info!("a line for people"));
+    drop(guard.tracer().traces("nyc-push").client_call(NAME, true, None, None));
 
     let received =
         std::thread::Builder::new().spawn(move || read_until(collector.accept().unwrap().0, NAME)).unwrap();

@@ -1,28 +1,39 @@
 //! Records the spans that nodes start, so tests can inspect them.
 
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use trunkline_ports::Traces;
-use trunkline_ports::traces::{Span, SpanPort, TracesPort};
+use trunkline_api::trace::TraceContext;
+use trunkline_rpc::spans::{SpanKind, SpanPort, TracesPort};
+use trunkline_rpc::{Span, Traces};
 
 /// An in-memory collector of spans from any number of nodes. Cheap to clone.
+///
+/// It samples no new traces, so only calls and messages with a sampled context have spans.
 #[derive(Clone, Debug, Default)]
 pub struct RecordedTraces(Arc<Mutex<Vec<RecordedSpan>>>);
 
 /// A span that a node has started.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecordedSpan {
     /// Name of the node that started the span.
     pub node: String,
     /// Name of the span.
-    pub name: &'static str,
+    pub name: String,
     /// W3C `traceparent` of the parent span.
     pub parent: String,
     /// W3C `traceparent` of this span.
     pub traceparent: String,
+    /// W3C `traceparent` of each span to which this one links.
+    pub links: Vec<String>,
+    /// The span's attributes. Numbers are converted to text.
+    pub attributes: BTreeMap<&'static str, String>,
     /// Names of the span's events, in order.
     pub events: Vec<&'static str>,
-    /// Whether the span has been dropped.
+    /// The description of the span's error, such as `NOT_FOUND`.
+    pub error: Option<String>,
+    /// Whether the span has ended.
     pub ended: bool,
 }
 
@@ -37,6 +48,11 @@ impl RecordedTraces {
         self.lock().clone()
     }
 
+    /// Like [`Self::spans`], but only those with this name.
+    pub fn named(&self, name: &str) -> Vec<RecordedSpan> {
+        self.lock().iter().filter(|span| span.name == name).cloned().collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, Vec<RecordedSpan>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -48,20 +64,27 @@ struct NodeTraces {
 }
 
 impl TracesPort for NodeTraces {
-    fn child_span(&self, traceparent: &str, name: &'static str) -> Option<Span> {
-        let (rest, flags) = traceparent.rsplit_once('-')?;
-        let (trace, _) = rest.rsplit_once('-').filter(|_| flags == "01")?;
+    fn samples_new_trace(&self) -> bool {
+        false
+    }
+
+    fn admit(&self, _principal: Option<NonZeroU64>) -> bool {
+        true
+    }
+
+    fn start(&self, name: String, _kind: SpanKind, parent: Option<&TraceContext>) -> Span {
+        let parent = parent.expect("no new trace is sampled");
         let mut all = self.all.lock();
         let index = all.len();
+        let context = TraceContext { span_id: (index as u64 + 1).to_be_bytes(), ..parent.clone() };
         all.push(RecordedSpan {
             node: self.name.clone(),
             name,
-            parent: traceparent.to_owned(),
-            traceparent: format!("{trace}-{:016x}-01", index + 1),
-            events: Vec::new(),
-            ended: false,
+            parent: parent.traceparent(),
+            traceparent: context.traceparent(),
+            ..RecordedSpan::default()
         });
-        Some(Arc::new(OpenSpan { all: self.all.clone(), index }))
+        Arc::new(OpenSpan { all: self.all.clone(), index, context })
     }
 }
 
@@ -69,22 +92,41 @@ impl TracesPort for NodeTraces {
 struct OpenSpan {
     all: RecordedTraces,
     index: usize,
+    context: TraceContext,
 }
 
 impl SpanPort for OpenSpan {
-    fn traceparent(&self) -> String {
-        self.all.lock()[self.index].traceparent.clone()
+    fn context(&self) -> &TraceContext {
+        &self.context
     }
 
-    fn attribute(&self, _name: &'static str, _value: String) {}
+    fn attribute(&self, name: &'static str, value: String) {
+        self.all.lock()[self.index].attributes.insert(name, value);
+    }
+
+    fn number(&self, name: &'static str, value: i64) {
+        self.attribute(name, value.to_string());
+    }
 
     fn event(&self, name: &'static str) {
         self.all.lock()[self.index].events.push(name);
+    }
+
+    fn link(&self, to: &TraceContext) {
+        self.all.lock()[self.index].links.push(to.traceparent());
+    }
+
+    fn set_error(&self, description: String) {
+        self.all.lock()[self.index].error = Some(description);
+    }
+
+    fn end(&self) {
+        self.all.lock()[self.index].ended = true;
     }
 }
 
 impl Drop for OpenSpan {
     fn drop(&mut self) {
-        self.all.lock()[self.index].ended = true;
+        self.end();
     }
 }

@@ -1,4 +1,4 @@
-//! Authentication, authorization, limits and the audit log of a listener, for any protocol.
+//! Authentication, authorization, limits, the audit log and the spans of a listener, for any protocol.
 //!
 //! [`Listener::serve_protocol`](crate::Listener::serve_protocol) performs the TLS handshake, and passes each
 //! [`Connection`] to the protocol. The protocol then takes these steps, as `listener/layers/admit.rs` and

@@ -26,6 +26,8 @@ pub const KEY_BYTES_MAX: usize = KIB;
 pub const ATTRIBUTES_MAX: usize = 64;
 /// Maximum total size of a message's attributes.
 pub const ATTRIBUTES_BYTES_MAX: usize = 16 * KIB;
+/// Maximum length of a W3C `tracestate` that is passed on. The specification recommends this length.
+pub const TRACESTATE_BYTES_MAX: usize = 512;
 /// The shortest time to live (TTL) of a message.
 pub const TTL_MIN: Duration = Duration::from_secs(1);
 /// The longest time to live (TTL) of a message.

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
-use trunkline_api::status;
 use trunkline_api::v1::AckLevel;
+use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends, Run};
 use trunkline_ports::{NodeContext, Span};
@@ -174,10 +174,11 @@ impl Coordinator {
             let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
             if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref(), now) {
                 self.metrics.rejected.inc();
-                span.inspect(|span| span.attribute("rejected", rejection.to_string()));
-                let rejection =
-                    append_result::Kind::Rejected(status::to_message(&rejection.not_stored().into()));
-                self.queue_result(push, rejection);
+                let error: Status = rejection.not_stored().into();
+                if let Some(span) = &span {
+                    span.fail(&error);
+                }
+                self.queue_result(push, append_result::Kind::Rejected(status::to_message(&error)));
             }
         }
         store.batcher.expedite();

@@ -1,17 +1,19 @@
 //! Runs Pops and operations on deliveries at a subscription's dispatcher, for unary calls and for Consume
 //! streams.
 
+pub(crate) mod spans;
 pub(crate) mod stream;
 
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::ClientReport;
 use trunkline_delivery::token::{PrincipalTag, Token};
-use trunkline_rpc::{Caller, Process, ResponseMeter};
+use trunkline_rpc::spans::MessageTracer;
+use trunkline_rpc::{CallTrace, Caller, Process, ResponseMeter, Traces};
 use trunkline_runtime::Shutdown;
 use trunkline_types::{ConsumerName, DatacenterName, TopicName};
 
@@ -22,17 +24,24 @@ use crate::error::PopError;
 use crate::positions::SubscriptionKey;
 use crate::routing::DispatchRouter;
 use crate::routing::forwarding::{DispatcherCall, RoutedPop};
+use spans::SettleSpans;
 
 /// The names of a subscription, and the principal that receives and settles its deliveries.
 pub(crate) struct Subscriber {
     pub(crate) topic: TopicName,
     consumer: ConsumerName,
     principal: Option<PrincipalTag>,
+    /// The trace of the call that receives or settles them.
+    trace: CallTrace,
 }
 
 impl Subscriber {
     pub(crate) fn new((topic, consumer): (TopicName, ConsumerName), caller: &Caller) -> Self {
-        Self { topic, consumer, principal: caller.principal_tag() }
+        Self { topic, consumer, principal: caller.principal_tag(), trace: caller.trace.clone() }
+    }
+
+    fn tracer<'a>(&'a self, traces: &'a Traces) -> Option<MessageTracer<'a>> {
+        traces.messages(&self.trace, self.principal, self.topic.as_str(), self.consumer.as_str())
     }
 }
 
@@ -41,6 +50,7 @@ pub(crate) struct DeliveryHandler {
     /// The datacenter of this server.
     pub(crate) datacenter: DatacenterName,
     pub(crate) process: Process,
+    pub(crate) traces: Traces,
     pub(crate) shutdown: Shutdown,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) dispatch: Arc<DispatchRouter>,
@@ -70,9 +80,18 @@ impl DeliveryHandler {
         let call = pin!(self.call_dispatcher(subscriber, deadline, make_call));
         let is_empty =
             |response: &v1::PopResponse| response.deliveries.is_empty() && response.expired.is_empty();
-        let response = unless_cut_off(self.topics.client(), &subscriber.topic, wait, call, is_empty).await?;
+        let acks =
+            subscriber.tracer(&self.traces).map(|tracer| SettleSpans::of_pop(&tracer, &request.ack_tokens));
+        let response = unless_cut_off(self.topics.client(), &subscriber.topic, wait, call, is_empty).await;
+        if let Some(acks) = acks {
+            acks.finish(response.as_ref().err());
+        }
+        let response = response?;
         if is_full(meter) && self.release_unsent(subscriber, &response).await {
             return Err(PopError::ConnectionFull);
+        }
+        if let Some(tracer) = subscriber.tracer(&self.traces) {
+            spans::record_deliveries(&tracer, &response.deliveries);
         }
         Ok(response)
     }
@@ -85,8 +104,20 @@ impl DeliveryHandler {
         make_op: impl Fn(&SubscriptionKey) -> Result<AckOp, PopError>,
     ) -> Result<v1::AckResponse, PopError> {
         let principal = subscriber.principal;
-        let make_call = |key: &SubscriptionKey| Ok(AckCall { op: make_op(key)?, principal, deadline });
-        self.call_dispatcher(subscriber, deadline, make_call).await
+        // The operation is built again if the topic has been re-created.
+        let spans = OnceLock::<SettleSpans>::new();
+        let make_call = |key: &SubscriptionKey| -> Result<AckCall, PopError> {
+            let mut op = make_op(key)?;
+            if let Some(tracer) = subscriber.tracer(&self.traces) {
+                spans.get_or_init(|| SettleSpans::of_op(&tracer, &mut op));
+            }
+            Ok(AckCall { op, principal, deadline })
+        };
+        let result = self.call_dispatcher(subscriber, deadline, make_call).await;
+        if let Some(spans) = spans.into_inner() {
+            spans.finish(result.as_ref().err());
+        }
+        result
     }
 
     /// Runs a Pop that a quota rejects, without delivering anything. It still acknowledges, so that the delay causes no

@@ -18,6 +18,7 @@
 mod content;
 mod dedup_keys;
 mod redrive;
+mod spans;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,6 +31,7 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::AttemptCounts;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
+use trunkline_rpc::spans::Operation;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{MessageAddress, RecordBody, StoredSubscription};
@@ -38,6 +40,7 @@ pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
 
 use self::dedup_keys::{DedupKeyAllocator, with_origin};
+use self::spans::CopySpans;
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::error::PopError;
 use crate::stores::append::{Push, PushOutcome};
@@ -152,13 +155,23 @@ impl DeadLetterPublisher {
     /// Pushes a batch, and waits until each message has an ID in the dead letter topic or has failed.
     async fn push(&self, batch: &DeadLetterBatch, deadline: Instant) -> PushOutcome {
         let mut outcome = PushOutcome::new(batch.messages.keys().copied().collect());
+        let spans = self.start_spans(batch);
         let append = Box::pin(self.append(batch, &mut outcome, deadline));
         let result =
             self.access.while_copying(&batch.owner, &batch.subscription.topic, &batch.to, append).await;
         if let Err(error) = result {
             outcome.error = error;
         }
+        spans.finish(&outcome, &outcome.error);
         outcome
+    }
+
+    fn start_spans(&self, batch: &DeadLetterBatch) -> CopySpans {
+        let DeadLetterBatch { to, owner, subscription, .. } = batch;
+        let (traces, consumer) = (&self.peers.ctx().traces, subscription.key.consumer.as_str());
+        let tracer = traces.messages(&owner.trace, owner.principal_tag(), to.as_str(), consumer);
+        let messages = batch.messages.values().map(|dead| dead.message.received());
+        CopySpans::start(tracer, Operation::DeadLetter, &subscription.topic, messages)
     }
 
     /// Finds or creates the dead letter topic, and appends the batch to it.

@@ -138,6 +138,7 @@ pub async fn start(
     let deliveries = Arc::new(DeliveryHandler {
         datacenter: ctx.identity.datacenter.clone(),
         process: ctx.process.clone(),
+        traces: ctx.traces.clone(),
         shutdown: shutdown.clone(),
         topics: topics.clone(),
         dispatch: dispatch.clone(),

@@ -30,6 +30,7 @@ use trunkline_wire::internal::{
 use crate::calls::access::{AccessControl, delivered_bytes};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
+use crate::consuming::spans::record_reads;
 use crate::consuming::stream::ConsumeHandler;
 use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::dead_letters::RedriveHandler;
@@ -339,7 +340,11 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ReadRequest,
     ) -> Result<v1::ReadResponse, PopError> {
-        self.reader.read_as(&self.access, &context.caller, request, validate::deadline(&context)).await
+        let (caller, topic) = (&context.caller, request.topic.clone());
+        let response =
+            self.reader.read_as(&self.access, caller, request, validate::deadline(&context)).await?;
+        record_reads(&self.ctx.traces, caller, &topic, response.messages.iter());
+        Ok(response)
     }
 
     async fn fetch(

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{self, pop_service};
-use trunkline_api::{Code, Status, check, pubsub};
+use trunkline_api::{Code, Status, check, pubsub, trace};
 use trunkline_rpc::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
 use trunkline_types::ConsumerName;
 use trunkline_types::limits::{
@@ -297,6 +297,7 @@ impl Puller {
         {
             self.add_dead_letter_source(&source.consumer, &mut attributes);
         }
+        trace::copy_context_for_google(&mut attributes);
         let attempt = Some(delivery.attempt).filter(|_| binding.has_dead_letter_policy);
         pubsub::ReceivedMessage {
             ack_id: ack_id(&delivery.token),

@@ -10,6 +10,7 @@
 //! - `coordinator` selects the store that takes a bucket's records, and `link` maintains the Append stream to it.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
 //! - `progress` decides when a message has reached its ack level, without I/O.
+//! - `spans` traces the messages, and gives them their trace context.
 //! - `replicas` and `receipt` look up a record's status by its receipt.
 //!
 //! Topic names are resolved by [`trunkline_cluster::topics`]. Permissions and the quotas of principals are checked
@@ -29,6 +30,7 @@ mod progress;
 mod push_service;
 mod receipt;
 mod replicas;
+mod spans;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during}
 use trunkline_ports::{NodeContext, Span};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::process::next_multiple;
-use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
+use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
 use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, store_service};
@@ -97,9 +97,15 @@ impl Link {
     }
 
     /// Starts the span that lasts from sending a batch to its last response. A batch needs its own span because it shares
-    /// the stream. Returns `None` if the current call is not sampled.
-    pub(crate) fn append_span(&self, ctx: &NodeContext, level: AckLevel, records: usize) -> Option<Span> {
-        let span = ctx.traces.child_span(trace::current().as_deref(), "append")?;
+    /// the stream. Returns `None` unless `parent` is a sampled `traceparent`.
+    pub(crate) fn append_span(
+        &self,
+        ctx: &NodeContext,
+        parent: Option<String>,
+        level: AckLevel,
+        records: usize,
+    ) -> Option<Span> {
+        let span = ctx.traces.child_span(parent.as_deref(), "append")?;
         span.attribute("store", self.address.clone());
         span.attribute("level", level_name(level).to_owned());
         span.attribute("records", records.to_string());

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use trunkline_api::Status;
 use trunkline_api::v1::{
-    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
+    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushResult, PushStreamRequest,
+    PushStreamResponse,
 };
 use trunkline_ports::services::PushService;
 use trunkline_rpc::{
@@ -14,6 +15,7 @@ use trunkline_runtime::respond_by;
 
 use crate::context::PushContext;
 use crate::error::PushError;
+use crate::spans::SendSpans;
 use crate::{receipt, stream, unary};
 
 /// The handlers of `PushService`. Errors become gRPC statuses here.
@@ -21,9 +23,10 @@ use crate::{receipt, stream, unary};
 pub(crate) struct PushHandlers(pub(crate) Arc<PushContext>);
 
 impl PushHandlers {
-    fn to_status(&self, error: PushError) -> Status {
+    fn to_status(&self, error: PushError, spans: &SendSpans<'_>) -> Status {
         let status = error.into();
         self.0.metrics.record_error(&status);
+        spans.fail_remaining(&status);
         status
     }
 }
@@ -41,9 +44,12 @@ impl PushService for PushHandlers {
 
     async fn push(&self, call: CallContext, request: PushRequest) -> Result<PushResponse, Status> {
         let _call = self.0.admission.enter()?;
-        let results = unary::push(&self.0, &call.caller, request, respond_by(call.deadline)).await;
-        let results = results.map_err(|error| self.to_status(error))?;
-        Ok(PushResponse { results: results.into_iter().map(Into::into).collect() })
+        let spans = SendSpans::new(&self.0.node.traces, &call.caller);
+        let results = unary::push(&self.0, &call.caller, &spans, request, respond_by(call.deadline)).await;
+        let results = results.map_err(|error| self.to_status(error, &spans))?;
+        let results: Vec<PushResult> = results.into_iter().map(Into::into).collect();
+        spans.finish((0_u64..).zip(&results));
+        Ok(PushResponse { results })
     }
 
     async fn push_stream(
@@ -53,7 +59,9 @@ impl PushService for PushHandlers {
         responses: Responder<PushStreamResponse>,
     ) -> Result<(), Status> {
         let _call = self.0.admission.enter()?;
-        stream::serve(&self.0, &call, requests, responses).await.map_err(|error| self.to_status(error))
+        let spans = SendSpans::new(&self.0.node.traces, &call.caller);
+        let served = stream::serve(&self.0, &call, &spans, requests, responses).await;
+        served.map_err(|error| self.to_status(error, &spans))
     }
 
     async fn get_receipt(

@@ -26,6 +26,7 @@ use trunkline_rpc::{CallContext, Receiver, Responder};
 use crate::append::OUTCOMES_MAX;
 use crate::context::PushContext;
 use crate::error::PushError;
+use crate::spans::SendSpans;
 use access::StreamAccess;
 use reader::Reader;
 use submitter::Submitter;
@@ -40,6 +41,7 @@ const EVENTS_MAX: usize = 1_024;
 pub(crate) async fn serve(
     ctx: &PushContext,
     call: &CallContext,
+    spans: &SendSpans<'_>,
     requests: Receiver<PushStreamRequest>,
     responses: Responder<PushStreamResponse>,
 ) -> Result<(), PushError> {
@@ -52,10 +54,10 @@ pub(crate) async fn serve(
     let (events_tx, events) = mpsc::channel(EVENTS_MAX);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
     let (updates_tx, updates) = mpsc::channel(ctx.options.stream_messages_max * OUTCOMES_MAX * 2);
-    let submitter = Submitter::new(ctx, &access, &window, events_tx, updates_tx, &broken);
+    let submitter = Submitter::new(ctx, &access, &window, spans, events_tx, updates_tx, &broken);
     let mut reading =
-        pin!(Reader::new(ctx, &access, call.deadline, &window, submitter, &broken).run(requests));
-    let mut writing = pin!(Writer::new(ctx, &call.caller, events, updates, &broken).run(responses));
+        pin!(Reader::new(ctx, &access, call.deadline, &window, spans, submitter, &broken).run(requests));
+    let mut writing = pin!(Writer::new(ctx, &call.caller, spans, events, updates, &broken).run(responses));
     tokio::select! {
         biased;
         ended = &mut writing => return ended,

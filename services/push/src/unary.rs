@@ -7,7 +7,7 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::{AckLevel, Message, PushRequest};
-use trunkline_rpc::Caller;
+use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::{Lane, Receipt, TopicId, TopicName};
 
@@ -18,6 +18,7 @@ use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Rejection};
 use crate::producers::ProducerScope;
 use crate::progress::{MessageProgress, MessageResult, Step};
+use crate::spans::SendSpans;
 use crate::validate;
 
 /// Maximum number of attempts to append a request's messages, not counting those at stores that are not replicas.
@@ -27,11 +28,12 @@ const ATTEMPTS_MAX: usize = 3;
 pub(crate) async fn push(
     ctx: &PushContext,
     caller: &Caller,
+    spans: &SendSpans<'_>,
     request: PushRequest,
     deadline: Instant,
 ) -> Result<Vec<MessageResult>, PushError> {
     let (since, count, requested_level) = (Instant::now(), request.messages.len(), request.ack_level());
-    let pushed = admit_and_push(ctx, caller, request, deadline).await;
+    let pushed = admit_and_push(ctx, caller, spans, request, deadline).await;
     let (level, results) = pushed.inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
     ctx.metrics.record_results(level, &results, since);
     Ok(results)
@@ -42,13 +44,15 @@ pub(crate) async fn push(
 async fn admit_and_push(
     ctx: &PushContext,
     caller: &Caller,
-    request: PushRequest,
+    spans: &SendSpans<'_>,
+    mut request: PushRequest,
     deadline: Instant,
 ) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
     let name = validate::topic(request.topic).map_err(PushError::Invalid)?;
     let level = validate::ack_level(request.ack_level).map_err(PushError::Invalid)?;
     ctx.authorizer.check(caller, Permission::Push, &name)?;
     validate::messages(&request.messages).map_err(PushError::Invalid)?;
+    spans.start(&name, 0, &mut request.messages);
     // Only principals have quotas.
     let counted = caller.principal().map_or(&[][..], |_| &request.messages);
     let sizes: Vec<u64> = counted.iter().map(|message| validate::size(message) as u64).collect();
@@ -158,7 +162,7 @@ impl UnaryPush<'_> {
         let (ctx, level, deadline) = (self.ctx, self.level, self.deadline);
         ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, records, &self.permit, deadline).await?;
         let (reply, mut updates) = mpsc::channel(records.len() * OUTCOMES_MAX);
-        let span = coordinator.link.append_span(&ctx.node, level, records.len());
+        let span = coordinator.link.append_span(&ctx.node, trace::current(), level, records.len());
         let batch = AppendBatch {
             content: BatchContent::Records { topic, records: records.to_vec(), upload: None },
             first_index: 0,

@@ -14,7 +14,7 @@ use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
 
 /// The title of each section and the name prefix of its metrics. The first match counts.
-const SECTIONS: [(&str, &str); 14] = [
+const SECTIONS: [(&str, &str); 15] = [
     ("Subscriptions", "trunkline_subscription"),
     ("Topics", "trunkline_topic"),
     ("Client listener", "trunkline_client_"),
@@ -28,6 +28,7 @@ const SECTIONS: [(&str, &str); 14] = [
     ("TLS", "trunkline_tls_"),
     ("Migration to TLS", "trunkline_plaintext_"),
     ("Authentication and authorization", "trunkline_auth_"),
+    ("Tracing", "trunkline_trace_"),
     ("Raft and process", ""),
 ];
 /// The labels that identify the node, and the histogram bound.

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use trunkline_ports::{Identity, NodeContext, Traces};
+use trunkline_ports::{Identity, NodeContext};
 use trunkline_rpc::Router;
 use trunkline_runtime::metrics::NODE_LABELS;
 use trunkline_runtime::replaced::retirement;
 use trunkline_runtime::{OsProcess, Shutdown};
 use trunkline_storage::RocksStorage;
-use trunkline_telemetry::MissingParent;
 use trunkline_transport::Routes;
 use trunkline_types::{ClusterMap, Incarnation, NodeId};
 use trunkline_wire::internal::{GetStatusRequest, GetStatusResponse};
@@ -26,7 +25,7 @@ use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service::StatusGetter;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
-use crate::traced::traced;
+use crate::traced::{trace_internal, trace_public};
 
 /// The start-up progress of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,7 +101,7 @@ pub(super) fn node_context(
         name: spec.name.clone(),
     };
     let network = env.node_network(&process, &spec.datacenter, spec.role);
-    let traces = if env.traced { trunkline_telemetry::traces(&spec.name) } else { Traces::default() };
+    let traces = env.tracer.traces(&spec.name);
     let batching = env.options.batching.policy();
     NodeContext { identity: Arc::new(identity), process, network, traces, batching, map: cache.watch() }
 }
@@ -196,17 +195,13 @@ impl ServiceStarter {
             let sync = sync_committed_map(self.cache.clone(), map_committed);
             self.ctx.process.spawn("committed map", sync);
         }
-        let node = &self.ctx.identity.name;
-        let traced = |router: Router, beginning| match self.env.traced {
-            true => traced(router, beginning, node),
-            false => router,
-        };
-        self.routes.replace(self.node_routes.merge(traced(service.internal, MissingParent::Ignore)));
+        let (node, traces) = (&self.ctx.identity.name, &self.ctx.traces);
+        self.routes.replace(self.node_routes.merge(trace_internal(service.internal, traces)));
         self.hooks.set(service.status, service.ready, service.drained);
         if let Some(client_routes) = self.client_routes {
             let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
             let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));
-            client_routes.register(&self.ctx, traced(service.public, MissingParent::StartTrace), ready);
+            client_routes.register(&self.ctx, trace_public(service.public, traces, node), ready);
         }
         Ok(())
     }

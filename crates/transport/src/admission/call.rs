@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
+use trunkline_api::trace::TraceContext;
 use trunkline_api::{Status, status};
+use trunkline_rpc::spans::CallSpan;
 use trunkline_rpc::{
     AuditRecord, Backpressure, CallClass, CallContext, Caller, Limits, Reservation, ResponseMeter,
 };
@@ -34,6 +36,10 @@ pub struct CallHead<'a> {
     pub is_audited: bool,
     /// The client's address according to a proxy.
     pub forwarded_for: Option<IpAddr>,
+    /// Whether the call has one request and one response.
+    pub is_unary: bool,
+    /// The trace context that the caller has sent.
+    pub trace: Option<&'a TraceContext>,
 }
 
 /// A call that has been admitted. It holds its slot until it is dropped, so keep it until the response has ended.
@@ -46,7 +52,7 @@ pub struct InFlight {
     _activity: Activity,
 }
 
-/// The memory budgets and the audit record of one call. Clones refer to the same call.
+/// The memory budgets, the audit record and the span of one call. Clones refer to the same call.
 ///
 /// An audited call whose last clone is dropped before [`Call::finish`] is recorded as cancelled.
 #[derive(Clone, Debug)]
@@ -57,6 +63,8 @@ pub struct Call {
     is_anonymous: bool,
     /// `None` if no outcome of the call would be recorded.
     record: Option<Arc<CallRecord>>,
+    /// `None` if the call is not traced. The span ends with the last clone.
+    span: Option<Arc<CallSpan>>,
 }
 
 /// One owner on one connection. A proxy's connection carries the calls of many.
@@ -96,9 +104,17 @@ impl InFlight {
         let is_anonymous = credential.as_ref().is_ok_and(Credential::is_anonymous);
         caller.record =
             record.clone().filter(|_| head.is_audited).map(|record| record as Arc<dyn AuditRecord>);
+        let mut span = None;
+        // Load balancers and tools call gRPC's own services all the time.
+        if !head.method.starts_with("/grpc.") {
+            let principal = caller.principal_tag();
+            (caller.trace, span) =
+                peer.traces().client_call(head.method, head.is_unary, head.trace, principal);
+        }
+        let span = span.map(Arc::new);
         let owner = if is_anonymous { connection.owner() } else { connection.owner_for(&caller) };
         let mut call =
-            Call { account: Account { connection, owner }, limits: head.limits, is_anonymous, record };
+            Call { account: Account { connection, owner }, limits: head.limits, is_anonymous, record, span };
         match credential.and_then(|credential| Ok((call.take_slots(head, &caller, &credential)?, credential)))
         {
             Ok((_slots, credential)) => Ok(Self { call, caller, credential, _slots, _activity }),
@@ -116,8 +132,12 @@ impl InFlight {
         &self.credential
     }
 
-    /// Returns the context for the call's handler.
-    pub fn context(&self, deadline: Instant, trace: Option<String>) -> CallContext {
+    /// Returns the context for the call's handler. `trace` is the caller's `traceparent`. That of a client is replaced,
+    /// because other nodes would record its spans without a limit.
+    pub fn context(&self, deadline: Instant, mut trace: Option<String>) -> CallContext {
+        if self.call.is_from_client() {
+            trace = self.call.span.as_ref().and_then(|span| span.downstream());
+        }
         let meter =
             self.call.is_from_client().then(|| Arc::new(self.call.account.clone()) as Arc<dyn ResponseMeter>);
         CallContext { deadline, trace, meter, caller: self.caller.clone() }
@@ -239,6 +259,13 @@ impl Call {
         }
     }
 
+    /// Records `outcome` in the call's span. [`Self::finish`] includes this.
+    pub(crate) fn trace_outcome(&self, outcome: Result<(), &Status>) {
+        if let Some(span) = &self.span {
+            span.set_outcome(outcome);
+        }
+    }
+
     /// Writes the audit record, if `outcome` needs one and none has been written. Returns the outcome for the caller.
     ///
     /// # Errors
@@ -250,6 +277,7 @@ impl Call {
         if let Some(record) = &self.record {
             record.finish(outcome.as_ref().map(drop));
         }
+        self.trace_outcome(outcome.as_ref().map(drop));
         outcome
     }
 }
@@ -278,8 +306,15 @@ mod tests {
     }
 
     fn admit(connection: &Arc<Connection>, limits: Limits) -> Result<InFlight, Status> {
-        let head =
-            CallHead { method: "Method", limits, permissions: &[], is_audited: false, forwarded_for: None };
+        let head = CallHead {
+            method: "Method",
+            limits,
+            permissions: &[],
+            is_audited: false,
+            forwarded_for: None,
+            is_unary: true,
+            trace: None,
+        };
         InFlight::admit(connection.clone(), head, connection.peer().authenticate(Presented::Nothing))
     }
 

@@ -9,7 +9,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
 use trunkline_auth::TokenError;
 use trunkline_channel::Socket;
-use trunkline_rpc::{Authentication, Caller, Process};
+use trunkline_rpc::{Authentication, Caller, Process, Traces};
 use trunkline_tls::{ReadAhead, ServerKind};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
@@ -151,6 +151,11 @@ impl Peer {
             }
             _ => false,
         }
+    }
+
+    /// Returns the handle that starts the spans of the peer's calls.
+    pub(super) fn traces(&self) -> &Traces {
+        &self.protection.traces
     }
 
     /// Returns the audit record for a call of `method`, or `None` if no outcome would be recorded.

@@ -6,6 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 use trunkline_auth::TokenVerifier;
+use trunkline_rpc::Traces;
 use trunkline_tls::NodeTls;
 use trunkline_types::{ClusterMap, Role};
 
@@ -21,6 +22,8 @@ pub struct Protection {
     /// The DNS names by which callers that need no credential may request pages and make REST calls. IP addresses and
     /// `localhost` are always allowed.
     pub hosts: Arc<[String]>,
+    /// Records the spans of calls, including those that the listener rejects. Only a listener for clients needs it.
+    pub traces: Traces,
 }
 
 /// The settings with which a listener accepts TLS, and authenticates and authorizes its callers.

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
-use trunkline_api::status;
+use trunkline_api::{Code, status};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{Reservation, ResponseMeter as _};
 use trunkline_types::limits::{DEADLINE_MAX, REST_BODY_BYTES_MAX};
@@ -338,6 +338,9 @@ impl hyper::body::Body for ResponseBody {
                 None => Status::ok(""),
             });
             self.messages = None;
+            if let Some(error) = self.status.as_ref().filter(|status| status.code() != Code::Ok) {
+                self.in_flight.call().trace_outcome(Err(error));
+            }
         }
         if !batch.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(self.in_flight.call().meter().count(batch.into())))));

@@ -1,4 +1,4 @@
-//! The credential, the client address and the host name in the headers of an HTTP request.
+//! The credential, the client address, the trace context and the host name in the headers of an HTTP request.
 
 use std::net::IpAddr;
 
@@ -8,6 +8,7 @@ use http::HeaderValue;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use http::request::Parts;
 use http::uri::Authority;
+use trunkline_api::trace::{TRACEPARENT, TRACESTATE, TraceContext};
 use trunkline_api::{Status, status};
 use trunkline_rpc::Authentication;
 
@@ -25,6 +26,12 @@ pub(super) fn has_grpc_type(head: &Parts) -> bool {
 pub(super) fn forwarded_for(head: &Parts) -> Option<IpAddr> {
     let list = head.headers.get_all("x-forwarded-for").iter().next_back()?;
     list.to_str().ok()?.rsplit(',').next()?.trim().parse().ok()
+}
+
+/// Returns the caller's W3C trace context, if it has sent a valid one.
+pub(super) fn trace_context(head: &Parts) -> Option<TraceContext> {
+    let header = |name: &'static str| head.headers.get(name).and_then(|value| value.to_str().ok());
+    Some(TraceContext::parse(header(TRACEPARENT)?)?.with_state(header(TRACESTATE)))
 }
 
 pub(super) fn presented(head: &Parts) -> Presented<'_> {

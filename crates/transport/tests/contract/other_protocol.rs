@@ -83,6 +83,8 @@ async fn delete(
         permissions: &[Permission::Manage],
         is_audited: true,
         forwarded_for: None,
+        is_unary: true,
+        trace: None,
     };
     let in_flight = InFlight::admit(connection.clone(), head, Ok(credential))?;
     let call = in_flight.call();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trunkline_api::status;
 use trunkline_ordering::store::{AppendStage, AppendUpdate};
 use trunkline_ports::Span;
 
@@ -44,8 +45,14 @@ impl<P: Ord> PushSpans<P> {
         }
     }
 
-    /// Ends the spans of pushes that have timed out or whose stream has closed.
+    /// Fails the spans of pushes that have timed out or whose stream has closed.
     pub(super) fn expire(&mut self, now: Duration, is_closed: impl Fn(&P) -> bool) {
-        self.waiting.retain(|push, waiting| waiting.deadline > now && !is_closed(push));
+        self.waiting.retain(|push, waiting| {
+            let is_waiting = waiting.deadline > now && !is_closed(push);
+            if !is_waiting {
+                waiting.span.fail(&status::cancelled());
+            }
+            is_waiting
+        });
     }
 }

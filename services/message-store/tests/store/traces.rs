@@ -13,7 +13,7 @@ const NOT_RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331
 
 fn only(spans: Vec<RecordedSpan>) -> RecordedSpan {
     let [span] = &spans[..] else { panic!("one span: {spans:?}") };
-    assert_eq!((span.node.as_str(), span.name, span.parent.as_str()), (ONE, "append", RECORDED));
+    assert_eq!((span.node.as_str(), span.name.as_str(), span.parent.as_str()), (ONE, "append", RECORDED));
     span.clone()
 }
 
@@ -48,7 +48,7 @@ async fn span_ends_when_caller_disconnects() {
     drop(pusher);
     tokio::time::sleep(Duration::from_secs(5)).await;
     let span = only(cluster.traces.spans());
-    assert!(span.events.is_empty() && span.ended, "{span:?}");
+    assert!(span.events.is_empty() && span.ended && span.error.is_some(), "{span:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,6 +27,7 @@ use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX}
 use crate::calls::access::{AccessControl, delivered_bytes};
 use crate::calls::validate;
 use crate::consuming::DeliveryHandler;
+use crate::consuming::spans::record_reads;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::reading::ReadHandler;
@@ -94,6 +95,7 @@ impl ConsumeHandler {
             || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));
         let mut first = first.map_err(|_| missing_start())??.ok_or_else(missing_start)?;
         let start = first.start.take().ok_or_else(|| invalid("start", "must be in the first request"))?;
+        caller.trace.set_names(&start.topic, &start.consumer);
         let topic = validate::topic(&start.topic).map_err(prefix_with_start)?;
         let serve = async {
             let _open = self.metrics.track_stream();
@@ -292,6 +294,10 @@ impl<'a> ConsumeStream<'a> {
         match result {
             Ok(SourceBatch { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
                 self.source.advance(next);
+                if let MessageSource::Topic { name, .. } = &self.source {
+                    let messages = deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
+                    record_reads(&self.handler.ctx.traces, self.caller, name.as_str(), messages);
+                }
                 let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
                 self.failing_since = None;
                 self.backoff.reset();

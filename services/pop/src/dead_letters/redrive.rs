@@ -23,6 +23,7 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::Redrives;
 use trunkline_rpc::declaration::dead_letter_target;
+use trunkline_rpc::spans::Operation;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
@@ -35,6 +36,7 @@ use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse};
 
 use super::content::FailedSubscription;
 use super::dedup_keys::{redrive_key, repeated_redrive_key};
+use super::spans::CopySpans;
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
@@ -311,11 +313,13 @@ impl RedriveHandler {
         let push =
             Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
         let mut outcome = PushOutcome::new(batch.keys().copied().collect());
+        let spans = self.start_spans(caller, target, batch);
         let append = async {
             push.run(outcome.failed.clone(), &mut outcome).await;
             Ok(())
         };
         let appended = self.access.while_copying(caller, &target.source, &subscription.topic, append).await;
+        spans.finish(&outcome, appended.as_ref().err().unwrap_or(&outcome.error));
         self.redriven.inc_by(outcome.copies.len() as u64);
 
         let copies = outcome.copies.iter().map(|(&id, &copy)| (copy, first_key(id)));
@@ -338,6 +342,19 @@ impl RedriveHandler {
         } else {
             Err(status::maybe_stored(&outcome.error.to_status()).into())
         }
+    }
+
+    fn start_spans(
+        &self,
+        caller: &Caller,
+        target: &Target,
+        batch: &BTreeMap<MessageId, v1::DeadLetter>,
+    ) -> CopySpans {
+        let (topic, consumer) =
+            (target.subscription.topic.as_str(), target.subscription.key.consumer.as_str());
+        let tracer = self.peers.ctx().traces.messages(&caller.trace, caller.principal_tag(), topic, consumer);
+        let messages = batch.values().filter_map(|dead_letter| dead_letter.message.as_ref());
+        CopySpans::start(tracer, Operation::Redrive, &target.source, messages)
     }
 }
 

@@ -14,6 +14,7 @@ use trunkline_api::{Code, Status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::Token;
+use trunkline_rpc::spans::MESSAGE_ID;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, checksum};
@@ -79,6 +80,10 @@ impl FetchHandler {
         on_throttled: &(dyn Fn((TopicName, ConsumerName), Token) + Sync),
     ) -> Result<(), PopError> {
         let request = requests.next().await?.unwrap_or_default();
+        caller.trace.set_names(&request.topic, &request.consumer);
+        if let Some(span) = caller.trace.span() {
+            span.attribute(MESSAGE_ID, request.message_id.to_string());
+        }
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
         if request.waiting {

@@ -16,7 +16,7 @@ use trunkline_runtime::{Service, Shutdown};
 use trunkline_testkit::fakes::{AppendBehavior, FakeStore, FakeTopics};
 use trunkline_testkit::fixture::node;
 use trunkline_testkit::{
-    MapBuilder, MemoryCluster, Random, SimulatedNetwork, SimulatedNode, SimulatedProcess,
+    MapBuilder, MemoryCluster, Random, RecordedTraces, SimulatedNetwork, SimulatedNode, SimulatedProcess,
 };
 use trunkline_types::access::AccessPolicy;
 use trunkline_types::{ClusterMap, GroupId, Node, NodeId, Role, TopicName, hash64};
@@ -46,6 +46,7 @@ pub(super) struct TestCluster {
     pub(super) nodes: BTreeMap<String, SimulatedNode>,
     pub(super) pops: BTreeMap<String, PopServer>,
     pub(super) caller: Network,
+    pub(super) traces: RecordedTraces,
     caller_process: SimulatedProcess,
     options: Options,
     starts: u64,
@@ -73,6 +74,7 @@ impl TestCluster {
             memory: MemoryCluster::new(&map),
             nodes: BTreeMap::new(),
             pops: BTreeMap::new(),
+            traces: RecordedTraces::default(),
             starts: 0,
             _positions: Vec::new(),
             map,
@@ -121,7 +123,8 @@ impl TestCluster {
         self.starts += 1;
         let server = node(Role::Pop, &datacenter.into(), 1);
         let id = NodeId(hash64(format!("{} {}", server.name, self.starts).as_bytes()));
-        let started = SimulatedNode::start(&self.network, &self.map, &Node { id, ..server }, 0);
+        let mut started = SimulatedNode::start(&self.network, &self.map, &Node { id, ..server }, 0);
+        started.ctx.traces = self.traces.for_node(datacenter);
         let (shutdown, mut metrics) = (Shutdown::new(), Registry::default());
         let superusers = Some(vec!["root".to_owned()]);
         let service = crate::start(

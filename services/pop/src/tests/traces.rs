@@ -1,15 +1,37 @@
-//! Propagation of a Pop's trace context.
+//! The spans of deliveries, acks, dead letters and redrives, and the propagation of a Pop's trace context.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::trace::TRACEPARENT;
 use trunkline_api::v1::{self, pop_service};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_wire::internal::RecordBody;
 
-use super::EARLIEST;
 use super::cluster::TestCluster;
+use super::dead_letters::{fail_twice, with_dead_letters};
+use super::modes::options;
+use super::redrive::redrive;
+use super::{EARLIEST, tokens};
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+const PUSHED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+const ID: &str = "messaging.message.id";
+
+/// Pushes a message whose push was sampled. Its payload is that of message 1.
+fn push_sampled(cluster: &TestCluster) {
+    let attributes = [(TRACEPARENT.to_owned(), PUSHED.to_owned())].into();
+    cluster.topics.push_bodies(
+        "t",
+        &RecordBody { payload: "1".into(), attributes, ..RecordBody::default() },
+        1,
+    );
+}
+
+/// Returns one attribute of each span with this name.
+fn attributes(cluster: &TestCluster, name: &str, attribute: &str) -> Vec<String> {
+    cluster.traces.named(name).iter().map(|span| span.attributes[attribute].clone()).collect()
+}
 
 #[tokio::test(start_paused = true)]
 async fn store_read_joins_pop_trace() {
@@ -29,4 +51,71 @@ async fn store_read_joins_pop_trace() {
     let popped = cluster.caller.call(&to, pop_service::POP, &request, options).await.unwrap();
     assert_eq!(popped.deliveries.len(), 1);
     assert_eq!(cluster.traced_reads(), [RECORDED]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn sampled_message_is_traced_through_its_dead_letter_and_redrive() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    push_sampled(&cluster);
+    fail_twice(&cluster, "nyc").await;
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap(), []);
+    assert_eq!(redrive(&cluster, &[1], false).await.redriven, [1]);
+    assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), 1);
+
+    let spans = cluster.traces.spans();
+    let steps: Vec<_> = spans.iter().map(|span| format!("{} {}", span.name, span.attributes[ID])).collect();
+    assert_eq!(steps, ["receive t 1", "receive t 1", "dead-letter dead 1", "redrive t 2", "receive t 2"]);
+    assert_eq!(
+        attributes(&cluster, "receive t", "messaging.trunkline.message.delivery_attempt"),
+        ["1", "2", "1"]
+    );
+    for span in spans {
+        assert!(
+            span.ended && span.error.is_none() && span.parent == PUSHED && span.links == [PUSHED],
+            "{span:?}"
+        );
+        assert_eq!(span.attributes["messaging.consumer.group.name"], "c");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn streams_trace_only_their_sampled_messages() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.topics.push("t", 1);
+    push_sampled(&cluster);
+    for (consumer, name) in [("c", "receive t"), ("", "read t")] {
+        let start =
+            v1::ConsumeStart { topic: "t".to_owned(), consumer: consumer.to_owned(), ..Default::default() };
+        let mut stream = cluster.consume("sea", start, 2).await;
+        let mut received = 0;
+        while received < 2 {
+            received += stream.receiver.next().await.unwrap().unwrap().deliveries.len();
+        }
+        assert_eq!(attributes(&cluster, name, ID), ["2"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_span_of_a_rejected_token_fails() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.topics.push("t", 2);
+    let old = tokens(&cluster.pop("nyc", "a", Vec::new(), 2, 3_000).await.unwrap());
+    cluster.seek("nyc", EARLIEST, "again").await.unwrap();
+    let new = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
+
+    let tokens = vec![old[1].clone(), new[0].clone()];
+    let request =
+        v1::AckRequest { topic: "t".to_owned(), consumer: "c".to_owned(), tokens, ..Default::default() };
+    let deadline = Some(Instant::now() + Duration::from_secs(10));
+    let traced = CallOptions { deadline, trace: Some(RECORDED.to_owned()) };
+    let to = Peer::new(cluster.pops["sea"].node.ctx.identity.address.as_str(), TrafficClass::Calls);
+    cluster.caller.call(&to, pop_service::ACK, &request, traced).await.unwrap_err();
+
+    assert_eq!(attributes(&cluster, "ack t", ID), ["2", "1"]);
+    let spans = cluster.traces.named("ack t");
+    assert_eq!(spans[0].attributes["error.type"], "DELIVERY_EXPIRED");
+    assert_eq!((spans[1].error.as_deref(), spans[1].parent.as_str()), (None, RECORDED));
 }

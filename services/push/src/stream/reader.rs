@@ -28,6 +28,7 @@ use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
 use crate::producers::ProducerScope;
+use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 use crate::validate;
 
@@ -54,6 +55,7 @@ pub(super) struct Reader<'a> {
     /// The earliest time of the next report that the stream is throttled.
     notice_at: Instant,
     window: &'a StreamWindow,
+    spans: &'a SendSpans<'a>,
     submitter: Submitter<'a>,
     broken: &'a CancellationToken,
     /// The stream index of the next message.
@@ -92,6 +94,7 @@ impl<'a> Reader<'a> {
         access: &'a StreamAccess<'a>,
         deadline: Instant,
         window: &'a StreamWindow,
+        spans: &'a SendSpans<'a>,
         submitter: Submitter<'a>,
         broken: &'a CancellationToken,
     ) -> Self {
@@ -106,6 +109,7 @@ impl<'a> Reader<'a> {
             pause_deadline: deadline - margin,
             notice_at: Instant::now() + THROTTLE_NOTICE_INTERVAL,
             window,
+            spans,
             submitter,
             broken,
             next: 0,
@@ -158,7 +162,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn on_request(&mut self, request: PushStreamRequest) -> Result<(), PushError> {
+    async fn on_request(&mut self, mut request: PushStreamRequest) -> Result<(), PushError> {
         let count = request.messages.len() + usize::from(request.large.is_some());
         if let Some(chunk) = request.chunk {
             if count > 0 {
@@ -170,12 +174,17 @@ impl<'a> Reader<'a> {
             return self.on_chunk(chunk).await;
         }
         let name = self.apply_settings(&request).map_err(PushError::Invalid)?;
+        self.access.caller().trace.set_names(name.as_str(), "");
         self.access.check(&name)?;
         if count > 0 {
             self.abandon_upload().await;
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
         }
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
+        self.spans.start(&name, self.next, &mut request.messages);
+        if let Some(message) = request.large.as_mut().and_then(|large| large.message.as_mut()) {
+            self.spans.start(&name, self.next + request.messages.len() as u64, std::slice::from_mut(message));
+        }
         let mut messages = Messages { count: request.messages.len(), rest: request.messages.into_iter() };
         let large = request.large.as_ref();
         while !self.take_messages(&name, request.require_topic, &mut messages, large).await? {}

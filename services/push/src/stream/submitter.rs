@@ -21,6 +21,7 @@ use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::progress::MessageProgress;
+use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
@@ -69,6 +70,7 @@ pub(super) struct Submitter<'a> {
     ctx: &'a PushContext,
     access: &'a StreamAccess<'a>,
     window: &'a StreamWindow,
+    spans: &'a SendSpans<'a>,
     events: mpsc::Sender<StreamEvent<'a>>,
     updates: mpsc::Sender<Vec<AppendUpdate>>,
     broken: &'a CancellationToken,
@@ -83,11 +85,12 @@ impl<'a> Submitter<'a> {
         ctx: &'a PushContext,
         access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
+        spans: &'a SendSpans<'a>,
         events: mpsc::Sender<StreamEvent<'a>>,
         updates: mpsc::Sender<Vec<AppendUpdate>>,
         broken: &'a CancellationToken,
     ) -> Self {
-        Self { ctx, access, window, events, updates, broken, last_sent: BTreeMap::new(), submitted: 0 }
+        Self { ctx, access, window, spans, events, updates, broken, last_sent: BTreeMap::new(), submitted: 0 }
     }
 
     /// Returns the number of messages that have a result or will get one. No later message has been sent to a store.
@@ -245,7 +248,8 @@ impl<'a> Submitter<'a> {
             name, since, deadline, records, charged_bytes, permit: window_permit, bytes, ..
         } = batch;
         self.ctx.metrics.record_bytes(bytes);
-        let span = coordinator.link.append_span(&self.ctx.node, level, records.len());
+        let parent = self.spans.last_traceparent(indexes.clone());
+        let span = coordinator.link.append_span(&self.ctx.node, parent, level, records.len());
         let cluster = self.ctx.node.map().cluster;
         let start = |record: &EncodedRecord| {
             Some(MessageProgress::new(cluster, record.destination(topic), record.checksum(), level))

@@ -19,6 +19,7 @@ use crate::append::{AppendOutcome, AppendUpdate};
 use crate::context::PushContext;
 use crate::error::{PushError, Rejection};
 use crate::progress::{MessageProgress, MessageResult, Step};
+use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 
 /// Maximum number of results in one response.
@@ -59,6 +60,7 @@ pub(super) struct InFlightBatch<'a> {
 pub(super) struct Writer<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
+    spans: &'a SendSpans<'a>,
     events: mpsc::Receiver<StreamEvent<'a>>,
     updates: mpsc::Receiver<Vec<AppendUpdate>>,
     broken: &'a CancellationToken,
@@ -79,6 +81,7 @@ impl<'a> Writer<'a> {
     pub(super) fn new(
         ctx: &'a PushContext,
         caller: &'a Caller,
+        spans: &'a SendSpans<'a>,
         events: mpsc::Receiver<StreamEvent<'a>>,
         updates: mpsc::Receiver<Vec<AppendUpdate>>,
         broken: &'a CancellationToken,
@@ -86,6 +89,7 @@ impl<'a> Writer<'a> {
         Self {
             ctx,
             caller,
+            spans,
             events,
             updates,
             broken,
@@ -102,6 +106,7 @@ impl<'a> Writer<'a> {
         loop {
             self.wait().await;
             self.drain_queued();
+            self.spans.finish(self.results.iter().filter_map(|one| Some((one.index, one.result.as_ref()?))));
             // All messages in flight can time out at once, so there may be more results than fit in one response.
             while !self.results.is_empty() || self.is_throttled {
                 let count = self.results.len().min(RESULTS_MAX);

@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::trace::TRACEPARENT;
 use trunkline_api::v1::{AckLevel, Message, PushRequest, PushStreamRequest, push_service};
 use trunkline_rpc::CallOptions;
 use trunkline_testkit::fakes::AppendBehavior;
+use trunkline_types::limits::{ATTRIBUTES_MAX, KEY_BYTES_MAX};
 
 use super::Cluster;
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const NOT_RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
+const OWN: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 fn traced_options(trace: Option<&str>) -> CallOptions {
     let deadline = Some(Instant::now() + Duration::from_secs(10));
@@ -34,8 +37,8 @@ async fn last_record_carries_traceparent() {
     let cluster = Cluster::start().await;
     push(&cluster, Some(RECORDED), 3).await;
     let spans = cluster.traces.spans();
-    let [span] = &spans[..] else { panic!("one span: {spans:?}") };
-    assert_eq!((span.name, span.parent.as_str(), span.ended), ("append", RECORDED, true));
+    let [_, _, _, span] = &spans[..] else { panic!("three messages and their batch: {spans:?}") };
+    assert_eq!((span.name.as_str(), span.parent.as_str(), span.ended), ("append", RECORDED, true));
     assert_eq!(cluster.ranked("orders")[0].traceparents(), ["", "", &span.traceparent]);
 }
 
@@ -71,9 +74,56 @@ async fn batch_span_ends_with_last_result() {
     while store.received_count() < 3 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let spans = cluster.traces.spans();
-    let [first, second] = &spans[..] else { panic!("two spans: {spans:?}") };
-    assert!(spans.iter().all(|span| (span.name, span.parent.as_str()) == ("append", RECORDED)));
-    assert_eq!((first.ended, second.ended), (true, false));
+    let (sends, appends) = (cluster.traces.named("send orders"), cluster.traces.named("append"));
+    let [first, second] = &appends[..] else { panic!("two spans: {appends:?}") };
+    assert!(sends.iter().all(|span| span.parent == RECORDED));
+    assert_eq!([&first.parent, &second.parent], [&sends[1].traceparent, &sends[2].traceparent]);
+    assert_eq!([first.ended, sends[1].ended, second.ended, sends[2].ended], [true, true, false, false]);
     assert_eq!(store.traceparents(), ["", &first.traceparent, &second.traceparent]);
+}
+
+fn with_own_context() -> Message {
+    Message { attributes: [(TRACEPARENT.to_owned(), OWN.to_owned())].into(), ..Message::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_gets_a_context_unless_it_has_one_or_is_full() {
+    let cluster = Cluster::start().await;
+    let attributes = (0..ATTRIBUTES_MAX).map(|number| (number.to_string(), String::new())).collect();
+    let request = PushRequest {
+        topic: "orders".to_owned(),
+        messages: vec![Message::default(), with_own_context(), Message { attributes, ..Message::default() }],
+        ack_level: AckLevel::Ordered.into(),
+        ..PushRequest::default()
+    };
+    let options = traced_options(Some(RECORDED));
+    cluster.client.call(&cluster.peer(), push_service::PUSH, &request, options).await.expect("pushed");
+
+    let (spans, bodies) = (cluster.traces.named("send orders"), cluster.topics.bodies("orders"));
+    let stored: Vec<_> =
+        bodies.iter().map(|body| body.attributes.get(TRACEPARENT).map(String::as_str)).collect();
+    assert_eq!(stored, [Some(spans[0].traceparent.as_str()), Some(OWN), None]);
+    assert_eq!(spans[1].links, [OWN]);
+    let ids: Vec<_> = spans.iter().map(|span| span.attributes["messaging.message.id"].as_str()).collect();
+    assert_eq!(ids, ["1", "2", "3"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_message_of_a_stream_fails_only_its_own_span() {
+    let cluster = Cluster::start().await;
+    let opened =
+        cluster.client.open(&cluster.peer(), push_service::PUSH_STREAM, CallOptions::default()).await;
+    let (sender, mut receiver) = opened.expect("open");
+    let invalid = Message { key: "k".repeat(KEY_BYTES_MAX + 1), ..with_own_context() };
+    let messages = vec![Message::default(), invalid, with_own_context()];
+    let request = PushStreamRequest { topic: "orders".to_owned(), messages, ..PushStreamRequest::default() };
+    sender.send(&request).await.expect("sent");
+    let mut results = 0;
+    while results < 3 {
+        results += receiver.next().await.expect("no error").expect("not the end").results.len();
+    }
+    let spans = cluster.traces.named("send orders");
+    let errors: Vec<_> = spans.iter().map(|span| span.error.as_deref()).collect();
+    assert_eq!(errors, [Some("INVALID_ARGUMENT"), None]);
+    assert!(spans.iter().all(|span| span.ended && span.parent == OWN), "{spans:?}");
 }

@@ -56,7 +56,16 @@ where
         let Arrival { connection, limits, permissions, is_audited, body } = arrival;
         let credential = headers::authenticate_call(connection.peer(), &head);
         let (method, forwarded_for) = (head.uri.path(), headers::forwarded_for(&head));
-        let call_head = CallHead { method, limits, permissions, is_audited, forwarded_for };
+        let trace = headers::trace_context(&head);
+        let call_head = CallHead {
+            method,
+            limits,
+            permissions,
+            is_audited,
+            forwarded_for,
+            is_unary,
+            trace: trace.as_ref(),
+        };
         match InFlight::admit(connection, call_head, credential) {
             Ok(in_flight) => {
                 let call = in_flight.call().clone();

@@ -10,9 +10,10 @@ use crate::listener::request::Request;
 /// A longer `traceparent` header is ignored, because a call keeps it in memory. A valid one has 55 bytes.
 const TRACEPARENT_BYTES_MAX: usize = 128;
 
-/// Passes the W3C `traceparent` header on to the handler.
+/// Passes the W3C `traceparent` header of another node on to the handler.
 ///
-/// The node that owns the handler starts the span, because in-process calls need one too.
+/// The node that owns the handler starts the span, because in-process calls need one too. The span of a client's call
+/// starts earlier, in [`admission`](crate::admission).
 pub(crate) struct TraceContext<S>(pub(super) S);
 
 impl<S, B> Service<Request<B>> for TraceContext<S>

@@ -16,7 +16,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
-use trunkline_api::status::to_message;
+use trunkline_api::status::{from_message, to_message};
 use trunkline_api::{Status, v1};
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::Batching;
@@ -231,6 +231,9 @@ fn apply_batch(
                 _ if is_ack => acked.push(token),
                 _ => {}
             }
+        }
+        if let Some(error) = errors.first().and_then(|error| error.status.as_ref()) {
+            subscriber.trace.fail_item(&from_message(error));
         }
         AckResults { acked, errors }
     })
