@@ -98,6 +98,12 @@ pub struct Connection {
     /// Use only this datacenter, without failover
     #[arg(long = "dc", value_name = "DATACENTER")]
     pub datacenter: Option<String>,
+    /// Add the calls and the pushed messages to the trace with this W3C traceparent. An invalid one is ignored
+    #[arg(long, env = "TRACEPARENT", value_name = "CONTEXT", hide_env_values = true)]
+    pub traceparent: Option<String>,
+    /// The W3C tracestate that belongs to the traceparent
+    #[arg(long, env = "TRACESTATE", hide = true)]
+    pub tracestate: Option<String>,
     /// If no server is listening yet, keep trying for about 10 s instead of failing at once
     #[arg(long)]
     pub wait_for_server: bool,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use trunkline_channel::GrpcTransport;
-use trunkline_client::{Client, Options};
+use trunkline_client::{Client, Options, TraceContext};
 use trunkline_rpc::{Network, Process};
 
 use crate::args::{Connection, CredentialArgs};
@@ -106,6 +106,9 @@ impl Context {
     pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
         let options = Options { fail_without_server: !connection.wait_for_server, ..Options::default() };
         let client = Client::with_network(network, self.process.clone(), &connection.endpoints, options);
+        let trace = connection.traceparent.as_deref().and_then(TraceContext::parse);
+        let trace = trace.map(|trace| trace.with_state(connection.tracestate.as_deref()));
+        let client = client.traced_by(move || trace.clone());
         match &connection.datacenter {
             Some(datacenter) => Ok(client.only(datacenter)?),
             None => Ok(client),

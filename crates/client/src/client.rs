@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
+use trunkline_api::trace::TraceContext;
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
@@ -18,6 +19,7 @@ use crate::options::Options;
 use crate::ping;
 use crate::producer::Producer;
 use crate::retry::{RetryDecision, RetrySafety, retry_decision};
+use crate::traces::ContextSource;
 
 /// The time that an idempotent attempt may take, in addition to its long-poll wait, before the client tries
 /// another endpoint. Applies only if there is another endpoint.
@@ -40,8 +42,8 @@ pub struct Client {
     is_sticky: bool,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
-    /// The traceparent sent with every call. See [`Client::traced`].
-    trace: Option<Arc<str>>,
+    /// The trace context of calls and pushed messages. See [`Client::traced_by`].
+    pub(crate) trace: ContextSource,
     /// Whether messages without a producer ID are assigned one.
     pub(crate) assigns_producer_ids: bool,
 }
@@ -78,7 +80,7 @@ impl Client {
             pinned_endpoint: None,
             is_sticky: false,
             producer: Arc::default(),
-            trace: None,
+            trace: ContextSource::default(),
             assigns_producer_ids: options.producers,
         }
     }
@@ -103,12 +105,42 @@ impl Client {
         Self { is_sticky: true, ..self.clone() }
     }
 
-    /// Returns a client that sends the given [W3C traceparent](https://www.w3.org/TR/trace-context/) with its
-    /// calls. If the traceparent is marked as sampled, servers with tracing enabled record spans for those
-    /// calls.
+    /// Returns a client whose calls and pushed messages belong to the span that `current` returns at that time.
+    ///
+    /// Each call has the context in its `traceparent` header, so the servers' spans become children of that span. Each
+    /// pushed message gets the attributes `traceparent` and `tracestate`, unless it already has a context or they would
+    /// exceed a limit. A [`PushStream`](crate::PushStream) takes the context for each message when it is sent.
+    ///
+    /// This crate depends on no tracing library. With the crate `opentelemetry`:
+    ///
+    /// ```
+    /// use opentelemetry::trace::TraceContextExt as _;
+    /// use trunkline_client::{Client, TraceContext};
+    ///
+    /// fn with_opentelemetry(client: &Client) -> Client {
+    ///     client.traced_by(|| {
+    ///         let current = opentelemetry::Context::current().span().span_context().clone();
+    ///         Some(TraceContext {
+    ///             trace_id: current.trace_id().to_bytes(),
+    ///             span_id: current.span_id().to_bytes(),
+    ///             is_sampled: current.is_sampled(),
+    ///             state: current.trace_state().header(),
+    ///         })
+    ///     })
+    /// }
+    /// ```
+    ///
+    /// An invalid context, such as the one outside of any span, counts as none.
+    #[must_use]
+    pub fn traced_by(&self, current: impl Fn() -> Option<TraceContext> + Send + Sync + 'static) -> Self {
+        Self { trace: ContextSource::new(current), ..self.clone() }
+    }
+
+    /// Like [`Self::traced_by`], but always uses this [W3C traceparent](https://www.w3.org/TR/trace-context/).
     #[must_use]
     pub fn traced(&self, traceparent: &str) -> Self {
-        Self { trace: Some(traceparent.into()), ..self.clone() }
+        let context = TraceContext::parse(traceparent);
+        self.traced_by(move || context.clone())
     }
 
     /// Returns a client that does not assign producer IDs to messages. The cluster cannot deduplicate such
@@ -121,7 +153,7 @@ impl Client {
     /// Returns the transport options for a call. A `deadline` of `None` is for streams, which may stay open
     /// indefinitely.
     pub(crate) fn call_options(&self, deadline: Option<Instant>) -> CallOptions {
-        CallOptions { deadline, trace: self.trace.as_deref().map(str::to_owned) }
+        CallOptions { deadline, trace: self.trace.current().map(|context| context.traceparent()) }
     }
 
     /// Returns the names of all configured datacenters, in configuration order.

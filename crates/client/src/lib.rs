@@ -42,6 +42,8 @@
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
+//!   continues them in a consumer.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
@@ -69,6 +71,7 @@ mod subscriptions;
 mod tests;
 mod tokio_process;
 mod topics;
+mod traces;
 
 pub use backup::Backup;
 pub use builder::{ClientBuilder, ConnectError};
@@ -85,6 +88,7 @@ pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
 pub use seek::{InvalidStartAt, SeekPreview, StartAt};
 pub use subscriber::Subscriber;
+pub use trunkline_api::trace::TraceContext;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
 pub use trunkline_api::{Code, Status};

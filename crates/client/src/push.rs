@@ -81,6 +81,7 @@ impl Client {
         level: AckLevel,
     ) -> Result<Vec<PushOutcome>, Status> {
         check::messages(&messages)?;
+        self.trace.add_to(&mut messages);
         if self.assigns_producer_ids {
             self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }

@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::options::StreamOptions;
 use crate::payload::{PayloadSource, SharedPayload};
 use crate::push::PushOutcome;
+use crate::traces::ContextSource;
 use worker::{QueuedPush, Worker};
 
 /// The capacity of the channel between the handle and its worker task, in messages.
@@ -29,6 +30,7 @@ pub struct PushStream {
     queue: mpsc::Sender<QueuedPush>,
     window: Arc<Semaphore>,
     inline_bytes_max: u64,
+    trace: ContextSource,
 }
 
 /// The pending result of a message that was sent on a [`PushStream`].
@@ -48,7 +50,12 @@ impl Client {
         let worker = Worker::new(self.clone(), topic.to_owned(), options, queued);
         self.inner.process.spawn("push-stream", worker.run());
         let inline_bytes_max = self.inner.options.inline_bytes_max;
-        PushStream { queue, window: Arc::new(Semaphore::new(options.window)), inline_bytes_max }
+        PushStream {
+            queue,
+            window: Arc::new(Semaphore::new(options.window)),
+            inline_bytes_max,
+            trace: self.trace.clone(),
+        }
     }
 }
 
@@ -89,10 +96,11 @@ impl PushStream {
 
     async fn queue(
         &self,
-        message: Message,
+        mut message: Message,
         large: Option<SharedPayload>,
         checked: Result<(), Status>,
     ) -> Result<PendingPush, Status> {
+        self.trace.add_to(std::slice::from_mut(&mut message));
         let permit = self.window.clone().acquire_owned().await.expect("never closed");
         let (reply, pending) = oneshot::channel();
         if let Err(error) = checked {

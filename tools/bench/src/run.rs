@@ -73,6 +73,8 @@ impl Run<'_> {
             connection: Connection {
                 endpoints: cluster.endpoints().parse().ok().context("the cluster's endpoints are invalid")?,
                 datacenter: None,
+                traceparent: None,
+                tracestate: None,
                 wait_for_server: true,
                 json: false,
                 credentials: CredentialArgs { ca, token, ..CredentialArgs::default() },

@@ -11,6 +11,7 @@ use trunkline_api::status::{
 use trunkline_api::v1::{AckLevel, ListTopicsRequest, Message, StartPosition};
 
 use super::{Fixture, sleep_ms};
+use crate::{StreamOptions, TraceContext};
 
 fn message() -> Message {
     Message { payload: "m".into(), ..Message::default() }
@@ -40,6 +41,28 @@ async fn calls_propagate_traceparent() {
         client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
     }
     assert_eq!(fixture.server("nyc").traces(), [Some(trace.to_owned()), None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_message_carries_the_context_of_its_send() {
+    let fixture = Fixture::new();
+    let context = |number: u8| TraceContext {
+        trace_id: [number; 16],
+        span_id: [number; 8],
+        is_sampled: true,
+        state: "vendor=1".to_owned(),
+    };
+    let (number, current) = tokio::sync::watch::channel(1_u8);
+    let client = fixture.client.traced_by(move || Some(context(*current.borrow())));
+    client.push_one("t", message(), AckLevel::Local).await.expect("pushed");
+    let stream = client.push_stream("t", StreamOptions::default());
+    // A context of zeros is invalid.
+    for next in [2, 0] {
+        number.send_replace(next);
+        stream.send(message()).await.expect("sent").outcome().await.expect("pushed");
+    }
+    let carried: Vec<_> = fixture.server("nyc").messages().iter().map(Message::trace_context).collect();
+    assert_eq!(carried, [Some(context(1)), Some(context(2)), None]);
 }
 
 #[tokio::test(start_paused = true)]
