@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use trunkline_channel::GrpcTransport;
-use trunkline_client::{Client, Options};
+use trunkline_client::{Client, Options, TraceContext};
 use trunkline_rpc::{Network, Process};
 
 use crate::args::{Connection, CredentialArgs};
@@ -70,6 +70,9 @@ impl Context {
         // The other datacenters must not keep the client retrying. For an unknown name, `only` returns the error.
         let endpoints = connection.selected_endpoints().unwrap_or_else(|_| connection.endpoints.clone());
         let client = Client::with_network(network, self.process.clone(), &endpoints, options);
+        let trace = connection.traceparent.as_deref().and_then(TraceContext::parse);
+        let trace = trace.map(|trace| trace.with_state(connection.tracestate.as_deref()));
+        let client = client.traced_by(move || trace.clone());
         match &connection.datacenter {
             Some(datacenter) => Ok(client.only(datacenter)?),
             None => Ok(client),
