@@ -9,11 +9,13 @@
 //! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
+//! - [`condition`]: the state of a subscription, by severity.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
 
 pub mod cause;
 pub mod check;
+pub mod condition;
 pub mod convert;
 mod delay;
 mod descriptors;

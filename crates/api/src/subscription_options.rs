@@ -29,9 +29,6 @@ use crate::v1::{
 /// The options that an update may state only with their current values. It may not state `start` at all.
 pub const IMMUTABLE: &[&str] = &["key_delivery"];
 
-/// The name under which [`SubscriptionOptions::describe`] lists the dead-letter policy.
-pub const DEAD_LETTERS: &str = "dead letters";
-
 /// The start of the year 10000, in milliseconds since the Unix epoch. Later timestamps have no JSON form, and the
 /// protobuf libraries of clients cannot convert them.
 const TIMESTAMP_END_MS: u64 = 253_402_300_800_000;
@@ -87,7 +84,7 @@ impl SubscriptionOptions {
         })
     }
 
-    /// Returns the name and the value of each option, such as `("retry", "1s..5m")`, for the CLI, the console and
+    /// Returns the name and the value of each option, such as `("retry", "1s..5m")`, for the CLI and
     /// errors. `format` formats the durations.
     ///
     /// Omits the start, the labels, and the defaults of all options except the ack deadline and the ack mode.
@@ -126,7 +123,7 @@ impl SubscriptionOptions {
             ("ack deadline", ack_deadline.map(|deadline| time(Some(deadline)))),
             ("ack mode", Some(ack_mode.to_owned())),
             ("retry", retry.map(|retry| format!("{}..{}", time(retry.min), time(retry.max)))),
-            (DEAD_LETTERS, dead_letter.as_ref().map(dead_letters)),
+            ("dead letters", dead_letter.as_ref().map(dead_letters)),
             ("filter", (!filter.is_empty()).then(|| filter.clone())),
             ("processing time", processing_time_max.map(|max| format!("at most {}", time(Some(max))))),
             ("deleted", delete_after_idle.map(|idle| format!("after {} without use", time(Some(idle))))),

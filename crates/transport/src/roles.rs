@@ -50,6 +50,7 @@ const RULES: &[Rule] = &[
     (pop_peer::FORWARD_POP.path(), &[POP], &[POP]),
     (pop_peer::FORWARD_ACK.path(), &[POP], &[POP]),
     (pop_peer::DESCRIBE_DISPATCH.path(), &[POP], &[POP]),
+    (pop_peer::FIND_STALLS.path(), &[POP], &[POP]),
     (pop_peer::SUBSCRIPTION_CHANGED.path(), &[POP], &[POP]),
     (pop_peer::PING.path(), &[POP], &[POP]),
     (position::CREATE_SUBSCRIPTION.path(), &[POP], &[POSITION]),

@@ -10,15 +10,18 @@ mod route_cache;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::v1::StallReason;
 use trunkline_api::{Code, retry};
 use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_rpc::{Backoff, trace};
-use trunkline_types::TopicName;
-use trunkline_wire::internal::pop_peer_service::SUBSCRIPTION_CHANGED;
+use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_wire::internal::pop_peer_service::{FIND_STALLS, SUBSCRIPTION_CHANGED};
 use trunkline_wire::internal::{
-    DispatchTarget, Dispatcher, NotDispatcher, StoredSubscription, SubscriptionChangedRequest,
+    DispatchTarget, Dispatcher, FindStallsRequest, NotDispatcher, StallQuery, StoredSubscription,
+    SubscriptionChangedRequest,
 };
 
 use crate::error::PopError;
@@ -42,6 +45,8 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 const PEER_MARGIN: Duration = Duration::from_millis(20);
 /// Maximum wait for the final commits when the server drains.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
+/// Maximum number of queries in one `FindStalls` call.
+pub(crate) const STALL_QUERIES_MAX: usize = 1_000;
 
 /// Routes calls to local or remote dispatchers, and acquires subscriptions that have no live dispatcher.
 pub(crate) struct DispatchRouter {
@@ -159,6 +164,41 @@ impl DispatchRouter {
             }
             None => Described::Absent,
         }
+    }
+
+    /// Returns the stall reasons of `FindStallsResponse` from the pop server at `address`, which may be this one. Returns
+    /// `None` if it does not respond.
+    pub(crate) async fn stalls_at(
+        &self,
+        address: &str,
+        queries: Vec<StallQuery>,
+        until: Instant,
+    ) -> Option<Vec<i32>> {
+        let ctx = &self.context.ctx;
+        if address == ctx.identity.address {
+            return timeout_at(until, self.local_stalls(queries)).await.ok();
+        }
+        let request = FindStallsRequest { envelope: Some(ctx.envelope()), queries };
+        let peer = Peer::new(address, TrafficClass::Calls);
+        let response = ctx.network.call(&peer, FIND_STALLS, &request, trace::call_options(until)).await;
+        response.ok().map(|response| response.reasons)
+    }
+
+    /// Returns the stall reasons of `FindStallsResponse` from the dispatchers of this server.
+    pub(crate) async fn local_stalls(&self, queries: Vec<StallQuery>) -> Vec<i32> {
+        join_all(queries.into_iter().take(STALL_QUERIES_MAX).map(|query| self.local_stall(query))).await
+    }
+
+    async fn local_stall(&self, StallQuery { topic_id, consumer, watermark }: StallQuery) -> i32 {
+        let find =
+            |consumer| self.context.registry.find(&SubscriptionKey { topic: TopicId(topic_id), consumer });
+        let Ok(Lookup::Dispatched(handle)) = ConsumerName::new(consumer).map(find) else {
+            return StallReason::NoConsumer.into();
+        };
+        let status =
+            handle.describe(DescribeQuery { watermark: MessageId(watermark), with_clients: false }).await;
+        let stall = status.and_then(|status| status.diagnosis?.stall);
+        stall.map_or(StallReason::Unspecified.into(), |stall| stall.reason)
     }
 
     /// Notifies dispatcher `to` of a change, on a best-effort basis. A dispatcher that misses it finds out at

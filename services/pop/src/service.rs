@@ -22,9 +22,10 @@ use trunkline_types::limits::DEADLINE_MAX;
 use trunkline_types::{ConsumerName, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
-    DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, ForwardAckRequest, ForwardAckResponse,
-    ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse, SubscriptionChangedRequest,
-    SubscriptionChangedResponse, describe_dispatch_response, forward_ack_response, forward_pop_response,
+    DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, FindStallsRequest, FindStallsResponse,
+    ForwardAckRequest, ForwardAckResponse, ForwardPopRequest, ForwardPopResponse, PingRequest, PingResponse,
+    SubscriptionChangedRequest, SubscriptionChangedResponse, describe_dispatch_response,
+    forward_ack_response, forward_pop_response,
 };
 
 use crate::calls::access::{AccessControl, delivered_bytes};
@@ -43,6 +44,7 @@ use crate::reading::fetching::FetchHandler;
 use crate::routing::DispatchRouter;
 use crate::routing::forwarding;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
+use crate::subscriptions::lag_scan::HistoryQuery;
 use crate::subscriptions::options_update::OptionsUpdate;
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
@@ -103,6 +105,8 @@ impl PopService for PopServer {
     const GET_SUBSCRIPTION: Declaration<v1::GetSubscriptionRequest> =
         Declaration::new(Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials);
     const LIST_SUBSCRIPTIONS: Declaration<v1::ListSubscriptionsRequest> =
+        Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
+    const GET_HISTORY: Declaration<v1::GetHistoryRequest> =
         Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
     const LIST_DEAD_LETTERS: Declaration<v1::ListDeadLettersRequest> =
         Declaration::new(Limits::BULK_READ, Needs::CONSUME, Audit::Denials);
@@ -287,11 +291,34 @@ impl PopService for PopServer {
             size,
             after,
             with_status: request.with_status,
+            by_severity: request.order_by_severity,
+            partial_names: request.partial_names,
         };
-        if request.order_by_lag {
-            return self.subscriptions.list_by_lag(list, validate::deadline(&context)).await;
+        if request.order_by_lag || request.order_by_severity {
+            return self.subscriptions.list_ranked(list, validate::deadline(&context)).await;
         }
         self.subscriptions.list(list, validate::deadline(&context)).await
+    }
+
+    async fn get_history(
+        &self,
+        context: CallContext,
+        request: v1::GetHistoryRequest,
+    ) -> Result<v1::GetHistoryResponse, PopError> {
+        let caller = &context.caller;
+        if let Some(topic) = validate::optional_names(&request.topic, &request.consumer)? {
+            let check = |permission| self.access.check(caller, permission, &topic);
+            check(Permission::Push)
+                .or_else(|_| check(Permission::Manage))
+                .or_else(|_| check(Permission::Consume))?;
+        }
+        let query = HistoryQuery {
+            traffic_prefixes: &self.access.visible_prefixes(caller),
+            lag_prefixes: &self.access.listable_prefixes(caller)?,
+            topic: &request.topic,
+            consumer: &request.consumer,
+        };
+        Ok(v1::GetHistoryResponse { samples: self.subscriptions.lag_scans.history().read(&query) })
     }
 
     async fn seek(
@@ -456,6 +483,15 @@ impl PopPeerService for PeerServer {
             Err(newer) => Outcome::NotDispatcher(newer),
         };
         Ok(DescribeDispatchResponse { outcome: Some(outcome) })
+    }
+
+    async fn find_stalls(
+        &self,
+        _context: CallContext,
+        request: FindStallsRequest,
+    ) -> Result<FindStallsResponse, PopError> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(FindStallsResponse { reasons: self.dispatch.local_stalls(request.queries).await })
     }
 
     async fn subscription_changed(

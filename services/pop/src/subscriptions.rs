@@ -4,6 +4,7 @@ pub(crate) mod administration;
 mod backlog;
 pub(crate) mod lag_scan;
 pub(crate) mod options_update;
+mod severity;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -19,7 +20,7 @@ use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
 use trunkline_delivery::position::History;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
-use trunkline_types::access::TopicPrefix;
+use trunkline_types::access::{PROBE_TOPIC_PREFIX, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
@@ -76,6 +77,27 @@ pub(crate) struct ListQuery<'a> {
     /// The page starts after this (topic, consumer), exclusive.
     pub(crate) after: (String, String),
     pub(crate) with_status: bool,
+    /// Whether a ranked listing is ordered by severity, instead of by lag.
+    pub(crate) by_severity: bool,
+    /// Whether `topic` and `consumer` are parts of names. Only for a ranked listing.
+    pub(crate) partial_names: bool,
+}
+
+impl ListQuery<'_> {
+    fn matches(&self, lag: &SubscriptionLag) -> bool {
+        let has_part = |name: &str, part: &str| {
+            name.as_bytes().windows(part.len()).any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
+        };
+        let is_wanted = |name: &str, wanted: &str| {
+            wanted.is_empty() || if self.partial_names { has_part(name, wanted) } else { name == wanted }
+        };
+        let is_hidden =
+            self.by_severity && lag.topic.starts_with(PROBE_TOPIC_PREFIX) && !has_part(self.topic, "probe");
+        self.prefixes.iter().any(|prefix| lag.topic.starts_with(prefix.as_str()))
+            && is_wanted(&lag.topic, self.topic)
+            && is_wanted(&lag.consumer, self.consumer)
+            && !is_hidden
+    }
 }
 
 impl SubscriptionHandler {
@@ -345,9 +367,10 @@ impl SubscriptionHandler {
             Some(oldest) => self.age(key.topic, oldest, deadline).await,
             None => Some(Duration::ZERO),
         };
-        let dispatcher = stored.dispatcher.as_ref();
+        let (dispatcher, history) = (stored.dispatcher.as_ref(), self.lag_scans.history());
         let status = v1::SubscriptionStatus {
             outstanding,
+            lag_growing: history.is_growing(&stored.topic, &stored.consumer, backlog.messages, lag_time),
             lag_messages: backlog.messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
             oldest_unacknowledged: backlog.oldest.map_or(0, |oldest| oldest.0),
@@ -375,7 +398,7 @@ impl SubscriptionHandler {
         list: ListQuery<'_>,
         deadline: Instant,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
-        let ListQuery { prefixes, topic, consumer, size, after, with_status } = list;
+        let ListQuery { prefixes, topic, consumer, size, after, with_status, .. } = list;
         let mut all = Vec::new();
         for prefix in prefixes.iter().filter(|prefix| topic.is_empty() || topic.starts_with(prefix.as_str()))
         {
@@ -413,22 +436,27 @@ impl SubscriptionHandler {
         Ok(v1::ListSubscriptionsResponse { next_page_token, ..self.page(all, with_status, deadline).await })
     }
 
-    /// Returns the most lagging subscriptions with their statuses. A scan of all subscriptions selects them, and
-    /// their current state decides the order.
-    pub(crate) async fn list_by_lag(
+    /// Returns the subscriptions with the most lag or the most severe problems, and their statuses. A scan of all
+    /// subscriptions selects them, and their current state decides the order.
+    pub(crate) async fn list_ranked(
         &self,
-        ListQuery { prefixes, topic, consumer, size, .. }: ListQuery<'_>,
+        query: ListQuery<'_>,
         deadline: Instant,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let snapshot = self.lag_scans.recent(deadline).await?;
-        let matches = |lag: &&SubscriptionLag| {
-            prefixes.iter().any(|prefix| lag.topic.starts_with(prefix.as_str()))
-                && (topic.is_empty() || topic == lag.topic)
-                && (consumer.is_empty() || consumer == lag.consumer)
-        };
-        let total_size = snapshot.lags().iter().filter(matches).count() as u64;
+        let lags = snapshot.lags();
+        let mut selected = Vec::from_iter((0..lags.len()).filter(|&index| query.matches(&lags[index])));
+        let (total_size, mut omitted_without_consumer) = (selected.len() as u64, 0);
+        if query.by_severity {
+            let stalls = snapshot.stalls().get_or_init(|| severity::find_stalls(&self.dispatch, lags)).await;
+            severity::sort(&mut selected, lags, stalls, self.lag_scans.history());
+            let omitted = selected.iter().skip(query.size);
+            omitted_without_consumer =
+                omitted.filter(|&&index| stalls[index] == v1::StallReason::NoConsumer).count() as u64;
+        }
         let mut keys = Vec::new();
-        for lag in snapshot.lags().iter().filter(matches).take(size) {
+        for index in selected.into_iter().take(query.size) {
+            let lag = &lags[index];
             let consumer = ConsumerName::new(lag.consumer.clone())
                 .map_err(|_| PopError::MalformedResponse("subscription"))?;
             keys.push(SubscriptionKey { topic: lag.topic_id, consumer });
@@ -443,8 +471,17 @@ impl SubscriptionHandler {
             let lag = Reverse((time.seconds, time.nanos, status.lag_messages));
             (lag, subscription.topic.clone(), subscription.consumer.clone())
         });
+        if query.by_severity {
+            rows.sort_by_key(|(_, status)| status.rank());
+        }
         let (subscriptions, statuses) = rows.into_iter().unzip();
-        Ok(v1::ListSubscriptionsResponse { subscriptions, statuses, total_size, ..Default::default() })
+        Ok(v1::ListSubscriptionsResponse {
+            subscriptions,
+            statuses,
+            total_size,
+            omitted_without_consumer,
+            ..Default::default()
+        })
     }
 
     /// Converts subscriptions to a page without a token. Leaves out those of deleted topics.

@@ -103,6 +103,7 @@ PERMISSIONS = {
     **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
     **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
     **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
+    "PopService/GetHistory": {"push", "consume", "manage"},
     **dict.fromkeys(BACKUP_CALLS, {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
@@ -162,6 +163,7 @@ class Target:
             "PopService/Fetch": topic | {"message_id": self.large_id},
             "PopService/GetSubscription": subscription,
             "PopService/ListSubscriptions": topic,
+            "PopService/GetHistory": topic,
             "PopService/Seek": subscription | {"to": {"latest": {}}},
             "PopService/UpdateSubscription": subscription
             | {"options": {"ack_deadline": seconds(599)}, "update_mask": {"paths": ["ack_deadline"]}},

@@ -81,6 +81,7 @@ def requests(name, token=b"", receipt=""):
         "PopService/Fetch": {"topic": f"{name}-large", "message_id": 1},
         "PopService/GetSubscription": edited,
         "PopService/ListSubscriptions": {"with_status": True},
+        "PopService/GetHistory": topic,
         "PopService/Seek": edited | {"to": {"earliest": {}}},
         "PopService/UpdateSubscription": edited | {"options": labels} | mask,
         "PopService/DeleteSubscription": topic | {"consumer": "new"},

@@ -50,7 +50,7 @@ INTERNAL = {
         ("SeekSubscription UpdateSubscription DeleteSubscription RecordRedrives", {POP}),
         ("LowestPositions", {ID}),
     ),
-    **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch SubscriptionChanged Ping", {POP})),
+    **rows("PopPeerService", {POP}, ("ForwardPop ForwardAck DescribeDispatch FindStalls SubscriptionChanged Ping", {POP})),
     **rows("ReplicationService", {STORE}, ("Replicate CopyIndex CopyLog FetchRecord", {STORE})),
     **rows(
         "StoreService",

@@ -247,6 +247,7 @@ async fn administer(near: &Client, far: &Client) -> Result<(), Status> {
     near.call(pop_service::UPDATE_SUBSCRIPTION, &update).await?;
     let list = message!(ListSubscriptionsRequest { page_size: 1_u32, with_status: true });
     near.call(pop_service::LIST_SUBSCRIPTIONS, &list).await?;
+    near.call(pop_service::GET_HISTORY, &message!(GetHistoryRequest { topic: TOPIC })).await?;
     near.subscribe(SCRATCH, SCRATCH).await?;
     let delete = message!(DeleteSubscriptionRequest { topic: SCRATCH, consumer: SCRATCH });
     near.call(pop_service::DELETE_SUBSCRIPTION, &delete).await?;

@@ -79,6 +79,7 @@ fn start_server() -> (Fixture, RequestLog) {
                 subscriptions: ["a", "b", "c"].map(|consumer| subscription(consumer, 7)).into(),
                 next_page_token: String::new(),
                 total_size: 3,
+                omitted_without_consumer: 0,
                 statuses: vec![
                     status(3),
                     SubscriptionStatus { error: failed, ..Default::default() },
@@ -151,7 +152,7 @@ async fn tail_begins_at_a_time_once() {
     let (exit, out, _) = fixture.run("tail orders --from 2027-01-15 --max 2").await;
     assert_eq!((exit, out.lines().count()), (Exit::Done, 2));
     let first = format!("0 {:?}", Some(timestamp::from_ms(1_799_971_200_000)));
-    assert_eq!(take(&requests), [first, "2 None".to_owned()]);
+    assert_eq!(take(&requests), [first, "1 None".to_owned(), "2 None".to_owned()]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,6 +140,11 @@ impl AccessControl {
         }
     }
 
+    /// Returns the prefixes of the topics on which `caller` has any permission.
+    pub(crate) fn visible_prefixes(&self, caller: &Caller) -> Vec<String> {
+        self.authorizer.visible_prefixes(caller)
+    }
+
     /// Counts a stream of `caller` as open until the permit is dropped.
     pub(crate) fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, AccessError> {
         self.quotas.open_stream(caller).map_err(|exceeded| self.reject(exceeded))

@@ -11,10 +11,10 @@ use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
-    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
-    PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
-    READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX,
-    TOKENS_MAX,
+    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX, NAME_BYTES_MAX,
+    PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX,
+    POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX,
+    SEEK_ID_BYTES_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
@@ -244,26 +244,40 @@ pub(crate) fn read(
     Ok((topic, begin, messages_max, bytes_max, wait(request.wait)?.min(DEADLINE_MAX)))
 }
 
+/// Validates the names that are not empty, and returns that of the topic.
+pub(crate) fn optional_names(topic_name: &str, consumer_name: &str) -> Result<Option<TopicName>, PopError> {
+    let name = (!topic_name.is_empty()).then(|| topic(topic_name)).transpose()?;
+    if !consumer_name.is_empty() {
+        consumer(consumer_name)?;
+    }
+    Ok(name)
+}
+
 /// Validates a ListSubscriptions request. Returns the page size and the (topic, consumer) after which the
 /// page starts.
 pub(crate) fn page(request: &v1::ListSubscriptionsRequest) -> Result<(usize, (String, String)), PopError> {
-    if !request.topic.is_empty() {
-        topic(&request.topic)?;
+    let is_ranked = request.order_by_lag || request.order_by_severity;
+    if request.order_by_lag && request.order_by_severity {
+        return Err(invalid("order_by_severity", "cannot be combined with order_by_lag"));
     }
-    if !request.consumer.is_empty() {
-        consumer(&request.consumer)?;
+    if !request.partial_names {
+        optional_names(&request.topic, &request.consumer)?;
+    } else if is_ranked {
+        at_most("topic", request.topic.len(), NAME_BYTES_MAX, "bytes")?;
+        at_most("consumer", request.consumer.len(), NAME_BYTES_MAX, "bytes")?;
+    } else {
+        return Err(invalid("partial_names", "needs order_by_lag or order_by_severity"));
     }
-    let max =
-        if request.with_status || request.order_by_lag { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
+    let max = if request.with_status || is_ranked { PAGE_SIZE_WITH_STATUS_MAX } else { PAGE_SIZE_MAX };
     at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "subscriptions")?;
     let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
     if request.page_token.is_empty() {
         return Ok((size, Default::default()));
     }
-    if request.order_by_lag {
+    if is_ranked {
         return Err(invalid(
             "page_token",
-            "must be empty if order_by_lag is set, which returns a single page",
+            "must be empty if order_by_lag or order_by_severity is set, which return a single page",
         ));
     }
     let problem = || invalid("page_token", "is not from an earlier response");

@@ -1,4 +1,4 @@
-//! Measures the lag of all subscriptions of the cluster, for the metrics and for listing subscriptions by lag.
+//! Measures the lag of all subscriptions of the cluster, for the metrics, the history and ranked listings.
 //!
 //! A scan uses only committed state, so it also covers subscriptions that have no consumer and no dispatcher. Every
 //! pop server scans by itself, so no exporter has to be elected or replaced. A scan makes these calls, normally
@@ -10,6 +10,7 @@
 //!    previous scan found are reused, so a stuck subscription causes no further disk reads.
 //! 4. It asks each ordering group for the current commit time.
 
+mod history;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +33,7 @@ use crate::error::PopError;
 use crate::options::Options;
 use crate::positions::{ListFilter, PositionClient, position};
 use crate::subscriptions::backlog::{Backlog, age};
+pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
 /// Timeout for listing a position group.
@@ -48,10 +50,11 @@ type Latest = Option<Arc<LagSnapshot>>;
 pub(crate) struct LagScans {
     latest: watch::Receiver<Latest>,
     requested: Arc<Notify>,
+    history: MetricsHistory,
 }
 
 impl LagScans {
-    /// Starts the task, and exports its results through `registry`.
+    /// Starts the task, exports its results through `registry`, and records their history.
     pub(crate) fn start(
         mut scanner: LagScanner,
         options: &Options,
@@ -66,6 +69,7 @@ impl LagScans {
         }));
         let (requested, interval) = (Arc::new(Notify::new()), options.lag_refresh_interval);
         let (process, request) = (scanner.ctx.process.clone(), requested.clone());
+        let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
         process.spawn("lag-scan", async move {
             loop {
                 tokio::select! {
@@ -77,7 +81,11 @@ impl LagScans {
                 publish.send_replace(Some(Arc::new(scanner.scan().await)));
             }
         });
-        Self { latest, requested }
+        Self { latest, requested, history }
+    }
+
+    pub(crate) fn history(&self) -> &MetricsHistory {
+        &self.history
     }
 
     /// Returns a recent snapshot, and requests a new scan if there is none.
@@ -141,6 +149,7 @@ impl LagScanner {
             topic_id: TopicId(stored.topic_id),
             topic: stored.topic,
             consumer: stored.consumer,
+            dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
             is_current,
             ..SubscriptionLag::default()
         });

@@ -1,6 +1,7 @@
-//! The scan of all subscriptions: its metrics, and listing by lag.
+//! The scan of all subscriptions: its metrics, its history, and ranked listings.
 
 use tokio::time::sleep;
+use trunkline_api::condition::Condition;
 use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::Permission;
 use trunkline_wire::internal::store_service::DESCRIBE_TOPICS;
@@ -96,4 +97,120 @@ async fn scan_batches_its_calls_and_reuses_commit_times() {
         cluster.request_count(DESCRIBE_TOPICS.path()) - before
     };
     assert_eq!((calls_of_scan().await, calls_of_scan().await), (4, 2), "one call per local store and step");
+}
+
+async fn list(
+    cluster: &TestCluster,
+    request: v1::ListSubscriptionsRequest,
+) -> Result<v1::ListSubscriptionsResponse, Status> {
+    cluster.call("nyc", pop_service::LIST_SUBSCRIPTIONS, &request, SCAN).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_subscriptions_hide_no_stuck_consumer() {
+    for datacenter in ["nyc", "sea"] {
+        let cluster = TestCluster::new().await;
+        cluster.topics.create("t");
+        cluster.topics.push("t", 1);
+        // Half of them have had a consumer, so only their dispatchers know that they are abandoned.
+        let cluster = &cluster;
+        let abandon = |number: u32| async move {
+            let consumer = format!("abandoned-{number}");
+            cluster.subscribe("nyc", "t", &consumer, EARLIEST).await.unwrap();
+            if number.is_multiple_of(2) {
+                cluster.pop_as(&consumer, datacenter, "gone", Vec::new(), 1, 0).await.unwrap();
+            }
+        };
+        futures::future::join_all((0..40).map(abandon)).await;
+        sleep(Duration::from_secs(120)).await;
+        cluster.topics.advance_commit_time(120_000);
+        cluster.subscribe("nyc", "t", "healthy", At::MessageId(2)).await.unwrap();
+        let ack_deadline = Some(prost_types::Duration { seconds: 600, nanos: 0 });
+        let options = v1::SubscriptionOptions { ack_deadline, ..modes::options(v1::AckMode::Explicit) };
+        cluster.subscribe_with("nyc", "u", "c", options).await.unwrap();
+        cluster.topics.push("u", 2);
+        let start =
+            v1::ConsumeStart { topic: "u".to_owned(), consumer: "c".to_owned(), ..Default::default() };
+        let _stuck = cluster.consume(datacenter, start, 1).await;
+        sleep(Duration::from_secs(70)).await;
+        cluster.topics.advance_commit_time(70_000);
+
+        let request =
+            v1::ListSubscriptionsRequest { order_by_severity: true, page_size: 12, ..Default::default() };
+        let page = list(cluster, request).await.unwrap();
+        let conditions = Vec::from_iter(page.statuses.iter().map(v1::SubscriptionStatus::condition));
+        let expected =
+            [&[Condition::Stalled][..], &[Condition::NoConsumer; 10][..], &[Condition::CaughtUp][..]];
+        assert_eq!(conditions, expected.concat(), "{datacenter}");
+        assert_eq!((page.total_size, page.omitted_without_consumer), (42, 30));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ranked_listing_matches_parts_of_names() {
+    let cluster = TestCluster::new().await;
+    for (topic, consumer) in
+        [("Shop.orders", "billing"), ("shop.mail", "mailer"), ("trunkline-probe.shop", "c")]
+    {
+        cluster.subscribe("nyc", topic, consumer, EARLIEST).await.unwrap();
+    }
+    let request = |topic: &str, consumer: &str| v1::ListSubscriptionsRequest {
+        topic: topic.to_owned(),
+        consumer: consumer.to_owned(),
+        order_by_severity: true,
+        partial_names: true,
+        ..Default::default()
+    };
+    for (topic, consumer, count) in
+        [("", "", 2), ("hOP", "", 2), ("shop", "ill", 1), ("probe", "", 1), ("a b", "", 0)]
+    {
+        assert_eq!(
+            list(&cluster, request(topic, consumer)).await.unwrap().total_size,
+            count,
+            "{topic} {consumer}"
+        );
+    }
+    let unranked = v1::ListSubscriptionsRequest { order_by_severity: false, ..request("shop", "") };
+    assert!(list(&cluster, unranked).await.unwrap_err().message().starts_with("partial_names needs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_is_recorded_without_calls_and_follows_the_grants() {
+    async fn lags(cluster: &TestCluster, topic: &str) -> Result<Vec<Option<u64>>, Status> {
+        let request = v1::GetHistoryRequest { topic: topic.to_owned(), ..Default::default() };
+        let samples = cluster.call("sea", pop_service::GET_HISTORY, &request, SCAN).await?.samples;
+        assert!(samples.iter().all(|sample| sample.traffic_known));
+        Ok(samples.iter().map(|sample| sample.lag_known.then_some(sample.lag_messages)).collect())
+    }
+    let mut cluster = lagging_cluster().await;
+    sleep(SCAN).await;
+    cluster.topics.push("m", 1);
+    sleep(SCAN).await;
+    let all = lags(&cluster, "").await.unwrap();
+    assert!(all.len() >= 5 && all.contains(&Some(11)) && all.ends_with(&[Some(12)]), "{all:?}");
+
+    cluster.set_policy(&policy(&[("alice", Permission::Consume, "m"), ("alice", Permission::Push, "z")]));
+    cluster.act_as(principal("alice"));
+    assert_eq!(lags(&cluster, "").await.unwrap().pop(), Some(Some(10)));
+    assert_eq!(lags(&cluster, "z").await.unwrap().pop(), Some(None));
+    assert_eq!(lags(&cluster, "a").await.unwrap_err().code(), Code::PermissionDenied);
+
+    cluster.pops["sea"].node.process.crash();
+    cluster.start_pop("sea").await;
+    cluster.set_policy(&policy(&[("alice", Permission::Consume, "m")]));
+    assert!(lags(&cluster, "m").await.unwrap().is_empty(), "a new server has no measurements");
+}
+
+#[tokio::test(start_paused = true)]
+async fn status_reports_a_growing_lag() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
+    let mut held = Vec::new();
+    for _ in 0..10 {
+        cluster.topics.push("t", 5);
+        held = tokens(&cluster.pop("nyc", "slow", held, 1, 1_000).await.unwrap());
+        sleep(Duration::from_secs(5)).await;
+        cluster.topics.advance_commit_time(5_000);
+    }
+    assert_eq!(cluster.describe("sea").await.unwrap().1.condition(), Condition::FallingBehind);
 }

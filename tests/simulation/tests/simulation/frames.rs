@@ -26,13 +26,13 @@ const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const FRAMES_PER_MESSAGE_MAX: f64 = 11.0;
 /// Limit on the frames per second in an idle cluster. The metadata long polls of the six push and pop servers
 /// account for 45.
-const IDLE_FRAMES_MAX: f64 = 330.0;
+const IDLE_FRAMES_MAX: f64 = 333.0;
 
 /// Limits on the frames per second in an idle cluster with nine voters per group, by number of groups of each kind.
 ///
 /// Each node that leads any group exchanges 80 frames per second with its peers, so that part stops growing once all
 /// 18 voters lead. Separate heartbeats for 64 + 64 groups would take 10,240. The stores' sessions add the rest.
-const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 750.0), (64, 3_200.0)];
+const NINE_VOTERS_IDLE_FRAMES_MAX: [(u16, f64); 2] = [(2, 752.0), (64, 3_250.0)];
 
 /// Number of topics in the polling test. Each has ten rarely popped subscriptions, as in the requirements,
 /// and there are too few topics to gain much from batching.

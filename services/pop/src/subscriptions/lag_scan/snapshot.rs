@@ -4,7 +4,9 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
 use tokio::time::Instant;
+use trunkline_api::v1::StallReason;
 use trunkline_runtime::metrics::MetricWriter;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::AckSummary;
@@ -17,6 +19,8 @@ pub(crate) struct SubscriptionLag {
     pub(crate) topic_id: TopicId,
     pub(crate) topic: String,
     pub(crate) consumer: String,
+    /// The address of the last dispatcher, which may have released the subscription since. `None` if there was none.
+    pub(crate) dispatcher_address: Option<String>,
     /// The committed position.
     pub(crate) position: MessageId,
     pub(crate) ack_summary: AckSummary,
@@ -39,13 +43,14 @@ pub(crate) struct LagSnapshot {
     started_at: Instant,
     lags: Vec<SubscriptionLag>,
     has_all_groups: bool,
+    stalls: OnceCell<Vec<StallReason>>,
 }
 
 impl LagSnapshot {
     pub(super) fn new(started_at: Instant, mut lags: Vec<SubscriptionLag>, has_all_groups: bool) -> Self {
         let rank = |lag: &SubscriptionLag| Reverse((lag.age.unwrap_or_default(), lag.backlog.messages));
         lags.sort_unstable_by(|a, b| (rank(a), &a.topic, &a.consumer).cmp(&(rank(b), &b.topic, &b.consumer)));
-        Self { started_at, lags, has_all_groups }
+        Self { started_at, lags, has_all_groups, stalls: OnceCell::new() }
     }
 
     pub(super) fn started_at(&self) -> Instant {
@@ -60,6 +65,11 @@ impl LagSnapshot {
     /// Returns the subscriptions, with the greatest age first. Ties are ordered by backlog and then by name.
     pub(crate) fn lags(&self) -> &[SubscriptionLag] {
         &self.lags
+    }
+
+    /// Returns the cache for the stall reason of each of [`Self::lags`], which the first listing by severity fills.
+    pub(crate) fn stalls(&self) -> &OnceCell<Vec<StallReason>> {
+        &self.stalls
     }
 
     /// Writes series for the `subscriptions_max` most lagging subscriptions, and totals that cover the others too.
