@@ -71,7 +71,7 @@ pub enum Command {
     /// Stream a subscription's messages, printing and acknowledging each
     #[command(after_help = consume::EXAMPLES)]
     Consume(consume::Args),
-    /// Print a topic's messages as they become readable, without a subscription
+    /// Print or search a topic's messages, without a subscription
     #[command(after_help = tail::EXAMPLES)]
     Tail(tail::Args),
     /// Write the payload of a message to a file

@@ -42,6 +42,7 @@
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Search`] finds messages by key, attribute and text, without a subscription.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
@@ -62,6 +63,7 @@ mod push;
 mod push_stream;
 mod ranking;
 mod retry;
+mod search;
 mod seek;
 mod subscriber;
 mod subscriptions;
@@ -83,6 +85,7 @@ pub use payload::PayloadSource;
 pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
+pub use search::{MessageFilter, Search, SearchOrder, SearchPage};
 pub use seek::{InvalidStartAt, SeekPreview, StartAt};
 pub use subscriber::Subscriber;
 /// The protobuf messages of the public API.

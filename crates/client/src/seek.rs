@@ -53,7 +53,10 @@ impl FromStr for StartAt {
 
 /// Parses an age, a timestamp or a date, which means its midnight.
 fn parse_time(text: &str) -> Option<StartAt> {
-    if let Ok(ago) = humantime::parse_duration(text) {
+    // `humantime` panics if a duration overflows by its fraction of a second. Eleven digits are too few for that.
+    if text.bytes().filter(u8::is_ascii_digit).count() <= 11
+        && let Ok(ago) = humantime::parse_duration(text)
+    {
         return Some(StartAt::Ago(ago));
     }
     // Not `humantime`, because version 2.4 ignores a positive offset after a fraction of a second.
@@ -185,7 +188,9 @@ mod tests {
             assert_eq!(text.parse(), Ok(StartAt::Time(1_800_000_000_250)), "{text}");
         }
         assert_eq!("2027-01-15".parse(), Ok(StartAt::Time(1_799_971_200_000)));
-        for text in ["0", "yesterday", "-5", "2027-13-01", "1969-12-31T00:00:00Z"] {
+        for text in
+            ["0", "yesterday", "-5", "2027-13-01", "1969-12-31T00:00:00Z", "18446744073709551615s 1000ms"]
+        {
             assert!(text.parse::<StartAt>().is_err(), "{text}");
         }
         assert_eq!(StartAt::Ago(Duration::from_secs(2)).at_ms(5_000), Some(3_000));

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use trunkline_api::Status;
 use trunkline_api::v1::{
-    AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
-    GetSubscriptionResponse, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest, ReadRequest,
-    ReadResponse, ReleaseRequest, SeekRequest, StartPosition, SubscribeRequest, Subscription,
+    AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetHistoryRequest, GetSubscriptionRequest,
+    GetSubscriptionResponse, HistorySample, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest,
+    ReadRequest, ReadResponse, ReleaseRequest, SeekRequest, StartPosition, SubscribeRequest, Subscription,
     SubscriptionOptions, UpdateSubscriptionRequest, pop_service,
 };
 use trunkline_rpc::TrafficClass;
@@ -187,6 +187,16 @@ impl Client {
         request: &ListSubscriptionsRequest,
     ) -> Result<ListSubscriptionsResponse, Status> {
         self.call_idempotent(pop_service::LIST_SUBSCRIPTIONS, request).await
+    }
+
+    /// Returns the traffic and the lag of the last hour, oldest first. An empty `topic` or `consumer` selects the sum over
+    /// all that the caller may see.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn history(&self, topic: &str, consumer: &str) -> Result<Vec<HistorySample>, Status> {
+        let request = GetHistoryRequest { topic: topic.to_owned(), consumer: consumer.to_owned() };
+        Ok(self.call_idempotent(pop_service::GET_HISTORY, &request).await?.samples)
     }
 
     /// Reads up to `max_messages` messages starting at ID `from`, without a subscription. Waits up to `wait`,

@@ -6,6 +6,7 @@ mod consuming;
 mod credentials;
 mod large;
 mod producers;
+mod searching;
 mod streams;
 
 use std::time::Duration;

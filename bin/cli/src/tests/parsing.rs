@@ -21,6 +21,8 @@ fn invalid_arguments_fail_at_parsing() {
         "pop orders billing --max 0",
         "pop orders billing --wait soon",
         "tail orders --from yesterday",
+        "tail orders --last 0",
+        "tail orders --until latest --follow",
         "seek orders billing",
         "seek orders billing --to soon",
         "oldest",

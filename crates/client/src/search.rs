@@ -1,0 +1,227 @@
+//! Finds messages by key, attribute and text.
+//!
+//! The cluster has no index of the content, so a search reads the messages and compares them in the client. Permissions
+//! and rate quotas apply as to any other read.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use memchr::memmem;
+use trunkline_api::v1::{ExpiredRange, Message, ReceivedMessage};
+use trunkline_api::{Status, check};
+use trunkline_types::limits::READ_MESSAGES_MAX;
+
+use crate::client::Client;
+use crate::seek::StartAt;
+
+/// How long a read waits for a new message.
+const FOLLOW_WAIT: Duration = Duration::from_secs(20);
+/// How long a read waits for a message that exists, but has not reached the responding store yet.
+const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
+/// The number of messages in the first read of a backward search.
+const WINDOW_FIRST: u64 = 32;
+/// Twice as many messages probably fit into one response if the last one was smaller than this.
+const WINDOW_GROWTH_BYTES_MAX: usize = 1 << 20;
+
+/// The conditions that a message must all meet. The default matches every message. Comparisons are case-sensitive.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MessageFilter {
+    /// The whole key. An empty one selects the messages without a key.
+    pub key: Option<String>,
+    /// Each is `NAME=VALUE`, or `NAME` for an attribute with any value.
+    pub attributes: Vec<String>,
+    /// A part of the payload. Searching for it downloads large payloads.
+    pub text: String,
+}
+
+impl MessageFilter {
+    /// Returns whether the filter matches every message.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    fn matches_metadata(&self, message: &Message) -> bool {
+        self.key.as_ref().is_none_or(|key| *key == message.key)
+            && self.attributes.iter().all(|attribute| match attribute.split_once('=') {
+                Some((name, value)) => message.attributes.get(name).is_some_and(|found| found == value),
+                None => message.attributes.contains_key(attribute),
+            })
+    }
+}
+
+/// The order in which a [`Search`] examines and returns messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SearchOrder {
+    /// By ascending ID.
+    OldestFirst,
+    /// By descending ID.
+    NewestFirst,
+}
+
+/// The result of one step of a [`Search`].
+#[derive(Clone, Debug, Default)]
+pub struct SearchPage {
+    /// The matching messages, in the order of the search. There may be none.
+    pub messages: Vec<ReceivedMessage>,
+    /// The IDs that could not be examined, because they have expired or were declared lost.
+    pub expired: Vec<ExpiredRange>,
+    /// The bytes of payloads, keys and attributes that this step has read.
+    pub bytes_read: u64,
+}
+
+/// A search in one topic, created by [`Client::search`]. It proceeds in bounded steps, so the caller decides how much
+/// work it may do.
+#[derive(Debug)]
+pub struct Search {
+    client: Client,
+    topic: String,
+    filter: MessageFilter,
+    order: SearchOrder,
+    /// The IDs that have not been read.
+    unread: Range<u64>,
+    /// The messages that have been read but not examined, in the order of the search.
+    buffer: VecDeque<ReceivedMessage>,
+    /// The number of messages in the next read of a backward search.
+    window: u64,
+}
+
+impl Client {
+    /// Returns the IDs of the retained messages from `from` to `until`. An ID in `until` is included, and a time is not.
+    /// The range never extends beyond the present end of the topic.
+    ///
+    /// # Errors
+    /// Fails like [`Client::message_id_at`].
+    pub async fn message_ids(
+        &self,
+        topic: &str,
+        from: StartAt,
+        until: StartAt,
+    ) -> Result<Range<u64>, Status> {
+        let (found, now_ms) = (self.topic(topic).await?, self.inner.process.wall_clock_ms());
+        let (earliest, end) = (found.earliest.max(1), found.watermark + 1);
+        let mut ids = [earliest, end];
+        let until =
+            if let StartAt::MessageId(id) = until { StartAt::MessageId(id.saturating_add(1)) } else { until };
+        for (id, at) in ids.iter_mut().zip([from, until]) {
+            let resolved = match at {
+                StartAt::Earliest => earliest,
+                StartAt::Latest => end,
+                _ => self.message_id_at(topic, at.start(now_ms)).await?,
+            };
+            *id = resolved.max(earliest).min(end);
+        }
+        Ok(ids[0].min(ids[1])..ids[1])
+    }
+
+    /// Prepares a search among the messages with these `ids`. Needs the `consume` permission, and affects no
+    /// subscription.
+    ///
+    /// In the order [`SearchOrder::OldestFirst`], `ids` may start at 0 for the oldest retained message, and end at
+    /// `u64::MAX` to wait for new messages forever. Otherwise take them from [`Client::message_ids`].
+    pub fn search(&self, topic: &str, filter: MessageFilter, ids: Range<u64>, order: SearchOrder) -> Search {
+        let (client, topic) = (self.clone(), topic.to_owned());
+        Search { client, topic, filter, order, unread: ids, buffer: VecDeque::new(), window: WINDOW_FIRST }
+    }
+}
+
+impl Search {
+    /// Returns the IDs that have not been examined. Another search can continue with them.
+    pub fn remaining(&self) -> Range<u64> {
+        match (self.buffer.front(), self.order) {
+            (None, _) => self.unread.clone(),
+            (Some(next), SearchOrder::OldestFirst) => next.message_id..self.unread.end,
+            (Some(next), SearchOrder::NewestFirst) => self.unread.start..next.message_id + 1,
+        }
+    }
+
+    /// Examines further messages, and returns up to `matches_max` that match. Returns `None` after the last message.
+    ///
+    /// One call makes at most one read, of up to 1,000 messages or 3 MiB, and downloads at most one large payload.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call. A further call continues the search.
+    pub async fn next(&mut self, matches_max: u64) -> Result<Option<SearchPage>, Status> {
+        let mut page = SearchPage::default();
+        if self.buffer.is_empty() {
+            if self.unread.is_empty() {
+                return Ok(None);
+            }
+            self.read(matches_max, &mut page).await?;
+        }
+        while (page.messages.len() as u64) < matches_max
+            && let Some(received) = self.buffer.front()
+        {
+            let (message, text) = (received.message.as_ref(), self.filter.text.as_bytes());
+            let is_candidate = message.is_some_and(|message| self.filter.matches_metadata(message));
+            let needs_download = is_candidate && received.large.is_some() && !text.is_empty();
+            let is_match = if needs_download {
+                // A download gets a step of its own, so that its failure discards no result.
+                if !page.messages.is_empty() || !page.expired.is_empty() {
+                    break;
+                }
+                self.large_payload_has_text(received.message_id, &mut page.bytes_read).await?
+            } else {
+                is_candidate && message.is_some_and(|message| memmem::find(&message.payload, text).is_some())
+            };
+            page.messages.extend(self.buffer.pop_front().filter(|_| is_match));
+            if needs_download {
+                break;
+            }
+        }
+        Ok(Some(page))
+    }
+
+    /// Reads from the start or the end of `unread` into the buffer.
+    async fn read(&mut self, matches_max: u64, page: &mut SearchPage) -> Result<(), Status> {
+        let Range { start, end } = self.unread;
+        let is_forward = self.order == SearchOrder::OldestFirst;
+        let useful = if self.filter.is_empty() { matches_max.max(1) } else { u64::MAX };
+        let count =
+            useful.min(end - start).min(if is_forward { READ_MESSAGES_MAX as u64 } else { self.window });
+        let from = if is_forward { start } else { end - count };
+        let wait = if end == u64::MAX { FOLLOW_WAIT } else { ARRIVAL_WAIT };
+        let response =
+            self.client.read(&self.topic, from, u32::try_from(count).unwrap_or(u32::MAX), wait).await?;
+        if response.next <= from && end != u64::MAX {
+            return Err(Status::unavailable(format!(
+                "message {from} has not reached this datacenter yet; retry"
+            )));
+        }
+        let bytes: usize =
+            response.messages.iter().filter_map(|one| one.message.as_ref()).map(check::size).sum();
+        page.bytes_read += bytes as u64;
+        let messages = response.messages.into_iter().filter(|received| received.message_id < end);
+        if is_forward {
+            self.unread.start = response.next.max(start).min(end);
+            self.buffer.extend(messages);
+        } else if response.next >= end {
+            self.unread.end = from;
+            self.buffer.extend(messages.rev());
+            if bytes < WINDOW_GROWTH_BYTES_MAX {
+                self.window = (2 * self.window).min(READ_MESSAGES_MAX as u64);
+            }
+        } else {
+            // The response lacks the newest messages, which must be examined first.
+            self.window = response.next.saturating_sub(from).max(1);
+            return Ok(());
+        }
+        page.expired = response.expired;
+        Ok(())
+    }
+
+    async fn large_payload_has_text(&self, id: u64, bytes_read: &mut u64) -> Result<bool, Status> {
+        let (text, mut fetch) = (self.filter.text.as_bytes(), self.client.fetch(&self.topic, id));
+        let mut window = Vec::new();
+        while let Some(chunk) = fetch.next().await? {
+            *bytes_read += chunk.len() as u64;
+            // The text may start in an earlier chunk.
+            window.drain(..window.len().saturating_sub(text.len()));
+            window.extend_from_slice(&chunk);
+            if memmem::find(&window, text).is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
