@@ -149,6 +149,14 @@ impl AdminConnection {
             Failure::Usage(format!("{problem}: use --admin or TRUNKLINE_ADMIN"))
         })
     }
+
+    /// Returns the client endpoints of the same cluster, if they are known.
+    pub(crate) fn endpoints(&self) -> Option<Endpoints> {
+        match &self.endpoints {
+            Some(endpoints) => endpoints.parse().ok(),
+            None => self.admin.admin.is_empty().then(Endpoints::dev),
+        }
+    }
 }
 
 /// The `--admin` flag, which lists the addresses of the nodes' admin listeners that a command calls.

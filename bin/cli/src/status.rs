@@ -1,14 +1,22 @@
 //! `trunkline status`: shows problems, nodes, Raft groups and replication between datacenters.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use trunkline_health::{disk_left, is_healthy, scrub_state, segment_space, used_percent};
+use tokio::time::timeout;
+use trunkline_client::api::{ListSubscriptionsRequest, ListSubscriptionsResponse};
+use trunkline_client::{Client, Options};
+use trunkline_health::{
+    RankedProblem, Subject, disk_left, is_healthy, rank_problems, reaches_quorum, scrub_state, segment_space,
+    used_percent,
+};
 use trunkline_types::{ByteSize, ClusterMap};
 use trunkline_wire::internal::{NodeState, NodeStatus, ProblemSeverity, StatusResponse};
 
 use crate::admin;
 use crate::args::AdminConnection;
 use crate::context::Context;
-use crate::failure::Failure;
+use crate::failure::{Failure, describe};
 use crate::output::{self, escape};
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -17,13 +25,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline status --json | jq 'select(.disk.days_left // 99 < 30) | .name'
   trunkline status --admin 10.0.0.7:7120
 
-Problems are printed first, each with the next step (docs/operations/troubleshooting.md).
+Problems are printed first, most severe first, each with the next step (docs/operations/troubleshooting.md). With --admin, those of subscriptions are included only if TRUNKLINE_ENDPOINTS is set too.
 
 DISK LEFT estimates the time until a node has no space for pushes, at its current growth rate. \"steady\" means more than a year, and \"-\" means that the node has not run long enough for an estimate (docs/operations/disks.md).
 
 STORED is the size of a store's segment files, and LIVE is the part that holds retained messages. TO RECLAIM falls to 0 while the store frees the space of deleted messages.
 
-Exit codes: 0 if the cluster is healthy, 1 if it has a warning or a critical problem, is not initialized, or cannot be reached. Notices do not affect the exit code.";
+Exit codes: 0 if the cluster is healthy, 1 if it has a warning or a critical problem, is not initialized, or cannot be reached. Notices and the problems of subscriptions do not affect the exit code.";
+
+/// The time for which the command waits for the subscriptions.
+const SUBSCRIPTIONS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The arguments of `trunkline status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -34,15 +45,46 @@ pub struct Args {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let response = admin::status(context, &args.connection).await?;
-    let printed =
-        if args.connection.json { print_json(context, &response) } else { print(context, &response) };
+    let listing = list_subscriptions(context, &args.connection, &response).await.unwrap_or_else(|error| {
+        context.note(&format!("warning: the subscriptions cannot be checked: {error}"));
+        ListSubscriptionsResponse::default()
+    });
+    let problems = rank_problems(&response.problems, &listing);
+    let print = if args.connection.json { print_json } else { print };
+    let printed = print(context, &response, &problems);
     // The exit code must report an unhealthy cluster even if standard output is closed.
     if is_healthy(&response) { printed } else { Err(Failure::AlreadyReported) }
 }
 
-fn print(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
+/// Returns the subscriptions with the most severe problems. Returns none if the client endpoints are unknown, or if the
+/// cluster has no quorum, which stalls them all.
+async fn list_subscriptions(
+    context: &Context,
+    connection: &AdminConnection,
+    response: &StatusResponse,
+) -> Result<ListSubscriptionsResponse, Failure> {
+    let Some(endpoints) = connection.endpoints().filter(|_| reaches_quorum(response)) else {
+        return Ok(ListSubscriptionsResponse::default());
+    };
+    let (network, options) = (
+        context.network_for(&connection.credentials)?,
+        Options { fail_without_server: true, ..Options::default() },
+    );
+    let client = Client::with_network(network, context.process.clone(), &endpoints, options);
+    let request = ListSubscriptionsRequest { order_by_severity: true, ..ListSubscriptionsRequest::default() };
+    match timeout(SUBSCRIPTIONS_TIMEOUT, client.list_subscriptions(&request)).await {
+        Ok(listed) => listed.map_err(|error| Failure::Failed(describe(&error))),
+        Err(_) => Err(Failure::Failed("no pop server has responded in time".to_owned())),
+    }
+}
+
+fn print(
+    context: &mut Context,
+    response: &StatusResponse,
+    problems: &[RankedProblem],
+) -> Result<(), Failure> {
     let StatusResponse { cluster, map_version, datacenter, .. } = response;
-    for problem in &response.problems {
+    for RankedProblem { problem, .. } in problems {
         let severity = severity(problem.severity()).to_uppercase();
         writeln!(
             context.stdout,
@@ -136,19 +178,18 @@ fn print_replication(context: &mut Context, response: &StatusResponse) -> Result
     Ok(output::print(context, &table)?)
 }
 
-fn print_json(context: &mut Context, response: &StatusResponse) -> Result<(), Failure> {
+fn print_json(
+    context: &mut Context,
+    response: &StatusResponse,
+    problems: &[RankedProblem],
+) -> Result<(), Failure> {
     let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
     let cluster = json!({
         "kind": "cluster", "cluster": response.cluster, "healthy": is_healthy(response),
         "datacenter": response.datacenter, "map_version": response.map_version, "cut_off": response.cut_off,
         "change": change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
     });
-    let problems = response.problems.iter().map(|problem| {
-        json!({
-            "kind": "problem", "severity": severity(problem.severity()), "reason": problem.reason,
-            "summary": problem.summary, "next_step": problem.next_step, "datacenter": non_empty(&problem.datacenter),
-        })
-    });
+    let problems = problems.iter().map(problem_json);
     let groups = response.groups.iter().map(|group| {
         json!({
             "kind": "group", "group": group.name, "leader": non_empty(&group.leader), "term": group.term,
@@ -168,6 +209,19 @@ fn print_json(context: &mut Context, response: &StatusResponse) -> Result<(), Fa
         output::json(context, &line)?;
     }
     Ok(())
+}
+
+fn problem_json(RankedProblem { problem, subject }: &RankedProblem) -> Value {
+    let kind = if *subject == Subject::Cluster { "problem" } else { "subscription_problem" };
+    let mut line = json!({
+        "kind": kind, "severity": severity(problem.severity()), "reason": problem.reason,
+        "summary": problem.summary, "next_step": problem.next_step, "datacenter": non_empty(&problem.datacenter),
+    });
+    if let Subject::Subscription { topic, consumer } = subject {
+        line["topic"] = json!(topic);
+        line["consumer"] = json!(consumer);
+    }
+    line
 }
 
 fn node_json(node: &NodeStatus) -> Option<Value> {

@@ -2,12 +2,13 @@
 //! `trunkline status` and the web console display the result.
 //!
 //! This crate is pure: it has no I/O and no clock. `summary` aggregates the reports of the nodes, and `problems`
-//! has the rules that find problems in them.
+//! has the rules that find problems in them. `subscriptions` derives problems from a listing of subscriptions.
 
 mod backup;
 mod problems;
 mod resize;
 mod stores;
+mod subscriptions;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ pub use crate::backup::LastBackup;
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
+pub use crate::subscriptions::{RankedProblem, Subject, rank_problems};
 
 /// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
 /// that `trunkline status` and the console show.

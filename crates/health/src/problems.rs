@@ -28,7 +28,7 @@ const DISK_DAYS_CRITICAL: f64 = 1.0;
 /// A change that has made no progress for this long is a problem.
 const CHANGE_STALLED_SECONDS: f64 = 60.0;
 /// The number of names that a summary lists before it counts the rest.
-const NAMES_MAX: usize = 3;
+pub(crate) const NAMES_MAX: usize = 3;
 
 /// Returns the problems, most severe first. The other derived fields of `response` must be set.
 pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) -> Vec<Problem> {
@@ -558,7 +558,7 @@ fn disk_problem(is_critical: bool, mut nodes: Vec<(&GetStatusResponse, &DiskStat
     if is_local { located(&first.datacenter, found) } else { found }
 }
 
-fn problem(
+pub(crate) fn problem(
     severity: ProblemSeverity,
     reason: &str,
     summary: impl Into<String>,
