@@ -54,3 +54,15 @@ async function run() {
 }
 
 if (document.querySelector("[data-live]")) run();
+
+// The button that copies a payload. Browsers have `navigator.clipboard` only over TLS and on localhost.
+const copy = document.getElementById("copy");
+if (copy) {
+  copy.hidden = false;
+  copy.addEventListener("click", async () => {
+    const payload = document.getElementById("payload");
+    const isCopied = await navigator.clipboard?.writeText(payload.textContent).then(() => true, () => false);
+    if (!isCopied) getSelection().selectAllChildren(payload);
+    copy.textContent = isCopied || document.execCommand("copy") ? "Copied" : "Selected";
+  });
+}

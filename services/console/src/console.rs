@@ -19,10 +19,8 @@ use trunkline_api::Status;
 use trunkline_client::Endpoints;
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{Budget, Process, Reservation};
-use trunkline_types::hash64;
 
 use crate::backend::Backend;
-use crate::lag_history::LagHistory;
 use crate::layout::{self, Page};
 use crate::options::Options;
 use crate::session::{self, Session, Shared};
@@ -33,6 +31,8 @@ use crate::{guard, pages};
 pub(crate) const REQUESTS_MAX: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const FORM_BYTES_MAX: usize = 256 << 10;
+/// The payloads that are being downloaded, which principals share like [`REQUESTS_MAX`].
+const DOWNLOAD_BYTES_MAX: usize = 256 << 20;
 /// The limit for callers that have not signed in.
 const SIGN_IN_FORM_BYTES_MAX: usize = 16 << 10;
 
@@ -64,7 +64,7 @@ impl Console {
             .route("/session/sign-in", post(session::sign_in))
             .route("/session/sign-out", post(session::sign_out));
         Ok(Self {
-            shared: Arc::new(Shared { endpoints, process, lag_history: LagHistory::default() }),
+            shared: Arc::new(Shared { endpoints, process, downloads: Budget::new(DOWNLOAD_BYTES_MAX) }),
             public: public.layer(DefaultBodyLimit::max(SIGN_IN_FORM_BYTES_MAX)),
             pages: pages::router().layer(DefaultBodyLimit::max(FORM_BYTES_MAX)),
             requests: Budget::new(REQUESTS_MAX),
@@ -97,8 +97,7 @@ impl Console {
             Err(sign_in) => return finish(*sign_in, None, None).await,
         };
         let principal = session.principal().map(str::to_owned);
-        let permit =
-            self.requests.try_reserve(hash64(principal.as_deref().unwrap_or_default().as_bytes()), 1);
+        let permit = self.requests.try_reserve(session.budget_owner(), 1);
         let response = if permit.is_some() {
             head.extensions.insert(session);
             route(self.pages, Request::from_parts(head, body)).await

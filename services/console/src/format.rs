@@ -82,7 +82,13 @@ pub(crate) fn or_none(text: &str) -> &str {
     if text.is_empty() { NONE } else { text }
 }
 
-/// Returns `text` with a capital first letter.
+/// Returns a message of the cluster as a sentence. Most keep their first letter, because it may belong to a name.
+pub(crate) fn sentence(text: &str) -> String {
+    let starts = ["a ", "the ", "this ", "there ", "no ", "datacenter ", "subscription "];
+    if starts.iter().any(|start| text.starts_with(start)) { capitalized(text) } else { text.to_owned() }
+}
+
+/// Returns `text`, which must not start with a name, with a capital first letter.
 pub(crate) fn capitalized(text: &str) -> String {
     let mut characters = text.chars();
     characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
@@ -98,6 +104,16 @@ mod tests {
         assert_eq!([0.0, 0.02, 2.54, 1_234.5].map(rate), ["0", "< 0.1", "2.5", "1,235"]);
         assert_eq!([40, 1_000, 3_670, 600_000].map(millis), ["40 ms", "1 s", "3.7 s", "10 min"]);
         assert_eq!(time(Some(Timestamp { seconds: 1_800_000_000, nanos: 5 })), "2027-01-15 08:00:00");
+    }
+
+    #[test]
+    fn names_keep_their_case() {
+        let sentences =
+            ["mci-message-store does not respond", "alice has no grant", "the disk is full"].map(sentence);
+        assert_eq!(
+            sentences,
+            ["mci-message-store does not respond", "alice has no grant", "The disk is full"]
+        );
     }
 
     #[test]

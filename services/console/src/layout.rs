@@ -3,7 +3,7 @@
 use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use maud::{DOCTYPE, Markup, Render, html};
+use maud::{DOCTYPE, Markup, PreEscaped, Render, html};
 use trunkline_api::{Code, Status};
 
 use crate::format;
@@ -15,6 +15,7 @@ pub(crate) enum Section {
     Topics,
     Subscriptions,
     DeadLetters,
+    Access,
     Slos,
     /// No entry is highlighted.
     Error,
@@ -22,11 +23,12 @@ pub(crate) enum Section {
     SignIn,
 }
 
-const NAVIGATION: [(Section, &str, &str); 5] = [
+const NAVIGATION: [(Section, &str, &str); 6] = [
     (Section::Overview, "/", "Overview"),
     (Section::Topics, "/topics", "Topics"),
     (Section::Subscriptions, "/subscriptions", "Subscriptions"),
     (Section::DeadLetters, "/dead-letters", "Dead letters"),
+    (Section::Access, "/access", "Access"),
     (Section::Slos, "/slos", "SLOs"),
 ];
 
@@ -51,7 +53,7 @@ impl Page {
     pub(crate) fn error(status: StatusCode, message: &str) -> Self {
         let title = error_title(status);
         let body =
-            html! { div.narrow { (notice(Tone::Bad, "Error", title, &format::capitalized(message), None)) } };
+            html! { div.narrow { (notice(Tone::Bad, "Error", title, &format::sentence(message), None)) } };
         Self::new(Section::Error, title, body).with_status(status)
     }
 }
@@ -74,6 +76,7 @@ pub(crate) fn http_status(error: &Status) -> StatusCode {
         Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition => StatusCode::BAD_REQUEST,
         Code::Unauthenticated | Code::PermissionDenied => StatusCode::FORBIDDEN,
         Code::NotFound => StatusCode::NOT_FOUND,
+        Code::AlreadyExists => StatusCode::CONFLICT,
         Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
         Code::Unavailable | Code::DeadlineExceeded => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::BAD_GATEWAY,
@@ -172,7 +175,7 @@ pub(crate) fn notice(tone: Tone, label: &str, title: &str, text: &str, link: Opt
 /// Reports that one part of a page, described by `title`, could not be loaded or done.
 pub(crate) fn failure(title: &str, error: &Status) -> Markup {
     let (tone, label) = if is_denied(error) { (Tone::Neutral, "No access") } else { (Tone::Bad, "Error") };
-    notice(tone, label, title, &format::capitalized(error.message()), None)
+    notice(tone, label, title, &format::sentence(error.message()), None)
 }
 
 /// Returns whether the user lacks a permission. A page with such an error is not live, because the audit log would
@@ -193,9 +196,24 @@ pub(crate) fn table(headings: &[&str], rows: impl IntoIterator<Item = Markup>) -
             thead { tr {
                 @for heading in headings { th.number[heading.starts_with('>')] { (heading.trim_start_matches('>')) } }
             } }
-            tbody { @for cells in rows { tr { (cells) } } }
+            tbody { @for cells in rows { tr { (labeled(&cells, headings)) } } }
         } }
     }
+}
+
+/// Adds its heading to each cell as `data-label`, which a narrow window shows in place of the row of headings.
+fn labeled(cells: &Markup, headings: &[&str]) -> Markup {
+    // Text is escaped, so this matches only tags.
+    let mut parts = cells.0.split("<td");
+    let (mut row, mut headings) = (parts.next().unwrap_or_default().to_owned(), headings.iter());
+    for part in parts {
+        let heading = headings.next().filter(|_| !part.contains(" colspan="));
+        row.push_str("<td data-label=\"");
+        heading.map_or("", |heading| heading.trim_start_matches('>')).render_to(&mut row);
+        row.push('"');
+        row.push_str(part);
+    }
+    PreEscaped(row)
 }
 
 /// A labeled value within a `dl.figures`.
@@ -231,6 +249,6 @@ pub(crate) fn paged<T>(
 }
 
 /// Renders the parts of `text` that are between backticks as code.
-fn with_code(text: &str) -> Markup {
+pub(crate) fn with_code(text: &str) -> Markup {
     html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
 }

@@ -1,19 +1,21 @@
 //! The web console, which an admin listener serves at `/`.
 //!
 //! The console is a client of the public and admin APIs. It has no identity of its own, and makes each call with the
-//! token of its user. Its only state is the history behind the lag charts.
+//! token of its user. It stores nothing between requests.
 //!
 //! - [`Console`] answers a request. `guard` has its checks against other web sites, and `session` the sign-in.
 //! - `pages` has one module per page. Pages are rendered on the server with maud, which escapes all text.
 //! - `layout` has the frame and the shared parts of the pages, and `format` the display of numbers and times.
+//! - `chart` draws the last hour, and `option_form` shows and edits the options of topics and subscriptions.
 //! - `assets/console.js` keeps a page current: it fetches the page again, and patches the elements with `data-live`.
 
 mod backend;
+mod chart;
 mod console;
 mod format;
 mod guard;
-mod lag_history;
 mod layout;
+mod option_form;
 mod options;
 mod pages;
 mod payload;

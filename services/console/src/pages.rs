@@ -1,14 +1,17 @@
 //! The pages that need a session. Only POST requests change anything.
 
+mod access;
 mod dead_letters;
 mod delayed;
-mod messages;
+mod message;
 mod overview;
 mod push;
 mod seek;
+mod settings;
 mod slos;
 mod subscription;
 mod subscriptions;
+mod topic;
 mod topics;
 
 use axum::Router;
@@ -21,16 +24,27 @@ pub(crate) fn router() -> Router {
     Router::new()
         .route("/", get(overview::show))
         .route("/topics", get(topics::list))
-        .route("/topic", get(messages::browse))
+        .route("/topic", get(topic::show))
+        .route("/topic/new", get(settings::new_topic).post(settings::create_topic))
+        .route("/topic/edit", get(settings::edit_topic).post(settings::update_topic))
+        .route("/topic/delete", get(settings::confirm_topic_deletion).post(settings::delete_topic))
         .route("/topic/delayed", get(delayed::list))
-        .route("/message", get(messages::show))
+        .route("/message", get(message::show))
+        .route("/message/payload", get(message::download))
         .route("/push", get(push::form).post(push::submit))
         .route("/subscriptions", get(subscriptions::list))
         .route("/subscription", get(subscription::show))
+        .route("/subscription/new", get(settings::new_subscription).post(settings::create_subscription))
+        .route("/subscription/edit", get(settings::edit_subscription).post(settings::update_subscription))
+        .route(
+            "/subscription/delete",
+            get(settings::confirm_subscription_deletion).post(settings::delete_subscription),
+        )
         .route("/subscription/dead-letters", get(dead_letters::show))
         .route("/seek", get(seek::confirm).post(seek::submit))
         .route("/dead-letters", get(dead_letters::list))
         .route("/redrive", post(dead_letters::redrive))
+        .route("/access", get(access::show))
         .route("/slos", get(slos::show))
         .route("/start-probes", post(slos::start_probes))
         .fallback(|| async { Page::error(StatusCode::NOT_FOUND, "the console has no such page") })

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 use std::str;
 
 use maud::{Markup, html};
+use serde::de::IgnoredAny;
 use trunkline_client::api::ReceivedMessage;
 
 use crate::format;
@@ -14,6 +15,8 @@ const PREVIEW_BYTES: usize = 200;
 const TEXT_BYTES: usize = 64 << 10;
 const BINARY_BYTES: usize = 4 << 10;
 const BYTES_PER_LINE: usize = 16;
+/// JSON is shown as it is if indenting makes it longer than this, as deep nesting does.
+const INDENTED_BYTES_MAX: usize = 4 * TEXT_BYTES;
 
 /// Returns the size of a message's payload in bytes.
 pub(crate) fn size(received: &ReceivedMessage) -> u64 {
@@ -29,7 +32,7 @@ pub(crate) fn cells(received: &ReceivedMessage) -> Markup {
     };
     let shortened: String = key.chars().take(40).collect();
     html! {
-        td.nowrap { (format::or_none(&shortened)) @if shortened.len() < key.len() { "…" } }
+        td.name { (format::or_none(&shortened)) @if shortened.len() < key.len() { "…" } }
         td.number { (format::bytes(size(received))) }
         td.preview {
             @match text(payload, PREVIEW_BYTES) {
@@ -55,6 +58,43 @@ pub(crate) fn display(payload: &[u8]) -> (String, usize) {
         let _ = writeln!(dump, "{:08x}  {:48} {characters}", index * BYTES_PER_LINE, hex(line));
     }
     (dump, shown.len())
+}
+
+/// Returns the text of [`display`] with one value per line, if `payload` is a JSON object or array (RFC 8259).
+///
+/// Only white space between tokens changes. Numbers, escapes, repeated keys and the order of keys stay as they are.
+pub(crate) fn indented_json(payload: &[u8]) -> Option<String> {
+    let source = text(payload, TEXT_BYTES).filter(|text| text.trim_start().starts_with(['{', '[']))?;
+    serde_json::from_slice::<IgnoredAny>(payload).ok()?;
+    let (mut indented, mut depth) = (String::new(), 0_usize);
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    // The last character outside of a string.
+    let mut previous = ' ';
+    for character in source.chars() {
+        if is_in_string {
+            is_in_string = is_escaped || character != '"';
+            is_escaped = !is_escaped && character == '\\';
+        } else if character.is_ascii_whitespace() {
+            continue;
+        } else {
+            let (follows_opening, is_closing) =
+                (matches!(previous, '{' | '['), matches!(character, '}' | ']'));
+            depth = (depth + usize::from(follows_opening)).checked_sub(usize::from(is_closing))?;
+            // An empty object or array stays on one line.
+            if previous == ',' || follows_opening != is_closing {
+                indented.push('\n');
+                indented.push_str(&"  ".repeat(depth));
+            } else if previous == ':' {
+                indented.push(' ');
+            }
+            (is_in_string, previous) = (character == '"', character);
+        }
+        indented.push(character);
+        if indented.len() > INDENTED_BYTES_MAX {
+            return None;
+        }
+    }
+    Some(indented)
 }
 
 /// Returns up to `bytes_max` bytes of `payload` if they are UTF-8 without control characters other than white space.
@@ -85,6 +125,26 @@ mod tests {
         assert_eq!(text(b"a\tb\n", 10), Some("a\tb\n"));
         for binary in [&b"a\xc3"[..], b"a\0b", b"\xff", b"\x1b[2J"] {
             assert_eq!(text(binary, 10), None, "{binary:?}");
+        }
+    }
+
+    #[test]
+    fn json_changes_only_in_white_space() {
+        let payload = br#" {"z":12345678901234567890123, "a" : [1.10,1e999,{ }],"a":"{,\"\\","\u0041":[]}"#;
+        let expected = r#"{
+  "z": 12345678901234567890123,
+  "a": [
+    1.10,
+    1e999,
+    {}
+  ],
+  "a": "{,\"\\",
+  "\u0041": []
+}"#;
+        assert_eq!(indented_json(payload).as_deref(), Some(expected));
+        let nested = "[".repeat(30_000) + &"]".repeat(30_000);
+        for other in ["{\"a\": 1", "[1 2]", "{} {}", "\"text\"", "7", nested.as_str()] {
+            assert_eq!(indented_json(other.as_bytes()), None, "{other:.20}");
         }
     }
 

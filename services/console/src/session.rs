@@ -13,10 +13,10 @@ use serde::Deserialize;
 use trunkline_api::method::Unary;
 use trunkline_api::{Code, Message, Status};
 use trunkline_client::{Client, Endpoints};
-use trunkline_rpc::Process;
+use trunkline_rpc::{Budget, Process, Reservation};
+use trunkline_types::hash64;
 
 use crate::backend::Backend;
-use crate::lag_history::LagHistory;
 use crate::layout::{Page, Section, Tone, notice};
 
 /// Because of the prefix, browsers accept this cookie only over TLS and from this exact host.
@@ -32,7 +32,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Shared {
     pub(crate) endpoints: Option<Endpoints>,
     pub(crate) process: Process,
-    pub(crate) lag_history: LagHistory,
+    /// The bytes of the payloads that are being downloaded.
+    pub(crate) downloads: Budget,
 }
 
 /// The user of one request, who has signed in or does not need to.
@@ -111,8 +112,18 @@ impl Session {
         A::decode(response).map_err(|error| Status::internal(format!("malformed response: {error}")))
     }
 
-    pub(crate) fn lag_history(&self) -> &LagHistory {
-        &self.shared.lag_history
+    /// Returns the ID under which the user has a share of a [`Budget`].
+    pub(crate) fn budget_owner(&self) -> u64 {
+        hash64(self.principal().unwrap_or_default().as_bytes())
+    }
+
+    /// Reserves the memory for a payload of `bytes`.
+    pub(crate) fn reserve_download(&self, bytes: u64) -> Result<Reservation, Status> {
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+        let reservation = self.shared.downloads.try_reserve(self.budget_owner(), bytes);
+        reservation.ok_or_else(|| {
+            Status::resource_exhausted("the console is serving too many other downloads; try again")
+        })
     }
 
     /// Returns the milliseconds since the Unix epoch.

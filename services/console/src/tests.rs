@@ -128,11 +128,14 @@ async fn cookie_is_verified_for_each_request() {
 
 #[tokio::test]
 async fn bad_requests_get_an_error_page() {
-    let form = || post("/push").header("sec-fetch-site", "same-origin");
+    let change = |path: &str| post(path).header("sec-fetch-site", "same-origin");
+    let form = || change("/push");
     for (request, body, status, text) in [
         (form(), format!("payload={}", "x".repeat(300_000)), 413, "too large"),
         (form(), "topic=t&payload=kept&attributes=a".to_owned(), 400, "kept</textarea>"),
         (get("/message?topic=t&id=x"), String::new(), 400, "id: invalid digit"),
+        (change("/topic/new"), "topic=kept&retention_age=soon".to_owned(), 400, "Retention age: expected"),
+        (change("/topic/delete"), "topic=orders&name=order".to_owned(), 400, "nothing was deleted"),
         (get("/missing"), String::new(), 404, "no such page"),
         (get("/topics"), String::new(), 503, "console.endpoints"),
     ] {
@@ -188,7 +191,7 @@ async fn overview_shows_the_running_change() {
     };
     let status = StatusResponse { change: Some(change), ..StatusResponse::default() };
     let page = send(&Fake::responding(&status), get("/"), "").await.into_body();
-    for part in ["Change 7", "Copy", "25%<svg", "nyc-store-3</td><td>is unreachable"] {
+    for part in ["Change 7", "Copy", "25%<svg", r#"data-label="Reason">is unreachable"#] {
         assert!(page.contains(part), "{part} in {page}");
     }
 }

@@ -20,6 +20,10 @@ pub(crate) fn message(topic: &str, id: u64) -> String {
     with_query("/message", &[("topic", topic), ("id", &id.to_string())])
 }
 
+pub(crate) fn download(topic: &str, id: u64) -> String {
+    with_query("/message/payload", &[("topic", topic), ("id", &id.to_string())])
+}
+
 pub(crate) fn subscription(topic: &str, consumer: &str) -> String {
     with_query("/subscription", &[("topic", topic), ("consumer", consumer)])
 }

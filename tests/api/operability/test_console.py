@@ -3,11 +3,14 @@
 import dataclasses
 import html
 import http.client
+import json
 import re
+import time
+from datetime import UTC, datetime
 from urllib.parse import urlencode
 
 import pytest
-from client import MIB, TIMEOUT, ids, payloads, seconds, stays, tokens, wait_until
+from client import MIB, TIMEOUT, fails, ids, payloads, seconds, stays, tokens, wait_until
 from cluster import Dev, http_get
 from credentials import PLAINTEXT, Credential
 
@@ -31,6 +34,17 @@ class Page:
     def hidden_fields(self):
         fields = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', self.source)
         return {name: html.unescape(value) for name, value in fields}
+
+    def form(self):
+        """The fields that a browser would submit."""
+        fields = re.findall(r'<input [^>]*?name="([^"]*)" value="([^"]*)"', self.source)
+        fields += re.findall(r'<textarea name="([^"]*)"[^>]*>([^<]*)', self.source)
+        for name, options in re.findall(r'<select name="([^"]*)">(.*?)</select>', self.source):
+            fields.append((name, "".join(re.findall(r'value="([^"]*)" selected', options))))
+        return {name: html.unescape(value) for name, value in fields}
+
+    def message_ids(self):
+        return [int(number) for number in re.findall(r'href="/message\?[^"]*id=(\d+)"', self.source)]
 
 
 class Console:
@@ -90,7 +104,7 @@ def console(shared):
 
 def test_address_is_printed_and_pages_load_nothing_from_elsewhere(shared, console):
     assert f"Web console: {console.origin}/" in shared.log("dev")
-    for path in ("/", "/topics", "/subscriptions", "/dead-letters", "/slos", "/push"):
+    for path in ("/", "/topics", "/subscriptions", "/dead-letters", "/access", "/slos", "/topic/new", "/subscription/new", "/push"):
         page = console.wait_for("Trunkline", path)
         assert page.status == 200, page.text
         assert "default-src 'none'" in page.headers["Content-Security-Policy"]
@@ -101,8 +115,9 @@ def test_address_is_printed_and_pages_load_nothing_from_elsewhere(shared, consol
 
 def test_other_sites_can_neither_submit_nor_read(console, nyc, topic):
     nyc.subscribe()
-    fields = {"topic": topic, "consumer": "c", "to": 1, "payload": "forged", "token": "x"}
-    for path in ("/push", "/seek", "/redrive", "/start-probes", "/session/sign-in", "/session/sign-out"):
+    fields = {"topic": topic, "consumer": "c", "to": 1, "payload": "forged", "token": "x", "name": topic}
+    settings = [f"/{kind}/{action}" for kind in ("topic", "subscription") for action in ("new", "edit", "delete")]
+    for path in ("/push", "/seek", "/redrive", "/start-probes", "/session/sign-in", "/session/sign-out", *settings):
         for headers in ({}, {"Origin": "http://attacker.example"}, {"Origin": "http://127.0.0.1:1"}):
             assert console.post(path, headers, **fields).status == 403, (path, headers)
     assert nyc.push(b"first") == [1]
@@ -114,13 +129,16 @@ def test_other_sites_can_neither_submit_nor_read(console, nyc, topic):
 
 
 def test_untrusted_text_is_escaped(console, nyc, topic):
-    nyc.subscribe()
+    nyc.subscribe(labels={SCRIPT: "</textarea>" + SCRIPT})
     nyc.push({"payload": SCRIPT.encode(), "key": SCRIPT, "attributes": {SCRIPT: SCRIPT}})
     nyc.pop(client_id=SCRIPT)
     for page in (
         console.wait_for(SCRIPT, "/topic", topic=topic),
         console.wait_for(SCRIPT, "/message", topic=topic, id=1),
         console.wait_for(SCRIPT, "/subscription", topic=topic, consumer="c"),
+        console.wait_for(SCRIPT, "/subscription/edit", topic=topic, consumer="c"),
+        console.get("/topic", topic=topic, key=SCRIPT, attribute=SCRIPT, text=SCRIPT, until=SCRIPT),
+        console.get("/subscriptions", topic=SCRIPT),
         console.get("/topics", q=SCRIPT),
         console.get("/topic", topic=SCRIPT),
         console.post("/push", topic=SCRIPT, payload="</textarea>" + SCRIPT),
@@ -135,6 +153,8 @@ def test_binary_and_large_payloads_keep_pages_small(console, nyc, topic):
     assert "Binary 00 ff 10" in browser.text and browser.text.count("1.0 MiB") == 4 and len(browser.source) < 20_000
     large = console.get("/message", topic=topic, id=6)
     assert "LLLL" in large.text and f"trunkline fetch {topic} 6" in large.text and len(large.source) < 100_000
+    assert console.get(large.link("Download")).source == "L" * 3 * MIB
+    assert console.get("/topic", topic=topic, text="LL").message_ids() == [6]
 
 
 def test_message_browser_pages_through_a_topic(console, nyc, topic):
@@ -147,6 +167,117 @@ def test_message_browser_pages_through_a_topic(console, nyc, topic):
     assert shown(console.get(latest.link("Older"))) == list(range(25, 5, -1))
     assert shown(console.get("/topic", topic=topic, **{"from": "1h ago"})) == list(range(20, 0, -1))
     assert "From: expected" in console.get("/topic", topic=topic, **{"from": "soon"}).text
+
+
+def test_console_and_tail_find_the_same_messages(shared, console, nyc, topic):
+    def order(number):
+        attributes = {"region": "eu" if number % 20 else "us"} if number % 10 == 0 else {}
+        return {"payload": b"order %d." % number, "key": f"k{number % 25}", "attributes": attributes}
+
+    nyc.push(*map(order, range(1, 31)))
+    time.sleep(0.1)
+    between = datetime.now(UTC).isoformat(timespec="milliseconds")
+    time.sleep(0.1)
+    nyc.push(*map(order, range(31, 61)))
+    console.wait_for("order 60.", "/topic", topic=topic)
+    for search, expected in [
+        ({"key": "k5"}, [5, 30, 55]),
+        ({"key": "k5", "last": "2"}, [30, 55]),
+        ({"key": "k"}, []),
+        ({"attribute": "region"}, [10, 20, 30, 40, 50, 60]),
+        ({"attribute": "region=us", "from": between}, [40, 60]),
+        ({"attribute": "region=us", "until": between}, [20]),
+        ({"text": "der 7"}, [7]),
+        ({"from": "3", "until": "5"}, [3, 4, 5]),
+        ({"last": "3"}, [58, 59, 60]),
+    ]:
+        assert console.get("/topic", topic=topic, **search).message_ids() == expected[::-1], search
+        flags = [f"--{name.replace('text', 'contains')}={value}" for name, value in ({"until": "latest"} | search).items()]
+        lines = shared.cli("tail", topic, "--dc", "nyc", "--json", *flags).stdout.splitlines()
+        assert [json.loads(line)["message_id"] for line in lines] == expected, search
+
+    newest = console.get("/topic", topic=topic, attribute="region", last=4)
+    older = console.get(newest.link("Older"))
+    assert (newest.message_ids(), older.message_ids()) == ([60, 50, 40, 30], [20, 10])
+    assert console.get(older.link("← Newer")).message_ids() == [60, 50, 40, 30]
+
+
+@pytest.mark.slow
+def test_search_stops_at_its_limit_and_continues(console, nyc, topic):
+    nyc.push({"key": "rare"}, *[b""] * 102_000, batch=1000)
+    console.wait_for("102001", "/topic", topic=topic)
+    first = console.get("/topic", topic=topic, key="rare")
+    assert "has not reached its end" in first.text and first.message_ids() == []
+    assert console.get(first.link("Continue")).message_ids() == [1]
+
+
+def test_message_is_formatted_and_downloaded(console, nyc, topic):
+    payload = '{"z":12345678901234567890.10,"a":["<b>"]}'
+    nyc.push(b"first", payload.encode(), b"last")
+    console.wait_for("last", "/message", topic=topic, id=3)
+    page = console.get("/message", topic=topic, id=2)
+    assert '{\n  "z": 12345678901234567890.10,\n  "a": [\n    "<b>"\n  ]\n}' in html.unescape(page.source)
+    assert payload in html.unescape(console.get(page.link("Original")).source)
+    download = console.get(page.link("Download"))
+    assert (download.source, download.headers["Content-Type"]) == (payload, "application/octet-stream")
+    assert download.headers["Content-Disposition"].startswith("attachment")
+    first, last = console.get(page.link("← Previous")), console.get(page.link("Next"))
+    assert "Message 1" in first.text and "Previous" not in first.text
+    assert "Message 3" in last.text and "Next" not in last.text
+
+
+def test_topic_is_created_edited_and_deleted(console, nyc, topic):
+    created = console.submit("/topic/new", **console.get("/topic/new").form() | {"topic": topic, "retention_bytes": "2 MiB"})
+    assert "Retention age 100 days Retention bytes 2.0 MiB" in created.text
+    form = console.get(created.link("Edit")).form()
+    nyc.update_topic(labels={"owner": "someone else"})
+    console.submit("/topic/edit", **form | {"default_ttl": "1h", "labels": "team=shop"})
+    options = nyc.GetTopic().topic.options
+    assert (options.default_ttl.seconds, options.retention_bytes) == (3600, 2 * MIB)
+    assert dict(options.labels) == {"owner": "someone else", "team": "shop"}
+
+    form = console.get("/topic/edit", topic=topic).form()
+    console.submit("/topic/edit", **form)
+    rejected = console.post("/topic/edit", **form | {"default_ttl": "10000 days"})
+    assert rejected.status == 400 and "options.default_ttl" in rejected.text and rejected.form()["default_ttl"] == "10000 days"
+    warning = console.post("/topic/edit", **form | {"retention_age": "7 days"})
+    assert "can lose messages" in warning.text and nyc.GetTopic().topic.options == options
+    assert "Retention age 7 days" in console.submit("/topic/edit", **warning.form()).text
+
+    form = console.get(created.link("Delete")).form()
+    assert console.post("/topic/delete", **form, name="another").status == 400
+    console.submit("/topic/delete", **form, name=topic)
+    with fails("NOT_FOUND"):
+        nyc.GetTopic()
+
+
+def test_subscription_is_managed_under_the_name_of_the_user(secured, topic):
+    client = secured.client(topic=topic)
+    secured.change_policy(f"acl grant {topic} push,consume,manage --prefix {topic}")
+    console = Console(secured.admins["nyc"], secured.principal(topic))
+    form = console.get("/subscription/new", topic=topic).form()
+    form |= {"consumer": "c", "ack_mode": "explicit", "retry.min": "2 s", "retry.max": "1 h", "dead_letter.topic": f"{topic}.dead"}
+    assert console.post("/subscription/new", **form).status == 404
+    client.CreateTopic()
+    created = console.submit("/subscription/new", **form)
+    assert "Ack mode explicit Retry min 2 s Retry max 1 h" in created.text
+    assert console.post("/subscription/new", **form).status == 409
+    assert topic in console.get("/subscriptions", topic=topic[3:-1].upper()).text
+
+    form = console.get(created.link("Edit")).form()
+    client.UpdateSubscription(options={"ack_deadline": seconds(77)})
+    console.submit("/subscription/edit", **form | {"retry.min": "", "dead_letter.attempts": "9"})
+    options = client.GetSubscription().subscription.options
+    assert (options.ack_deadline.seconds, options.HasField("retry"), options.dead_letter.attempts) == (77, False, 9)
+    console.submit("/subscription/delete", **console.get(created.link("Delete")).form(), name="c")
+    with fails("NOT_FOUND"):
+        client.GetSubscription()
+
+    def audited():
+        lines = (secured.directory / "data/audit.log").read_text().splitlines()
+        return set(re.findall(r"PopService/(\w+)", "".join(line for line in lines if f'"principal":"{topic}"' in line)))
+
+    wait_until(lambda: audited() == {"Subscribe", "UpdateSubscription", "DeleteSubscription"})
 
 
 def test_push_and_seek(console, nyc, topic):
@@ -221,7 +352,7 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
     for client in (own, other):
         client.subscribe()
         client.push(b"secret")
-    secured.change_policy(f"acl grant {topic} consume --prefix {own.topic}")
+    secured.change_policy(f"acl grant {topic} consume --prefix {own.topic}", f"quota set --principal {topic} --streams 77")
     admin, user = (Console(secured.admins["nyc"], credential) for credential in (secured.admin(), secured.principal(topic)))
     for path in ("/topics", "/subscriptions", "/"):
         assert other.topic not in user.wait_for(own.topic, path).text
@@ -230,6 +361,10 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
     assert "secret" in user.get("/message", topic=own.topic, id=1).text
     for denied in (
         user.get("/slos"),
+        user.get("/access"),
+        user.get("/message/payload", topic=other.topic, id=1),
+        user.post("/topic/edit", topic=own.topic, labels="a=b"),
+        user.post("/topic/delete", topic=own.topic, name=own.topic),
         user.post("/start-probes"),
         user.get("/message", topic=other.topic, id=1),
         user.get("/subscription", topic=other.topic, consumer="c"),
@@ -237,6 +372,8 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
         user.post("/seek", topic=own.topic, consumer="c", to=2),
     ):
         assert denied.status == 403 and "permission" in denied.text, denied.text
+    access = admin.get("/access", q=topic[2:]).text
+    assert f"{topic} consume {own.topic}" in access and f"{topic} unlimited unlimited 77" in access, access
     admin.submit("/seek", topic=own.topic, consumer="c", to=2)
 
     def seeks():
@@ -293,6 +430,12 @@ def test_overview_names_a_datacenter_that_is_cut_off(dev):
 
 def test_overview_names_a_stuck_consumer_and_a_poison_message(dev):
     console, stuck, poisoned = Console(dev.admins["nyc"]), dev.client(topic="orders"), dev.client(topic="emails")
+    # These are older than the real problems, and more than one listing returns.
+    idle = dev.client(topic="reports")
+    idle.CreateTopic()
+    for call in [idle.begin("Subscribe", consumer=f"nightly-{number}") for number in range(110)]:
+        call.result()
+    idle.push(b"report")
     stuck.subscribe(ack_deadline=seconds(10))
     poisoned.subscribe()
     stuck.push(b"order")
@@ -311,6 +454,14 @@ def test_overview_names_a_stuck_consumer_and_a_poison_message(dev):
         assert "frozen-worker" in console.get(details).text
         wait_until(lambda: overview_has("Subscription c of emails: poison message"))
         stays(lambda: not overview_has("has no problems"), 0.2)
+        overview = console.get("/").text
+        assert overview.count("no consumer") == 1 and "110 subscriptions have no consumer" in overview, overview
+        lines = [json.loads(line) for line in dev.cli("status", "--json", check=False).stdout.splitlines()]
+        reasons = [line["reason"] for line in lines if line["kind"] == "subscription_problem"]
+        assert reasons == ["poison_message", "stuck_consumer", "no_consumer"]
+    # No page of this datacenter has been open.
+    charts = Console(dev.admins["sea"]).wait_for("Lag in messages peak 110", "/topic", topic="reports")
+    assert "Messages/s peak < 0.1" in charts.text and "since the pop server started" in charts.text
     details = console.get("/subscription", topic="emails", consumer="c")
     assert "not json" in console.get(details.link("Oldest message")).text
 

@@ -1,7 +1,7 @@
 """The web console in a real browser.
 
-With TRUNKLINE_PICTURES set to a directory, the tour saves a screenshot of each page there. The overview is
-docs/operations/console.png.
+With TRUNKLINE_PICTURES set to a directory, the tests save a wide and a narrow screenshot of each page there. The wide
+overview is docs/operations/console.png.
 """
 
 import base64
@@ -10,6 +10,7 @@ import fcntl
 import itertools
 import json
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -17,9 +18,13 @@ from pathlib import Path
 
 import pytest
 from client import TIMEOUT, ApiError, seconds, tokens, wait_until
-from cluster import Dev
+from cluster import ROOT, Dev
 
 pytestmark = pytest.mark.slow
+
+# The parts of a page whose content is wider than they are. A card would hide the rest, and the others would scroll.
+OVERFLOWING = """[...document.querySelectorAll("html, nav, .card, .table, pre")]
+    .filter(one => one.scrollWidth > one.clientWidth + 1).map(one => one.outerHTML.slice(0, 200))"""
 
 
 class Browser:
@@ -35,6 +40,7 @@ class Browser:
         for end in (commands, replies, *ends):
             os.close(end)
         self.ids, self.unread, self.session, self.errors = itertools.count(1), b"", {}, []
+        self.checked = set()
         target = self.call("Target.createTarget", url="about:blank")["targetId"]
         self.session = {"sessionId": self.call("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]}
         self.call("Log.enable")
@@ -88,22 +94,25 @@ class Browser:
         self.wait_for(then)
 
     def type(self, name, text):
-        self.evaluate(f"document.querySelector('[name={name}]').focus()")
+        self.evaluate(f"document.querySelector('[name=\"{name}\"]').focus()")
         self.call("Input.insertText", text=text)
 
     def resize(self, width, height):
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
-    def check_layout(self, name, scheme="light", width=1280):
-        """Asserts that the page is styled and fits the window, and saves its screenshot if that is wanted."""
+    def check_layout(self, name, scheme="light"):
+        """Asserts that the page is styled, and that nothing scrolls sideways in a narrow or a wide window."""
         self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
-        self.resize(width, 800)
         red = self.evaluate(r"+getComputedStyle(document.body).backgroundColor.match(/\d+/)[0]")
         assert red > 200 if scheme == "light" else 0 < red < 50
-        assert self.evaluate("document.documentElement.scrollWidth") <= width, name
-        if directory := os.environ.get("TRUNKLINE_PICTURES"):
-            self.resize(width, self.evaluate("document.documentElement.scrollHeight"))
-            Path(directory, f"{name}.png").write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+        for width in (390, 1280):
+            self.resize(width, 800)
+            if directory := os.environ.get("TRUNKLINE_PICTURES"):
+                self.resize(width, self.evaluate("document.documentElement.scrollHeight"))
+                Path(directory).mkdir(parents=True, exist_ok=True)
+                Path(directory, f"{name}-{width}.png").write_bytes(base64.b64decode(self.call("Page.captureScreenshot")["data"]))
+            assert self.evaluate(OVERFLOWING) == [], (name, width)
+        self.checked.add(self.evaluate("location.pathname"))
 
 
 @pytest.fixture
@@ -195,9 +204,8 @@ def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
         browser.open(f"http://{cluster.admins['nyc']}/", "Subscription mailer of emails: poison message")
         browser.wait_for("has moved 3 poison messages")
         browser.check_layout("overview")
-        browser.check_layout("overview-phone", width=390)
         browser.click("Details", "mailer-1")
-        wait_until(lambda: browser.evaluate("document.querySelector('.chart polyline').points.length") >= 3)
+        wait_until(lambda: browser.evaluate("document.querySelector('.chart polyline')?.points.length >= 3"))
         browser.check_layout("subscription")
         browser.click("Oldest message", '{"to": "broken')
         browser.check_layout("message")
@@ -206,7 +214,7 @@ def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
         browser.click("orders", "Browsing does not affect")
         browser.check_layout("topic", "dark")
 
-        browser.click("Subscriptions", "Sorted by the age")
+        browser.click("Subscriptions", "Sorted by severity")
         browser.check_layout("subscriptions")
         browser.click("mailer", "Review seek")
         browser.type("to", "2")
@@ -225,3 +233,65 @@ def test_tour_from_the_overview_to_each_cause(tmp_path, browser):
         browser.check_layout("overview-outage", "dark")
         browser.click("SLOs", "99% within 1 s")
         browser.check_layout("slos")
+
+
+def test_every_page_fits_with_long_names(secured, browser, topic):
+    """The pages come from the router's source, so a new one fails this test until it is visited here."""
+    topic, consumer, console = f"{topic}.{'long' * 20}", "consumer" * 10, f"https://{secured.admins['nyc']}"
+    client, names = secured.client(topic=topic).using(consumer=consumer), f"topic={topic}&consumer={consumer}"
+    payload = json.dumps({"order": 1, "note": "x" * 300, "items": [{"price": 1.5}]})
+    message = {"payload": payload.encode(), "key": "key" * 30, "attributes": {"name" * 20: "value" * 30}}
+    client.subscribe(dead_letter={"topic": f"{topic}.dead", "attempts": 1}, labels={"label" * 10: "value" * 20})
+    client.push(message, message, message | {"delay": seconds(3600)})
+    client.Nack(tokens=tokens(client.pop()))
+
+    def is_dead_lettered():
+        client.poll()
+        return client.position() == 1
+
+    wait_until(is_dead_lettered)
+    quotas = (f"quota set --principal {consumer} --streams 5", f"quota set --prefix {topic} --stored-bytes 1GiB")
+    secured.change_policy(f"acl grant {consumer} push,consume --prefix {topic}", *quotas)
+
+    browser.open(console, "Paste the contents")
+    browser.type("token", secured.admin().token)
+    browser.click("Sign in", "Raft groups")
+    for path, text in [
+        ("/", "peak"),
+        ("/topics", "Sort by"),
+        (f"/topic?topic={topic}", "Browsing does not affect"),
+        ("/topic/new", "Empty options"),
+        (f"/topic/edit?topic={topic}", "Only the fields"),
+        (f"/topic/delete?topic={topic}", "cannot be undone"),
+        (f"/topic/delayed?topic={topic}", "1 message waiting"),
+        (f"/push?topic={topic}", "Every subscription"),
+        ("/subscriptions", "Sorted by severity"),
+        (f"/subscription?{names}", "Review seek"),
+        (f"/subscription/new?topic={topic}", "Empty options"),
+        (f"/subscription/edit?{names}", "Only the fields"),
+        (f"/subscription/delete?{names}", "cannot be undone"),
+        (f"/subscription/dead-letters?{names}", "Redrive all"),
+        (f"/seek?{names}&to=earliest", "Delivery continues"),
+        ("/dead-letters", "1 dead letter"),
+        ("/access", "Quotas of topic prefixes"),
+        ("/slos", "Each probe measures"),
+        (f"/message?topic={topic}&id=1", "Download"),
+    ]:
+        browser.open("about:blank", "")
+        wait_until(lambda: browser.evaluate("location.href") == "about:blank")
+        browser.open(console + path, text)
+        browser.check_layout("long" + path.split("?")[0].replace("/", "-"))
+    routes = re.findall(r'\.route\(\s*"([^"]+)",\s*get\(', (ROOT / "services/console/src/pages.rs").read_text())
+    assert browser.checked == {*routes} - {"/message/payload"}
+
+    browser.evaluate("navigator.clipboard.writeText = async text => { window.copied = text }")
+    browser.click("Copy", "Copied")
+    assert browser.evaluate("window.copied") == json.dumps(json.loads(payload), indent=2)
+
+    # A form that the browser has filled in changes only the field into which the user types.
+    before = client.GetSubscription().subscription.options
+    browser.open(f"{console}/subscription/edit?{names}", "Only the fields")
+    browser.type("retry.min", "5 s")
+    browser.click("Save", "The subscription is saved")
+    before.retry.min.seconds = before.retry.max.seconds = 5
+    assert client.GetSubscription().subscription.options == before

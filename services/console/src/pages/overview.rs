@@ -1,53 +1,53 @@
-//! The overview: the problems of the cluster and of its subscriptions, and then the datacenters.
+//! The overview: the problems of the cluster and of its subscriptions, the charts, and then the datacenters.
 
 use std::collections::BTreeSet;
 
 use axum::Extension;
 use maud::{Markup, html};
 use trunkline_api::Status;
+use trunkline_api::condition::Condition;
+use trunkline_client::api::{HistorySample, ListSubscriptionsResponse};
 use trunkline_health::{
-    LAG_MS, LastBackup, copied_percent, disk_left, disk_severity, is_damaged, scrub_state, segment_space,
-    used_percent,
+    LAG_MS, LastBackup, RankedProblem, Subject, copied_percent, disk_left, disk_severity, is_damaged,
+    rank_problems, scrub_state, segment_space, used_percent,
 };
 use trunkline_wire::internal::{
     DiskStatus, GetChangeResponse, GroupSummary, NodeState, NodeStatus, ProblemSeverity, ReplicationSummary,
     StatusRequest, StatusResponse, admin_service,
 };
 
-use super::subscriptions::{self, Filter, Lagging};
+use super::subscriptions::{self, Filter};
+use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, badge, failure, figure, heading, is_denied, meter, notice, table};
 use crate::session::Session;
 use crate::urls;
 
-/// The number of subscriptions that the overview lists, and for which it shows each kind of notice.
+/// The number of subscriptions in the overview's table.
 const SUBSCRIPTIONS_MAX: usize = 5;
 
 pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
     let filter = Filter::default();
-    let (status, lagging) = tokio::join!(
+    let (status, listing, history) = tokio::join!(
         session.admin(admin_service::STATUS, StatusRequest {}),
-        subscriptions::most_lagging(&session, &filter)
+        subscriptions::ranked(&session, &filter),
+        history(&session)
     );
-    let is_live = !status.as_ref().is_err_and(is_denied) && !lagging.as_ref().is_err_and(is_denied);
+    let is_live = !status.as_ref().is_err_and(is_denied) && !listing.as_ref().is_err_and(is_denied);
     let subtitle = match &status {
         Ok(status) => format!("The cluster as seen from {}", status.datacenter),
         Err(_) => "The topics and subscriptions that you have access to".to_owned(),
     };
     let body = html! {
         (heading("Overview", subtitle, ""))
-        div.notices id="problems" data-live[is_live] { (problems(&status, &lagging)) }
+        div.notices id="problems" data-live[is_live] { (problems(&status, &listing)) }
         div.stack id="cluster" data-live[is_live] {
+            @if listing.is_ok() || history.is_ok() { (chart::card("All topics in the last hour", &history, &Measure::ALL)) }
             @if let Ok(status) = &status {
                 @if let Some(running) = &status.change { (change(running)) }
                 div.columns { @for name in datacenters(status) { (datacenter(status, name)) } }
             }
-            @if let Ok(lagging) = &lagging {
-                section.card {
-                    header { h2 { "Subscriptions with the most lag" } a href="/subscriptions" { "All subscriptions →" } }
-                    (subscriptions::rows(&lagging.rows[..lagging.rows.len().min(SUBSCRIPTIONS_MAX)]))
-                }
-            }
+            @if let Ok(listing) = &listing { (first_subscriptions(listing)) }
             @if let Ok(status) = &status {
                 div.columns { (replication(&status.replication)) (groups(&status.groups)) }
                 (storage(&status.nodes))
@@ -58,57 +58,53 @@ pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
     Page::new(Section::Overview, "Overview", body)
 }
 
-fn problems(status: &Result<StatusResponse, Status>, lagging: &Result<Lagging, Status>) -> Markup {
-    let cluster = status.as_ref().map_or(&[][..], |status| &status.problems);
-    let rows = lagging.as_ref().map_or(&[][..], |lagging| &lagging.rows);
-    let stalled: Vec<_> = rows
-        .iter()
-        .filter_map(|(subscription, status)| Some((subscription, status.stall.as_ref()?)))
-        .collect();
-    let unknown = rows.iter().filter(|(_, status)| status.error.is_some()).count() as u64;
-    let dead_lettering = rows.iter().filter(|(_, status)| status.dead_letters > 0);
-    let blocked: Vec<_> = rows.iter().filter(|(_, status)| !status.dead_letters_blocked.is_empty()).collect();
-    let is_healthy = status.as_ref().is_ok_and(trunkline_health::is_healthy);
-    let all = Some(("/subscriptions", "Subscriptions"));
+async fn history(session: &Session) -> Result<Vec<HistorySample>, Status> {
+    session.client()?.history("", "").await
+}
+
+fn problems(
+    status: &Result<StatusResponse, Status>,
+    listing: &Result<ListSubscriptionsResponse, Status>,
+) -> Markup {
+    let (cluster, none) =
+        (status.as_ref().map_or(&[][..], |status| &status.problems), ListSubscriptionsResponse::default());
+    let problems = rank_problems(cluster, listing.as_ref().unwrap_or(&none));
+    let is_healthy = problems.iter().all(|ranked| ranked.problem.severity() == ProblemSeverity::Notice);
     html! {
-        @if is_healthy && lagging.is_ok() && stalled.is_empty() && blocked.is_empty() && unknown == 0 {
-            (notice(Tone::Good, "Healthy", "The cluster has no problems, and no subscription is stalled", "", None))
+        @if is_healthy && status.is_ok() && listing.is_ok() {
+            (notice(Tone::Good, "Healthy", "The cluster has no problems, and no active subscription is stalled", "", None))
         }
-        @for problem in cluster {
-            @let (tone, label) = severity(problem.severity());
-            (notice(tone, label, &format::capitalized(&problem.summary), &problem.next_step, None))
-        }
-        @for (subscription, stall) in stalled.iter().take(SUBSCRIPTIONS_MAX) {
-            @let (topic, consumer) = (&subscription.topic, &subscription.consumer);
-            @let title = format!("Subscription {consumer} of {topic}: {}", stall.reason().label());
-            @let url = urls::subscription(topic, consumer);
-            (notice(Tone::Warning, "Stalled", &title, &stall.cause, Some((&url, "Details"))))
-        }
-        @if stalled.len() > SUBSCRIPTIONS_MAX {
-            (notice(Tone::Warning, "Stalled", "More subscriptions are stalled", "", all))
-        }
-        @for (subscription, status) in blocked.iter().take(SUBSCRIPTIONS_MAX) {
-            @let (topic, consumer) = (&subscription.topic, &subscription.consumer);
-            @let title = format!("The dead letters of subscription {consumer} of {topic} are blocked");
-            @let url = urls::subscription(topic, consumer);
-            (notice(Tone::Warning, "Warning", &title, &status.dead_letters_blocked, Some((&url, "Details"))))
-        }
-        @if unknown > 0 {
-            @let title = format!("The status of {} is unknown", format::plural(unknown, "subscription"));
-            (notice(Tone::Warning, "Warning", &title, "", all))
-        }
-        @for (subscription, status) in dead_lettering.take(SUBSCRIPTIONS_MAX) {
-            @let (topic, consumer) = (&subscription.topic, &subscription.consumer);
-            @let title = format!(
-                "Subscription {consumer} of {topic} has moved {} to its dead-letter topic in the last {}",
-                format::plural(status.dead_letters, "poison message"),
-                format::period(status.dispatcher_age),
-            );
-            @let url = urls::dead_letters(topic, consumer);
-            (notice(Tone::Neutral, "Notice", &title, "", Some((&url, "Dead letters"))))
-        }
+        @for ranked in &problems { (problem(ranked)) }
         @if let Err(error) = status { (failure("The datacenters cannot be shown", error)) }
-        @if let Err(error) = lagging { (failure("The subscriptions cannot be shown", error)) }
+        @if let Err(error) = listing { (failure("The subscriptions cannot be shown", error)) }
+    }
+}
+
+fn problem(RankedProblem { problem, subject }: &RankedProblem) -> Markup {
+    let (tone, label) = severity(problem.severity());
+    let link = match subject {
+        Subject::Cluster => None,
+        Subject::Subscription { topic, consumer } => Some((urls::subscription(topic, consumer), "Details")),
+        Subject::Subscriptions => Some(("/subscriptions".to_owned(), "Subscriptions")),
+    };
+    let link = link.as_ref().map(|(url, name)| (url.as_str(), *name));
+    notice(tone, label, &format::sentence(&problem.summary), &problem.next_step, link)
+}
+
+/// Lists the subscriptions that most need attention, except those without a consumer, which are one problem.
+fn first_subscriptions(listing: &ListSubscriptionsResponse) -> Markup {
+    let rows = listing.subscriptions.iter().zip(&listing.statuses);
+    let rows: Vec<_> = rows
+        .filter(|(_, status)| status.condition() != Condition::NoConsumer)
+        .take(SUBSCRIPTIONS_MAX)
+        .collect();
+    html! {
+        @if !rows.is_empty() {
+            section.card {
+                header { h2 { "Subscriptions" } a href="/subscriptions" { "All subscriptions →" } }
+                (subscriptions::rows(&rows))
+            }
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use maud::html;
 use serde::Deserialize;
 use trunkline_client::StartAt;
 
-use super::messages::position;
+use super::topic::position;
 use crate::layout::{Page, Section, Tone, heading, notice};
 use crate::session::Session;
 use crate::urls;

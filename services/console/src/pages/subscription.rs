@@ -4,14 +4,14 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
-use trunkline_api::subscription_options::DEAD_LETTERS;
 use trunkline_client::api::{ClientState, ConnectedClient, Subscription, SubscriptionStatus};
 
 use super::subscriptions::{oldest_age, state};
+use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, empty, figure, heading, notice, table};
 use crate::session::Session;
-use crate::urls;
+use crate::{option_form, urls};
 
 #[derive(Deserialize)]
 pub(super) struct Name {
@@ -19,22 +19,27 @@ pub(super) struct Name {
     consumer: String,
     /// The message to which the user has just moved the subscription.
     moved: Option<u64>,
+    /// Whether the user has just saved the options.
+    #[serde(default)]
+    saved: bool,
 }
 
 pub(super) async fn show(
     Extension(session): Extension<Session>,
-    Query(Name { topic, consumer, moved }): Query<Name>,
+    Query(Name { topic, consumer, moved, saved }): Query<Name>,
 ) -> Result<Page, Page> {
-    let response = session.client()?.subscription(&topic, &consumer).await?;
+    let client = session.client()?;
+    let response = client.subscription(&topic, &consumer).await?;
     let (subscription, status) =
         (response.subscription.unwrap_or_default(), response.status.unwrap_or_default());
-    session.lag_history().record(&topic, &consumer, status.lag_messages);
+    let history = client.history(&subscription.topic, &consumer).await;
     let subtitle = html! { "Subscription to " a href=(urls::topic(&topic)) { (topic) } };
     let body = html! {
         (heading(&consumer, subtitle, html! { div id="state" data-live { (state(&status)) } }))
         @if let Some(id) = moved {
             (notice(Tone::Good, "Done", &format!("The subscription was moved to message {id}"), "", None))
         }
+        @if saved { (notice(Tone::Good, "Done", "The subscription is saved", "", None)) }
         div.stack id="status" data-live {
             @if let Some(stall) = &status.stall {
                 @let oldest = urls::message(&topic, status.oldest_unacknowledged);
@@ -44,31 +49,55 @@ pub(super) async fn show(
                 (notice(Tone::Warning, "Warning", "Dead letters are blocked", &status.dead_letters_blocked, None))
             }
             (figures(&status))
-            section.card {
-                header { h2 { "Lag in messages" } small { "Sampled while the console is open" } }
-                (session.lag_history().chart(&topic, &consumer))
-            }
+            (chart::card("The last hour", &history, &[Measure::Lag, Measure::Messages]))
             section.card { header { h2 { "Clients" } } (clients(&status)) }
         }
         div.columns {
-            section.card id="details" data-live { header { h2 { "Details" } } (details(&subscription, &status)) }
-            section.card {
-                header { h2 { "Seek" } }
-                form.fields action="/seek" {
-                    input type="hidden" name="topic" value=(topic);
-                    input type="hidden" name="consumer" value=(consumer);
-                    label { "Position" input name="to" required placeholder="earliest, latest, 1042, 2h ago or 2027-01-15T08:00:00Z"; }
-                    p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
-                    div { button { "Review seek" } }
-                }
+            div.stack {
+                section.card id="details" data-live { header { h2 { "Details" } } (details(&subscription, &status)) }
+                (seek(&topic, &consumer))
             }
+            (options(&subscription))
         }
     };
     Ok(Page::new(Section::Subscriptions, format!("{consumer} of {topic}"), body))
 }
 
+fn seek(topic: &str, consumer: &str) -> Markup {
+    html! {
+        section.card {
+            header { h2 { "Seek" } }
+            form.fields action="/seek" {
+                input type="hidden" name="topic" value=(topic);
+                input type="hidden" name="consumer" value=(consumer);
+                label { "Position" input name="to" required placeholder="earliest, latest, 1042, 2h ago or 2027-01-15T08:00:00Z"; }
+                p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
+                div { button { "Review seek" } }
+            }
+        }
+    }
+}
+
+fn options(Subscription { topic, consumer, options, .. }: &Subscription) -> Markup {
+    let options = options.clone().unwrap_or_default();
+    let url = |path: &str| urls::with_query(path, &[("topic", topic), ("consumer", consumer)]);
+    html! {
+        section.card id="options" data-live {
+            header {
+                h2 { "Options" }
+                div.row {
+                    @if options.dead_letter.is_some() { a.button href=(urls::dead_letters(topic, consumer)) { "Its dead letters" } }
+                    a.button href=(url("/subscription/edit")) { "Edit" }
+                    a.button href=(url("/subscription/delete")) { "Delete" }
+                }
+            }
+            (option_form::SUBSCRIPTION.facts(&options))
+        }
+    }
+}
+
 fn figures(status: &SubscriptionStatus) -> Markup {
-    let lag_tone = if status.stall.is_some() { Tone::Warning } else { Tone::Neutral };
+    let lag_tone = if status.stall.is_some() || status.lag_growing { Tone::Warning } else { Tone::Neutral };
     html! {
         dl.card.figures {
             (figure("Lag (messages)", format::count(status.lag_messages), lag_tone))
@@ -125,8 +154,7 @@ fn clients(status: &SubscriptionStatus) -> Markup {
 }
 
 fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
-    let Subscription { topic, consumer, position, .. } = subscription;
-    let options = subscription.options.clone().unwrap_or_default();
+    let Subscription { topic, position, .. } = subscription;
     html! {
         dl.facts {
             dt { "Acknowledged up to" } dd { "message " (position) }
@@ -141,14 +169,9 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
-            @for (name, value) in options.describe(format::duration) {
-                dt { (format::capitalized(name)) }
-                dd { @if name == DEAD_LETTERS { a href=(urls::dead_letters(topic, consumer)) { (value) } } @else { (value) } }
-            }
             @if subscription.filter_from > 0 {
                 dt { "Filter changed" } dd { "from message " (subscription.filter_from) }
             }
-            @for (name, value) in &options.labels { dt { "Label" } dd { code { (name) "=" (value) } } }
         }
     }
 }

@@ -1,87 +1,103 @@
-//! The list of subscriptions, sorted by lag.
+//! The list of subscriptions, sorted by severity or by lag.
 
 use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
-use trunkline_client::api::{ListSubscriptionsRequest, Subscription, SubscriptionStatus};
+use trunkline_api::condition::Condition;
+use trunkline_client::api::{
+    ListSubscriptionsRequest, ListSubscriptionsResponse, Subscription, SubscriptionStatus,
+};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, badge, empty, heading, table};
+use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, table};
 use crate::session::Session;
 use crate::urls;
 
-/// The most that the API returns in order of lag.
-const ROWS_MAX: u32 = 100;
-
-/// Exact names. An empty name matches all.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Filter {
+    /// Parts of the names, unless `exact` is set. An empty one matches all.
     topic: String,
     consumer: String,
+    exact: bool,
+    /// `lag`. Any other value sorts by severity.
+    sort: String,
+    /// Whether the user has just deleted a subscription.
+    deleted: bool,
 }
 
-pub(super) struct Lagging {
-    /// The greatest lag comes first.
-    pub(super) rows: Vec<(Subscription, SubscriptionStatus)>,
-    /// The number of matching subscriptions that have less lag, and are not in `rows`.
-    omitted: u64,
-}
-
-/// Returns the subscriptions with the most lag. Those of the probes are left out unless the filter names their topic.
-pub(super) async fn most_lagging(session: &Session, filter: &Filter) -> Result<Lagging, Status> {
+/// Returns the first 100 subscriptions that match, and their statuses.
+pub(super) async fn ranked(session: &Session, filter: &Filter) -> Result<ListSubscriptionsResponse, Status> {
     let request = ListSubscriptionsRequest {
         topic: filter.topic.trim().to_owned(),
         consumer: filter.consumer.trim().to_owned(),
-        page_size: ROWS_MAX,
-        with_status: true,
-        order_by_lag: true,
+        order_by_lag: filter.sort == "lag",
+        order_by_severity: filter.sort != "lag",
+        partial_names: !filter.exact,
         ..ListSubscriptionsRequest::default()
     };
-    let page = session.client()?.list_subscriptions(&request).await?;
-    let omitted = page.total_size.saturating_sub(page.subscriptions.len() as u64);
-    let mut rows: Vec<_> = page.subscriptions.into_iter().zip(page.statuses).collect();
-    rows.retain(|(subscription, _)| {
-        !request.topic.is_empty() || !subscription.topic.starts_with(PROBE_TOPIC_PREFIX)
-    });
-    for (subscription, status) in rows.iter().filter(|(_, status)| status.error.is_none()) {
-        session.lag_history().record(&subscription.topic, &subscription.consumer, status.lag_messages);
-    }
-    Ok(Lagging { rows, omitted })
+    session.client()?.list_subscriptions(&request).await
 }
 
 pub(super) async fn list(
     Extension(session): Extension<Session>,
     Query(filter): Query<Filter>,
 ) -> Result<Page, Page> {
-    let lagging = most_lagging(&session, &filter).await?;
+    let listing = ranked(&session, &filter).await?;
+    let Filter { topic, consumer, sort, .. } = &filter;
+    let omitted = listing.total_size.saturating_sub(listing.subscriptions.len() as u64);
+    let mut shown: Vec<_> = listing.subscriptions.iter().zip(&listing.statuses).collect();
+    shown.retain(|(subscription, _)| {
+        topic.contains("probe") || !subscription.topic.starts_with(PROBE_TOPIC_PREFIX)
+    });
+    let exact = if filter.exact { "true" } else { "" };
+    let url = |sort: &str| {
+        urls::with_query(
+            "/subscriptions",
+            &[("topic", topic), ("consumer", consumer), ("exact", exact), ("sort", sort)],
+        )
+    };
+    let new_url =
+        urls::with_query("/subscription/new", &[("topic", if filter.exact { topic.as_str() } else { "" })]);
     let controls = html! {
         form.row action="/subscriptions" {
-            input name="topic" value=(filter.topic) placeholder="Topic name" aria-label="Topic";
-            input name="consumer" value=(filter.consumer) placeholder="Consumer name" aria-label="Consumer";
+            input name="topic" value=(topic) placeholder="Part of a topic" aria-label="Topic";
+            input name="consumer" value=(consumer) placeholder="Part of a consumer" aria-label="Consumer";
+            input type="hidden" name="sort" value=(sort);
             button { "Filter" }
+            a.button.primary href=(new_url) { "Create a subscription" }
         }
     };
+    let subtitle = match sort.as_str() {
+        "lag" => {
+            html! { "Sorted by the age of the oldest message · " a href=(url("")) { "Sort by severity" } }
+        }
+        _ => html! { "Sorted by severity · " a href=(url("lag")) { "Sort by lag" } },
+    };
     let body = html! {
-        (heading("Subscriptions", "Sorted by the age of the oldest unacknowledged message", controls))
+        (heading("Subscriptions", subtitle, controls))
+        @if filter.deleted { (notice(Tone::Good, "Done", "The subscription is deleted", "", None)) }
         section.card id="subscriptions" data-live {
-            (rows(&lagging.rows))
-            @if lagging.omitted > 0 {
-                footer { "Not shown: " (format::plural(lagging.omitted, "subscription")) " with less lag. Filter by name to find one." }
+            @if !shown.is_empty() {
+                (rows(&shown))
+            } @else if topic.is_empty() && consumer.is_empty() {
+                (empty("No subscriptions yet", "Create one here, or with `trunkline subscribe orders billing`."))
+            } @else {
+                (empty("No subscription matches", "Search for a shorter part of a name."))
+            }
+            @if omitted > 0 {
+                footer { "Not shown: " (format::plural(omitted, "further subscription")) ". Filter by name to find one." }
             }
         }
     };
     Ok(Page::new(Section::Subscriptions, "Subscriptions", body))
 }
 
-pub(super) fn rows(rows: &[(Subscription, SubscriptionStatus)]) -> Markup {
-    if rows.is_empty() {
-        return empty("No subscriptions found", "Create one with `trunkline subscribe orders billing`.");
-    }
-    let cells = |(subscription, status): &(Subscription, SubscriptionStatus)| {
+pub(super) fn rows(rows: &[(&Subscription, &SubscriptionStatus)]) -> Markup {
+    let cells = |&(subscription, status): &(&Subscription, &SubscriptionStatus)| {
         html! {
             td.name { a href=(urls::subscription(&subscription.topic, &subscription.consumer)) { (subscription.consumer) } }
             td.name { a href=(urls::topic(&subscription.topic)) { (subscription.topic) } }
@@ -102,13 +118,20 @@ pub(super) fn rows(rows: &[(Subscription, SubscriptionStatus)]) -> Markup {
 }
 
 pub(super) fn state(status: &SubscriptionStatus) -> Markup {
-    match &status.stall {
-        _ if status.error.is_some() => badge(Tone::Bad, "Unknown"),
-        Some(stall) => badge(Tone::Warning, &format!("Stalled: {}", stall.reason().label())),
-        None if !status.dead_letters_blocked.is_empty() => badge(Tone::Warning, "Dead letters blocked"),
-        None if status.lag_messages == 0 => badge(Tone::Good, "Caught up"),
-        None if status.client_count == 0 => badge(Tone::Neutral, "No clients"),
-        None => badge(Tone::Good, "Consuming"),
+    let stall = format!("Stalled: {}", status.stall.as_ref().map_or("", |stall| stall.reason().label()));
+    match status.condition() {
+        Condition::Failing => badge(Tone::Bad, &stall),
+        Condition::Stalled | Condition::Unreachable => badge(Tone::Warning, &stall),
+        Condition::NoConsumer => {
+            badge(if status.lag_growing { Tone::Warning } else { Tone::Neutral }, &stall)
+        }
+        Condition::DeadLettersBlocked => badge(Tone::Warning, "Dead letters blocked"),
+        Condition::FallingBehind => badge(Tone::Warning, "Falling behind"),
+        Condition::Unknown => badge(Tone::Bad, "Unknown"),
+        Condition::Behind => badge(Tone::Neutral, "Behind"),
+        Condition::NoClients => badge(Tone::Neutral, "No clients"),
+        Condition::Consuming => badge(Tone::Good, "Consuming"),
+        Condition::CaughtUp => badge(Tone::Good, "Caught up"),
     }
 }
 

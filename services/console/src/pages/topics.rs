@@ -28,6 +28,8 @@ pub(super) struct Search {
     /// `rate` or `size`. Any other value sorts by name.
     sort: String,
     offset: usize,
+    /// Whether the user has just deleted a topic.
+    deleted: bool,
 }
 
 /// A topic's name, and its statistics unless no store has reported them.
@@ -75,11 +77,13 @@ pub(super) async fn list(
             input type="search" name="q" value=(search.q) placeholder="Part of a name" aria-label="Search topics";
             input type="hidden" name="sort" value=(search.sort);
             button { "Search" }
+            a.button href="/topic/new" { "Create a topic" }
             a.button.primary href="/push" { "Push a message" }
         }
     };
     let body = html! {
         (heading("Topics", "Rates are averages over the last minute", controls))
+        @if search.deleted { (notice(Tone::Good, "Done", "The topic is deleted", "", None)) }
         @if is_incomplete {
             @let title = format!("Only the first {} topics were searched", format::count(TOPICS_MAX as u64));
             (notice(Tone::Warning, "Warning", &title, "Use `trunkline topics list` to see all.", None))

@@ -1,0 +1,452 @@
+//! Shows and edits the options of topics and subscriptions.
+//!
+//! The fields, their types and their help texts come from the protobuf descriptors, so a new option needs no change
+//! here. A form sends each field twice: as the user left it, and as it was shown. Only the differences are applied to
+//! the current options, so an edit never reverts what someone else has changed in the meantime.
+
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use maud::{Markup, html};
+use prost_reflect::{
+    DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor, Value,
+};
+use trunkline_api::subscription_options::IMMUTABLE;
+use trunkline_api::{DESCRIPTORS, Message, Status};
+use trunkline_client::api::start_position::At;
+use trunkline_client::api::{StartPosition, SubscriptionOptions, TopicOptions};
+use trunkline_client::{StartAt, prost_types};
+use trunkline_types::ByteSize;
+use trunkline_wire::convert::duration;
+
+use crate::format;
+use crate::layout::with_code;
+
+const DURATION: &str = "google.protobuf.Duration";
+const START_POSITION: &str = "trunkline.v1.StartPosition";
+/// The option that only the server sets.
+const RESTORE: &str = "restore";
+
+pub(crate) static TOPIC: LazyLock<OptionForm<TopicOptions>> =
+    LazyLock::new(|| OptionForm::new("trunkline.v1.TopicOptions"));
+pub(crate) static SUBSCRIPTION: LazyLock<OptionForm<SubscriptionOptions>> =
+    LazyLock::new(|| OptionForm::new("trunkline.v1.SubscriptionOptions"));
+
+/// The content of a form, by the names of its fields. An empty text stands for an option that is not set.
+pub(crate) type Values = BTreeMap<String, String>;
+
+/// The fields of the options message `T`.
+pub(crate) struct OptionForm<T> {
+    descriptor: MessageDescriptor,
+    /// Each option and its fields. An option has several if it is a message, such as `retry`.
+    options: Vec<(FieldDescriptor, Vec<Field>)>,
+    message: PhantomData<T>,
+}
+
+/// One input of a form.
+struct Field {
+    /// The path, such as `filter` or `retry.min`.
+    name: String,
+    /// The option, if this is a part of it.
+    parent: Option<FieldDescriptor>,
+    descriptor: FieldDescriptor,
+}
+
+impl<T: Message + Default> OptionForm<T> {
+    fn new(name: &str) -> Self {
+        let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
+        let descriptor = pool.get_message_by_name(name).expect("the public API has this message");
+        let mut options = Vec::new();
+        for option in descriptor.fields().filter(|option| option.name() != RESTORE) {
+            let fields = match option.kind() {
+                Kind::Message(parts)
+                    if !option.is_map() && ![DURATION, START_POSITION].contains(&parts.full_name()) =>
+                {
+                    let field = |part: FieldDescriptor| Field {
+                        name: format!("{}.{}", option.name(), part.name()),
+                        parent: Some(option.clone()),
+                        descriptor: part,
+                    };
+                    parts.fields().map(field).collect()
+                }
+                _ => vec![Field { name: option.name().to_owned(), parent: None, descriptor: option.clone() }],
+            };
+            options.push((option, fields));
+        }
+        Self { descriptor, options, message: PhantomData }
+    }
+
+    fn fields(&self) -> impl Iterator<Item = &Field> {
+        self.options.iter().flat_map(|(_, fields)| fields)
+    }
+
+    fn reflect(&self, options: &T) -> DynamicMessage {
+        dynamic(self.descriptor.clone(), options)
+    }
+
+    /// Returns a list of all options and their values.
+    pub(crate) fn facts(&self, options: &T) -> Markup {
+        let options = self.reflect(options);
+        html! {
+            dl.facts {
+                @for (option, fields) in &self.options {
+                    @if options.has_field(option) {
+                        @for field in fields { (fact(&field.name, &field.descriptor, &field.text(&options))) }
+                    } @else {
+                        (fact(option.name(), option, ""))
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the content of a form that edits `options`.
+    pub(crate) fn values(&self, options: &T) -> Values {
+        let (options, mut values) = (self.reflect(options), Values::new());
+        for field in self.fields() {
+            values.insert(field.name.clone(), field.text(&options));
+            values.insert(field.shown_name(), field.text(&options));
+        }
+        values
+    }
+
+    /// Returns the inputs of a form. Unless it `is_new`, it leaves out the options that cannot be changed.
+    pub(crate) fn inputs(&self, values: &Values, is_new: bool) -> Markup {
+        let is_offered = |name: &str| is_new || !(name == "start" || IMMUTABLE.contains(&name));
+        html! {
+            @for (option, fields) in self.options.iter().filter(|(option, _)| is_offered(option.name())) {
+                @if let [Field { parent: Some(_), name, .. }, ..] = fields.as_slice() {
+                    fieldset {
+                        legend { (label(option.name())) }
+                        small { (with_code(&help(option))) " To turn it off, clear “" (label(name)) "”." }
+                        @for field in fields { (field.input(values)) }
+                    }
+                } @else {
+                    @for field in fields { (field.input(values)) }
+                }
+            }
+        }
+    }
+
+    /// Returns `current` with the changes that the user has made in `values`, and the names of the changed options.
+    /// `now_ms` is the time since the Unix epoch.
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if a text cannot be parsed. The server checks the limits.
+    pub(crate) fn apply(
+        &self,
+        current: &T,
+        values: &Values,
+        now_ms: u64,
+    ) -> Result<(T, Vec<String>), Status> {
+        let (mut options, mut changed) = (self.reflect(current), Vec::new());
+        for (option, fields) in &self.options {
+            let mut is_changed = false;
+            for (index, field) in fields.iter().enumerate() {
+                let old = normalized(values.get(&field.shown_name()).map_or("", String::as_str));
+                let Some(new) =
+                    values.get(&field.name).map(|text| normalized(text)).filter(|new| *new != old)
+                else {
+                    continue;
+                };
+                is_changed = true;
+                if index == 0 && new.is_empty() && !option.is_map() {
+                    options.clear_field(option);
+                    break;
+                }
+                let invalid =
+                    |problem| Status::invalid_argument(format!("{}: {problem}", label(&field.name)));
+                field.set(&mut options, &old, &new, now_ms).map_err(invalid)?;
+            }
+            if is_changed {
+                changed.push(option.name().to_owned());
+            }
+        }
+        Ok((options.transcode_to().expect("the types have the same descriptor"), changed))
+    }
+}
+
+impl Field {
+    /// Returns the name of the hidden input that has the text as it was shown.
+    fn shown_name(&self) -> String {
+        format!("shown.{}", self.name)
+    }
+
+    /// Returns the exact value as text, which is empty if the field is not set.
+    fn text(&self, options: &DynamicMessage) -> String {
+        let parent = self.parent.as_ref().map(|parent| options.get_field(parent));
+        let owner = parent.as_deref().and_then(Value::as_message).unwrap_or(options);
+        if !owner.has_field(&self.descriptor) {
+            return String::new();
+        }
+        match (owner.get_field(&self.descriptor).into_owned(), self.descriptor.kind()) {
+            (Value::Bool(true), _) => "yes".to_owned(),
+            (Value::U32(number), _) => number.to_string(),
+            (Value::U64(bytes), _)
+                if self.is_size() && format::bytes(bytes).parse::<ByteSize>() == Ok(ByteSize(bytes)) =>
+            {
+                format::bytes(bytes)
+            }
+            (Value::U64(number), _) => number.to_string(),
+            (Value::String(text), _) => one_line(&text),
+            (Value::EnumNumber(number), Kind::Enum(values)) => {
+                let found = choices(&values).into_iter().find(|(choice, _)| *choice == number);
+                found.map_or_else(|| number.to_string(), |(_, text)| text)
+            }
+            (Value::Map(entries), _) => {
+                let mut lines = Vec::from_iter(entries.iter().map(|(name, value)| entry_line(name, value)));
+                lines.sort();
+                lines.join("\n")
+            }
+            (Value::Message(time), Kind::Message(kind)) if kind.full_name() == DURATION => {
+                let time = time.transcode_to::<prost_types::Duration>().ok().and_then(duration::to_std);
+                duration::format(time.unwrap_or_default())
+            }
+            (Value::Message(start), _) => {
+                match start.transcode_to::<StartPosition>().ok().and_then(|start| start.at) {
+                    Some(At::Latest(_)) | None => "latest".to_owned(),
+                    Some(At::Earliest(_)) => "earliest".to_owned(),
+                    Some(At::MessageId(id)) => id.to_string(),
+                    Some(At::Time(time)) => time.to_string(),
+                }
+            }
+            _ => String::new(),
+        }
+    }
+
+    fn is_size(&self) -> bool {
+        self.name.contains("bytes")
+    }
+
+    fn input(&self, values: &Values) -> Markup {
+        let text = |name: &str| values.get(name).map_or("", String::as_str);
+        let (name, value) = (&self.name, text(&self.name));
+        let (unset, mut offered) = match self.descriptor.kind() {
+            Kind::Bool => ("no", vec!["yes".to_owned()]),
+            Kind::Enum(values) => ("default", choices(&values).into_iter().map(|(_, text)| text).collect()),
+            _ => ("", Vec::new()),
+        };
+        // The value may come from a newer server.
+        if !value.is_empty() && !offered.iter().any(|choice| choice == value) {
+            offered.push(value.to_owned());
+        }
+        html! {
+            label {
+                (label(name))
+                @if self.descriptor.is_map() {
+                    textarea name=(name) rows="3" placeholder="One name=value per line" { (value) }
+                } @else if unset.is_empty() {
+                    input name=(name) value=(value) autocomplete="off";
+                } @else {
+                    select name=(name) {
+                        option value="" { (unset) }
+                        @for choice in &offered { option value=(choice) selected[choice == value] { (choice) } }
+                    }
+                }
+                small { (with_code(&help(&self.descriptor))) }
+            }
+            input type="hidden" name=(self.shown_name()) value=(text(&self.shown_name()));
+        }
+    }
+
+    /// Applies the user's change of the text from `old` to `new`. Returns the problem if `new` is invalid.
+    fn set(&self, options: &mut DynamicMessage, old: &str, new: &str, now_ms: u64) -> Result<(), String> {
+        let owner = match &self.parent {
+            Some(parent) => options.get_field_mut(parent).as_message_mut().expect("a parent is a message"),
+            None => options,
+        };
+        if let Some(entries) = owner.get_field_mut(&self.descriptor).as_map_mut() {
+            let has = |text: &str, line: &str| text.lines().any(|other| other == line);
+            entries.retain(|name, value| {
+                let line = entry_line(name, value);
+                has(new, &line) || !has(old, &line)
+            });
+            for line in new.lines().filter(|line| !has(old, line)) {
+                let (name, value) = line.split_once('=').ok_or("each line must be `name=value`")?;
+                entries
+                    .insert(MapKey::String(name.trim().to_owned()), Value::String(value.trim().to_owned()));
+            }
+        } else if new.is_empty() {
+            owner.clear_field(&self.descriptor);
+        } else {
+            owner
+                .try_set_field(&self.descriptor, self.parse(new, now_ms)?)
+                .map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+
+    fn parse(&self, text: &str, now_ms: u64) -> Result<Value, String> {
+        let (value, expected) = match self.descriptor.kind() {
+            Kind::Bool => ((text == "yes").then_some(Value::Bool(true)), "yes"),
+            Kind::Uint32 => (text.parse().ok().map(Value::U32), "a whole number"),
+            Kind::Uint64 if self.is_size() => {
+                (text.parse().ok().map(|ByteSize(bytes)| Value::U64(bytes)), "a size such as 512 MiB")
+            }
+            Kind::Uint64 => (text.parse().ok().map(Value::U64), "a whole number"),
+            Kind::Enum(values) => {
+                let found = choices(&values).into_iter().find(|(_, choice)| choice == text);
+                (found.map(|(number, _)| Value::EnumNumber(number)), "one of the choices")
+            }
+            Kind::Message(kind) if kind.full_name() == DURATION => {
+                let time = match (text.parse::<u64>(), text.parse::<StartAt>()) {
+                    (Ok(seconds), _) => Some(Duration::from_secs(seconds)),
+                    (_, Ok(StartAt::Ago(time))) => Some(time),
+                    _ => None,
+                };
+                let time = time.and_then(|time| prost_types::Duration::try_from(time).ok());
+                (
+                    time.map(|time| Value::Message(dynamic(kind, &time))),
+                    "a time such as 30 s, 5 min or 7 days",
+                )
+            }
+            Kind::Message(kind) if kind.full_name() == START_POSITION => {
+                let start =
+                    text.trim_end_matches(" ago").parse::<StartAt>().map_err(|error| error.to_string())?;
+                return Ok(Value::Message(dynamic(kind, &start.start(now_ms))));
+            }
+            _ => return Ok(Value::String(text.to_owned())),
+        };
+        value.ok_or_else(|| format!("expected {expected}"))
+    }
+}
+
+fn dynamic(descriptor: MessageDescriptor, message: &impl Message) -> DynamicMessage {
+    let mut dynamic = DynamicMessage::new(descriptor);
+    dynamic.transcode_from(message).expect("the types have the same descriptor");
+    dynamic
+}
+
+fn fact(name: &str, descriptor: &FieldDescriptor, text: &str) -> Markup {
+    html! {
+        dt { (label(name)) }
+        dd {
+            @if !text.is_empty() {
+                @for line in text.lines() { div { (line) } }
+            } @else if descriptor.kind() == Kind::Bool {
+                "no"
+            } @else {
+                span.muted { "not set" }
+            }
+        }
+    }
+}
+
+/// Turns a path such as `dead_letter.ttl_expired` into "Dead letter TTL expired".
+fn label(name: &str) -> String {
+    let word =
+        |word: &str| if ["ttl", "url"].contains(&word) { word.to_uppercase() } else { word.to_owned() };
+    format::capitalized(&Vec::from_iter(name.split(['.', '_']).map(word)).join(" "))
+}
+
+/// Returns the first paragraph of the field's comment in the proto file.
+fn help(field: &FieldDescriptor) -> String {
+    let file = field.parent_file();
+    let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
+    let location = locations.find(|location| location.path == field.path());
+    let lines = location.map_or("", |location| location.leading_comments()).lines().map(str::trim);
+    Vec::from_iter(lines.take_while(|line| !line.is_empty())).join(" ")
+}
+
+/// Returns the number and the text of each value except 0, such as "on next pop" for `ACK_MODE_ON_NEXT_POP`.
+fn choices(values: &EnumDescriptor) -> Vec<(i32, String)> {
+    let unspecified = values.default_value();
+    let prefix = unspecified.name().trim_end_matches("UNSPECIFIED");
+    let text = |name: &str| name.strip_prefix(prefix).unwrap_or(name).replace('_', " ").to_lowercase();
+    values
+        .values()
+        .filter(|value| value.number() != 0)
+        .map(|value| (value.number(), text(value.name())))
+        .collect()
+}
+
+fn entry_line(name: &MapKey, value: &Value) -> String {
+    one_line(&format!("{}={}", name.as_str().unwrap_or_default(), value.as_str().unwrap_or_default()))
+}
+
+/// Returns a text that a browser sends back unchanged.
+fn one_line(text: &str) -> String {
+    text.replace(char::is_control, " ").trim().to_owned()
+}
+
+/// Removes empty lines, carriage returns, and the spaces around each line.
+fn normalized(text: &str) -> String {
+    Vec::from_iter(text.lines().map(str::trim).filter(|line| !line.is_empty())).join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_client::api::{DeadLetterPolicy, RetryPolicy};
+
+    use super::*;
+
+    fn assert_every_field_works<T: Message + Default>(form: &OptionForm<T>) {
+        for field in form.fields() {
+            let mut texts = ["5 min", "2.0 MiB", "7", "yes", "a=b", "earliest"].map(str::to_owned).to_vec();
+            if let Kind::Enum(values) = field.descriptor.kind() {
+                texts = choices(&values).into_iter().map(|(_, text)| text).collect();
+            }
+            let is_kept = |text: &String| {
+                let values = Values::from([(field.name.clone(), text.clone())]);
+                form.apply(&T::default(), &values, 0).is_ok_and(|(options, changed)| {
+                    changed.len() == 1 && form.values(&options)[&field.name] == text.replace("5 min", "300 s")
+                })
+            };
+            assert!(texts.iter().any(is_kept) && !help(&field.descriptor).is_empty(), "{}", field.name);
+        }
+    }
+
+    #[test]
+    fn every_option_can_be_edited() {
+        assert_every_field_works(&*TOPIC);
+        assert_every_field_works(&*SUBSCRIPTION);
+    }
+
+    fn labels(entries: &[(&str, &str)]) -> BTreeMap<String, String> {
+        entries.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    #[test]
+    fn edit_applies_only_the_changes_of_the_user() {
+        let policy = |topic: &str, attempts| {
+            Some(DeadLetterPolicy { topic: topic.to_owned(), attempts, ttl_expired: false })
+        };
+        let second = Some(prost_types::Duration { seconds: 1, nanos: 0 });
+        let shown = SubscriptionOptions {
+            retry: Some(RetryPolicy { min: second, max: second }),
+            dead_letter: policy("dead", 5),
+            filter: "attributes:a\nAND attributes:b".to_owned(),
+            labels: labels(&[("odd=", " x\ny "), ("old", "1")]),
+            ..Default::default()
+        };
+        let mut values = SUBSCRIPTION.values(&shown);
+        assert_eq!(SUBSCRIPTION.apply(&shown, &values, 0).unwrap(), (shown.clone(), Vec::new()));
+
+        let lines = values["labels"].replace("old=1", "new = 2").replace('\n', "\r\n");
+        values.extend(labels(&[
+            ("retry.min", ""),
+            ("dead_letter.attempts", "9"),
+            ("labels", lines.as_str()),
+        ]));
+        // Someone else has changed the subscription since the form was shown.
+        let mut current =
+            SubscriptionOptions { ack_deadline: second, dead_letter: policy("other", 5), ..shown };
+        current.labels.insert("theirs".to_owned(), "3".to_owned());
+        let (options, changed) = SUBSCRIPTION.apply(&current, &values, 0).unwrap();
+        assert_eq!(changed, ["retry", "dead_letter", "labels"]);
+        let labels = labels(&[("odd=", " x\ny "), ("new", "2"), ("theirs", "3")]);
+        assert_eq!(
+            options,
+            SubscriptionOptions { retry: None, dead_letter: policy("other", 9), labels, ..current }
+        );
+    }
+
+    #[test]
+    fn invalid_text_names_its_field() {
+        let error =
+            TOPIC.apply(&TopicOptions::default(), &labels(&[("default_ttl", "soon")]), 0).unwrap_err();
+        assert!(error.message().starts_with("Default TTL: expected a time"), "{error}");
+    }
+}

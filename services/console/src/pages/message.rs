@@ -1,0 +1,125 @@
+//! The page of one message, and the download of its payload. Both use `Read`, which affects no subscription.
+
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::Query;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
+use maud::{Markup, html};
+use serde::Deserialize;
+use trunkline_api::Status;
+use trunkline_client::Client;
+use trunkline_client::api::{ProvenanceKind, ReceivedMessage};
+use trunkline_rpc::budget::counted;
+
+use crate::layout::{Page, Section, empty, heading};
+use crate::session::Session;
+use crate::{format, payload, urls};
+
+#[derive(Deserialize)]
+pub(super) struct MessageName {
+    topic: String,
+    id: u64,
+    /// Shows JSON without formatting it.
+    #[serde(default)]
+    raw: bool,
+}
+
+async fn read(client: &Client, topic: &str, id: u64) -> Result<ReceivedMessage, Status> {
+    let mut messages = client.read(topic, id, 1, Duration::ZERO).await?.messages;
+    let found = messages.pop().filter(|received| received.message_id == id);
+    found.ok_or_else(|| {
+        Status::not_found(format!("message {id} of {topic} has expired or does not exist yet"))
+    })
+}
+
+pub(super) async fn download(
+    Extension(session): Extension<Session>,
+    Query(MessageName { topic, id, .. }): Query<MessageName>,
+) -> Result<Response, Page> {
+    let client = session.client()?;
+    let received = read(&client, &topic, id).await?;
+    let reservation = session.reserve_download(payload::size(&received))?;
+    let payload = match received.large {
+        Some(_) => client.fetch(&topic, id).all().await?,
+        None => received.message.unwrap_or_default().payload,
+    };
+    // The server has accepted the name of the topic, so it needs no escaping. The type keeps a browser from running HTML.
+    let disposition = format!("attachment; filename=\"{topic}-{id}\"");
+    let headers = [(CONTENT_TYPE, "application/octet-stream".to_owned()), (CONTENT_DISPOSITION, disposition)];
+    Ok((headers, counted(payload, reservation)).into_response())
+}
+
+pub(super) async fn show(
+    Extension(session): Extension<Session>,
+    Query(MessageName { topic, id, raw }): Query<MessageName>,
+) -> Result<Page, Page> {
+    let client = session.client()?;
+    let mut received = read(&client, &topic, id).await?;
+    let retained = client.topic(&topic).await?;
+    let size = payload::size(&received);
+    let mut message = received.message.take().unwrap_or_default();
+    if received.large.is_some() {
+        message.payload = client.fetch(&topic, id).next().await?.unwrap_or_default();
+    }
+    let (text, shown) = payload::display(&message.payload);
+    let json = payload::indented_json(&message.payload);
+    let text = json.as_ref().filter(|_| !raw).unwrap_or(&text);
+    let command = match received.large {
+        Some(_) => format!("trunkline fetch {topic} {id}"),
+        None => format!("trunkline tail {topic} --from {id} --max 1"),
+    };
+    let neighbors = html! {
+        div.row {
+            @if id > retained.earliest.max(1) { a.button href=(urls::message(&topic, id - 1)) { "← Previous" } }
+            @if id < retained.watermark { a.button href=(urls::message(&topic, id + 1)) { "Next →" } }
+        }
+    };
+    let title = format!("Message {id}");
+    let body = html! {
+        (heading(&title, html! { a href="/topics" { "Topics" } " / " a href=(urls::topic(&topic)) { (topic) } }, neighbors))
+        dl.card.facts {
+            dt { "Pushed" } dd { (format::time(received.push_time)) " UTC" }
+            @if received.expire_time.is_some() { dt { "TTL until" } dd { (format::time(received.expire_time)) " UTC" } }
+            @if received.due_time.is_some() { dt { "Delayed until" } dd { (format::time(received.due_time)) " UTC" } }
+            dt { "Size" } dd { (format::bytes(size)) }
+            dt { "Key" } dd { (format::or_none(&message.key)) }
+            (provenance(&received))
+        }
+        @if !message.attributes.is_empty() {
+            section.card {
+                header { h2 { "Attributes" } }
+                dl.facts.mono { @for (name, value) in &message.attributes { dt { (name) } dd { (value) } } }
+            }
+        }
+        section.card {
+            header {
+                h2 { "Payload" }
+                div.row {
+                    @if json.is_some() {
+                        a.button href={ (urls::message(&topic, id)) "&raw=" (!raw) } { @if raw { "Format" } @else { "Original" } }
+                    }
+                    // The script shows this button.
+                    @if size > 0 && size == shown as u64 { button id="copy" hidden { "Copy" } }
+                    a.button href=(urls::download(&topic, id)) { "Download" }
+                }
+            }
+            // Browsers drop a line break that directly follows the tag.
+            @if size == 0 { (empty("Empty", "The payload has no bytes.")) } @else { pre id="payload" { "\n" (text) } }
+            @if size > shown as u64 {
+                footer { span { "This is the first " (format::bytes(shown as u64)) ". To get all of it, download it or run " code { (command) } } }
+            }
+        }
+    };
+    Ok(Page::new(Section::Topics, format!("{title} of {topic}"), body))
+}
+
+fn provenance(received: &ReceivedMessage) -> Markup {
+    let Some(provenance) = &received.provenance else { return html! {} };
+    let reason = match provenance.kind() {
+        ProvenanceKind::Redrive => "redriven to the subscription",
+        ProvenanceKind::DeadLetter | ProvenanceKind::Unspecified => "which failed in the subscription",
+    };
+    html! { dt { "Origin" } dd { "A copy of message " (provenance.original_id) ", " (reason) " " (provenance.consumer) } }
+}

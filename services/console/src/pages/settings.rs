@@ -1,0 +1,363 @@
+//! The forms that create, edit and delete topics and subscriptions.
+
+use std::time::Duration;
+
+use axum::extract::Query;
+use axum::response::Redirect;
+use axum::{Extension, Form};
+use maud::{Markup, html};
+use serde::Deserialize;
+use trunkline_api::{Code, Status};
+use trunkline_client::api::{
+    ListSubscriptionsRequest, SubscriptionOptions, TopicOptions, UpdateSubscriptionRequest,
+};
+use trunkline_client::prost_types::FieldMask;
+use trunkline_types::limits::RETENTION_AGE_DEFAULT;
+use trunkline_wire::convert::duration::to_std;
+
+use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
+use crate::option_form::{SUBSCRIPTION, TOPIC, Values};
+use crate::session::Session;
+use crate::{format, urls};
+
+/// The field with which a form shows that the user has seen the warning about lost messages.
+const CONFIRMED: &str = "confirmed";
+
+/// A topic or a subscription. A link can preset nothing else, so that another site cannot prepare a change.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Names {
+    topic: String,
+    consumer: String,
+}
+
+impl Names {
+    fn of(values: &Values) -> Self {
+        let text = |name: &str| values.get(name).map_or("", |text| text.trim()).to_owned();
+        Self { topic: text("topic"), consumer: text("consumer") }
+    }
+}
+
+/// The four forms that have options.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Editor {
+    NewTopic,
+    Topic,
+    NewSubscription,
+    Subscription,
+}
+
+impl Editor {
+    fn page(self, Names { topic, consumer }: &Names, values: &Values, problem: Option<Markup>) -> Page {
+        let is_new = matches!(self, Self::NewTopic | Self::NewSubscription);
+        let (section, inputs) = match self {
+            Self::NewTopic | Self::Topic => (Section::Topics, TOPIC.inputs(values, is_new)),
+            Self::NewSubscription | Self::Subscription => {
+                (Section::Subscriptions, SUBSCRIPTION.inputs(values, is_new))
+            }
+        };
+        let (title, action, back) = match self {
+            Self::NewTopic => ("Create a topic".to_owned(), "/topic/new", "/topics".to_owned()),
+            Self::Topic => (format!("Edit {topic}"), "/topic/edit", urls::topic(topic)),
+            Self::NewSubscription => {
+                ("Create a subscription".to_owned(), "/subscription/new", "/subscriptions".to_owned())
+            }
+            Self::Subscription => (
+                format!("Edit {consumer} of {topic}"),
+                "/subscription/edit",
+                urls::subscription(topic, consumer),
+            ),
+        };
+        let subtitle = if is_new {
+            "Empty options get their defaults"
+        } else {
+            "Only the fields that you change are saved"
+        };
+        let body = html! {
+            div.narrow.stack {
+                (heading(&title, subtitle, ""))
+                @if let Some(problem) = problem { (problem) }
+                form.card.fields method="post" action=(action) {
+                    @if is_new {
+                        label { "Topic" input name="topic" value=(topic) required; }
+                        @if self == Self::NewSubscription { label { "Consumer" input name="consumer" value=(consumer) required; } }
+                    } @else {
+                        input type="hidden" name="topic" value=(topic);
+                        input type="hidden" name="consumer" value=(consumer);
+                    }
+                    (inputs)
+                    div.row {
+                        @if values.contains_key(CONFIRMED) {
+                            input type="hidden" name=(CONFIRMED) value="yes";
+                            button.danger { "Save anyway" }
+                        } @else {
+                            button.primary { @if is_new { "Create" } @else { "Save" } }
+                        }
+                        a.button href=(back) { "Cancel" }
+                    }
+                }
+            }
+        };
+        Page::new(section, title, body)
+    }
+
+    /// Returns a redirect to the saved topic or subscription, or else the form with the user's input and the error.
+    fn finish(self, names: &Names, values: &Values, result: Result<(), Status>) -> Result<Redirect, Page> {
+        if let Err(error) = result {
+            let problem = failure("The change has failed", &error);
+            return Err(self.page(names, values, Some(problem)).with_status(http_status(&error)));
+        }
+        let url = match self {
+            Self::NewTopic | Self::Topic => urls::topic(&names.topic),
+            Self::NewSubscription | Self::Subscription => urls::subscription(&names.topic, &names.consumer),
+        };
+        Ok(Redirect::to(&format!("{url}&saved=true")))
+    }
+}
+
+pub(super) async fn new_topic() -> Page {
+    Editor::NewTopic.page(&Names::default(), &Values::new(), None)
+}
+
+pub(super) async fn create_topic(
+    Extension(session): Extension<Session>,
+    Form(values): Form<Values>,
+) -> Result<Redirect, Page> {
+    let names = Names::of(&values);
+    let create = async {
+        let (options, _) = TOPIC.apply(&TopicOptions::default(), &values, session.now_ms())?;
+        session.client()?.create_topic(&names.topic, options).await.map(drop)
+    };
+    let result: Result<(), Status> = create.await;
+    Editor::NewTopic.finish(&names, &values, result)
+}
+
+async fn topic_options(session: &Session, topic: &str) -> Result<TopicOptions, Status> {
+    Ok(session.client()?.topic(topic).await?.topic.and_then(|topic| topic.options).unwrap_or_default())
+}
+
+pub(super) async fn edit_topic(
+    Extension(session): Extension<Session>,
+    Query(names): Query<Names>,
+) -> Result<Page, Page> {
+    let values = TOPIC.values(&topic_options(&session, &names.topic).await?);
+    Ok(Editor::Topic.page(&names, &values, None))
+}
+
+pub(super) async fn update_topic(
+    Extension(session): Extension<Session>,
+    Form(mut values): Form<Values>,
+) -> Result<Redirect, Page> {
+    let names = Names::of(&values);
+    let result = save_topic(&session, &names.topic, &values).await;
+    if matches!(result, Ok(false)) {
+        values.insert(CONFIRMED.to_owned(), String::new());
+        let text = "Messages beyond the new limits are deleted for good, even if they have not been read. Nothing has \
+                    been changed yet.";
+        let warning = notice(Tone::Warning, "Confirm", "This change can lose messages", text, None);
+        return Err(Editor::Topic.page(&names, &values, Some(warning)));
+    }
+    Editor::Topic.finish(&names, &values, result.map(drop))
+}
+
+/// Returns `false`, and changes nothing, if the user must confirm the change first.
+async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<bool, Status> {
+    let current = topic_options(session, topic).await?;
+    let (options, changed) = TOPIC.apply(&current, values, session.now_ms())?;
+    if can_lose_messages(&current, &options) && !values.contains_key(CONFIRMED) {
+        return Ok(false);
+    }
+    let mut paths = Vec::new();
+    for name in &changed {
+        // An update mask has one path for both options.
+        paths.push(if name == "retain_within_limits" { "retain_until_acknowledged" } else { name.as_str() });
+    }
+    // An empty mask would replace all options.
+    if !paths.is_empty() {
+        session.client()?.update_topic(topic, options, &paths).await?;
+    }
+    Ok(true)
+}
+
+fn can_lose_messages(old: &TopicOptions, new: &TopicOptions) -> bool {
+    let age =
+        |options: &TopicOptions| options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
+    let protection =
+        |options: &TopicOptions| options.retain_until_acknowledged.and_then(to_std).unwrap_or(Duration::ZERO);
+    let size = |options: &TopicOptions| {
+        if options.retention_bytes == 0 { u64::MAX } else { options.retention_bytes }
+    };
+    age(new) < age(old)
+        || protection(new) < protection(old)
+        || size(new) < size(old)
+        || (new.retain_within_limits && !old.retain_within_limits)
+        || new.declared_lost_below > old.declared_lost_below
+}
+
+pub(super) async fn new_subscription(Query(names): Query<Names>) -> Page {
+    Editor::NewSubscription.page(&names, &Values::new(), None)
+}
+
+pub(super) async fn create_subscription(
+    Extension(session): Extension<Session>,
+    Form(values): Form<Values>,
+) -> Result<Redirect, Page> {
+    let names = Names::of(&values);
+    let result = subscribe(&session, &names, &values).await;
+    Editor::NewSubscription.finish(&names, &values, result)
+}
+
+async fn subscribe(
+    session: &Session,
+    Names { topic, consumer }: &Names,
+    values: &Values,
+) -> Result<(), Status> {
+    let (options, _) = SUBSCRIPTION.apply(&SubscriptionOptions::default(), values, session.now_ms())?;
+    let client = session.client()?;
+    // `Subscribe` would create a misspelled topic, and would accept a subscription that exists.
+    if let Err(error) = client.topic(topic).await
+        && error.code() == Code::NotFound
+    {
+        return Err(error);
+    }
+    if client.subscription(topic, consumer).await.is_ok() {
+        return Err(Status::already_exists(format!(
+            "consumer {consumer} is already subscribed to topic {topic}"
+        )));
+    }
+    client.subscribe(topic, consumer, options).await.map(drop)
+}
+
+async fn subscription_options(session: &Session, names: &Names) -> Result<SubscriptionOptions, Status> {
+    let found = session.client()?.subscription(&names.topic, &names.consumer).await?;
+    Ok(found.subscription.and_then(|subscription| subscription.options).unwrap_or_default())
+}
+
+pub(super) async fn edit_subscription(
+    Extension(session): Extension<Session>,
+    Query(names): Query<Names>,
+) -> Result<Page, Page> {
+    let values = SUBSCRIPTION.values(&subscription_options(&session, &names).await?);
+    Ok(Editor::Subscription.page(&names, &values, None))
+}
+
+pub(super) async fn update_subscription(
+    Extension(session): Extension<Session>,
+    Form(values): Form<Values>,
+) -> Result<Redirect, Page> {
+    let names = Names::of(&values);
+    let result = save_subscription(&session, &names, &values).await;
+    Editor::Subscription.finish(&names, &values, result)
+}
+
+async fn save_subscription(session: &Session, names: &Names, values: &Values) -> Result<(), Status> {
+    let current = subscription_options(session, names).await?;
+    let (options, paths) = SUBSCRIPTION.apply(&current, values, session.now_ms())?;
+    // An empty mask would state every option that is set.
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let request = UpdateSubscriptionRequest {
+        topic: names.topic.clone(),
+        consumer: names.consumer.clone(),
+        options: Some(options),
+        update_mask: Some(FieldMask { paths }),
+        ..UpdateSubscriptionRequest::default()
+    };
+    session.client()?.update_subscription(&request).await.map(drop)
+}
+
+pub(super) async fn confirm_topic_deletion(
+    Extension(session): Extension<Session>,
+    Query(Names { topic, .. }): Query<Names>,
+) -> Result<Page, Page> {
+    let client = session.client()?;
+    let found = client.topic(&topic).await?;
+    let request = ListSubscriptionsRequest { topic: topic.clone(), ..ListSubscriptionsRequest::default() };
+    let listed = client.list_subscriptions(&request).await?;
+    let loss = format!(
+        "This deletes {}, {} and {}{}",
+        format::plural((found.watermark + 1).saturating_sub(found.earliest.max(1)), "message"),
+        format::plural(found.stats.map_or(0, |stats| stats.delayed_messages), "delayed message"),
+        if listed.next_page_token.is_empty() { "" } else { "more than " },
+        format::plural(listed.subscriptions.len() as u64, "subscription"),
+    );
+    let form =
+        deletion_form("/topic/delete", &Names { topic: topic.clone(), consumer: String::new() }, &topic);
+    Ok(deletion_page(Section::Topics, format!("Delete topic {topic}"), &loss, &form))
+}
+
+pub(super) async fn confirm_subscription_deletion(
+    Extension(session): Extension<Session>,
+    Query(names): Query<Names>,
+) -> Result<Page, Page> {
+    let Names { topic, consumer } = &names;
+    let status = session.client()?.subscription(topic, consumer).await?.status.unwrap_or_default();
+    let loss = format!(
+        "It has {} and {}",
+        format::plural(status.lag_messages, "unacknowledged message"),
+        format::plural(status.client_count.into(), "connected client"),
+    );
+    let form = deletion_form("/subscription/delete", &names, consumer);
+    Ok(deletion_page(
+        Section::Subscriptions,
+        format!("Delete subscription {consumer} of {topic}"),
+        &loss,
+        &form,
+    ))
+}
+
+fn deletion_form(action: &str, Names { topic, consumer }: &Names, name: &str) -> Markup {
+    let back = if consumer.is_empty() { urls::topic(topic) } else { urls::subscription(topic, consumer) };
+    html! {
+        form.card.fields method="post" action=(action) {
+            input type="hidden" name="topic" value=(topic);
+            input type="hidden" name="consumer" value=(consumer);
+            label { span { "To confirm, type " code { (name) } } input name="name" required autocomplete="off"; }
+            div.row { button.danger { "Delete" } a.button href=(back) { "Cancel" } }
+        }
+    }
+}
+
+fn deletion_page(section: Section, title: String, loss: &str, form: &Markup) -> Page {
+    let body = html! {
+        div.narrow.stack { (heading(&title, "This cannot be undone", "")) (notice(Tone::Warning, "Delete", loss, "", None)) (form) }
+    };
+    Page::new(section, title, body)
+}
+
+#[derive(Deserialize)]
+pub(super) struct Deletion {
+    topic: String,
+    #[serde(default)]
+    consumer: String,
+    /// The name that the user has typed.
+    name: String,
+}
+
+impl Deletion {
+    fn confirm(&self, name: &str) -> Result<(), Status> {
+        if self.name.trim() == name {
+            return Ok(());
+        }
+        Err(Status::invalid_argument(format!("nothing was deleted, because the typed name is not {name}")))
+    }
+}
+
+pub(super) async fn delete_topic(
+    Extension(session): Extension<Session>,
+    Form(form): Form<Deletion>,
+) -> Result<Redirect, Page> {
+    form.confirm(&form.topic)?;
+    session.client()?.delete_topic(&form.topic).await?;
+    Ok(Redirect::to("/topics?deleted=true"))
+}
+
+pub(super) async fn delete_subscription(
+    Extension(session): Extension<Session>,
+    Form(form): Form<Deletion>,
+) -> Result<Redirect, Page> {
+    form.confirm(&form.consumer)?;
+    session.client()?.delete_subscription(&form.topic, &form.consumer).await?;
+    Ok(Redirect::to("/subscriptions?deleted=true"))
+}

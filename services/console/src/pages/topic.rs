@@ -1,0 +1,279 @@
+//! The page of one topic: its charts, its options, and the search among its messages, which affects no subscription.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use axum::Extension;
+use axum::extract::Query;
+use maud::{Markup, html};
+use serde::Deserialize;
+use tokio::time::Instant;
+use trunkline_api::Status;
+use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
+use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
+use trunkline_types::limits::{PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT};
+
+use super::topics;
+use crate::chart::{self, Measure};
+use crate::layout::{Page, Section, Tone, empty, failure, figure, heading, is_denied, notice, table};
+use crate::session::Session;
+use crate::{format, option_form, payload, urls};
+
+const ROWS_DEFAULT: u64 = 20;
+const ROWS_MAX: u64 = 500;
+/// A request stops its search when it has reached one of these limits, and offers a link that continues it.
+const SEARCH_MESSAGES_MAX: u64 = 100_000;
+const SEARCH_BYTES_MAX: u64 = 64 << 20;
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
+/// A page is not live if it reads more than this, because reads count toward the user's quota.
+const LIVE_BYTES_MAX: u64 = 1 << 20;
+
+/// The fields of the search form, of which empty ones select everything, and the position within its results.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Browse {
+    topic: String,
+    key: String,
+    attribute: String,
+    text: String,
+    from: String,
+    until: String,
+    /// The number of rows. With it, or without `from`, the search starts at the newest message.
+    last: String,
+    /// The ID at which the search continues, exclusive.
+    before: Option<u64>,
+    after: Option<u64>,
+    /// The ID of the message that the user has just pushed.
+    pushed: Option<u64>,
+    /// Whether the user has just saved the options.
+    saved: bool,
+}
+
+impl Browse {
+    /// Returns the name, the label, the value and an example of each field of the form.
+    fn fields(&self) -> [[&str; 4]; 6] {
+        [
+            ["key", "Key", &self.key, "customer-7"],
+            ["attribute", "Attribute", &self.attribute, "name=value"],
+            ["text", "Payload contains", &self.text, "any text"],
+            ["from", "From", &self.from, "ID, time or 2h ago"],
+            ["until", "Until", &self.until, "ID, time or 1h ago"],
+            ["last", "Last", &self.last, "20"],
+        ]
+    }
+
+    fn filter(&self) -> MessageFilter {
+        let stated = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        let attributes = stated(self.attribute.trim()).into_iter().collect();
+        MessageFilter { key: stated(&self.key), attributes, text: self.text.clone() }
+    }
+
+    /// Returns the address of the same search. `cursor` is `before` or `after`, or empty to start again.
+    fn url(&self, cursor: &str, id: u64) -> String {
+        let id = if cursor.is_empty() { String::new() } else { id.to_string() };
+        let mut parameters = vec![("topic", self.topic.as_str()), (cursor, id.as_str())];
+        parameters.extend(self.fields().map(|[name, _, value, _]| (name, value)));
+        urls::with_query("/topic", &parameters)
+    }
+}
+
+/// The result of one request's search.
+#[derive(Default)]
+struct Found {
+    /// Newest first.
+    rows: Vec<Markup>,
+    /// The IDs that the form selects, and the part of them that this request has examined.
+    selected: Range<u64>,
+    examined: Range<u64>,
+    bytes_read: u64,
+    /// The address that continues the search, if a limit or `error` has stopped it.
+    unfinished: Option<String>,
+    error: Option<Status>,
+}
+
+pub(super) async fn show(
+    Extension(session): Extension<Session>,
+    Query(browse): Query<Browse>,
+) -> Result<Page, Page> {
+    let (client, topic) = (session.client()?, browse.topic.as_str());
+    let described = client.topic(topic).await?;
+    let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
+    let history = client.history(topic, "").await;
+    // A read would be retried until its deadline.
+    let found = if options.is_restoring() { Ok(Found::default()) } else { search(&client, &browse).await };
+    let found = found.unwrap_or_else(|error| Found { error: Some(error), ..Found::default() });
+    let is_live = browse.filter().is_empty()
+        && found.bytes_read <= LIVE_BYTES_MAX
+        && !found.error.as_ref().is_some_and(is_denied);
+    let url = |path: &str| urls::with_query(path, &[("topic", topic)]);
+    let controls = html! {
+        div.row {
+            a.button href={ (url("/subscriptions")) "&exact=true" } { "Subscriptions" }
+            a.button.primary href=(url("/push")) { "Push a message" }
+        }
+    };
+    let body = html! {
+        (heading(topic, html! { a href="/topics" { "Topics" } " / " (topic) }, controls))
+        @if let Some(id) = browse.pushed {
+            (notice(Tone::Good, "Done", &format!("Pushed message {id}"), "", Some((&urls::message(topic, id), "Show"))))
+        }
+        @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
+        (restore(&options, described.watermark))
+        div.stack id="stats" data-live[is_live] {
+            (figures(topic, &described))
+            (chart::card("The last hour", &history, &Measure::ALL))
+        }
+        section.card {
+            header { h2 { "Messages" } }
+            form.search action="/topic" {
+                input type="hidden" name="topic" value=(topic);
+                @for [name, label, value, example] in browse.fields() {
+                    label { (label) input name=(name) value=(value) placeholder=(example); }
+                }
+                button { "Find" }
+            }
+            div id="messages" data-live[is_live] { (results(&browse, found)) }
+        }
+        section.card {
+            header {
+                h2 { "Options" }
+                div.row { a.button href=(url("/topic/edit")) { "Edit" } a.button href=(url("/topic/delete")) { "Delete" } }
+            }
+            (option_form::TOPIC.facts(&with_defaults(options)))
+        }
+    };
+    Ok(Page::new(Section::Topics, topic, body))
+}
+
+/// Adds the limits that apply if they are not set.
+fn with_defaults(mut options: TopicOptions) -> TopicOptions {
+    options.retention_age = options.retention_age.or(RETENTION_AGE_DEFAULT.try_into().ok());
+    if options.message_bytes_max == 0 {
+        options.message_bytes_max = PAYLOAD_BYTES_MAX;
+    }
+    options
+}
+
+fn restore(options: &TopicOptions, watermark: u64) -> Markup {
+    let Some(restore) = &options.restore else { return html! {} };
+    let (source, last_id) = (restore.source_topic_id, restore.last_id);
+    if restore.complete {
+        let title = format!("Restored from topic ID {source}, up to message ID {last_id}");
+        return notice(Tone::Neutral, "Restored", &title, "", None);
+    }
+    let title = format!("The restore has reached message ID {watermark} of {last_id}");
+    let text = "Clients cannot use the topic yet. If the restore was interrupted, repeat its command.";
+    notice(Tone::Warning, "Restoring", &title, text, None)
+}
+
+fn figures(topic: &str, described: &GetTopicResponse) -> Markup {
+    let labels = ["Messages/s", "Throughput", "Messages", "Size"];
+    html! {
+        dl.card.figures {
+            @for (label, value) in labels.into_iter().zip(topics::values(described.stats)) {
+                (figure(label, value, Tone::Neutral))
+            }
+            @if let Some(stats) = described.stats.filter(|stats| stats.delayed_messages > 0) {
+                (figure("Delayed", html! { a href=(urls::delayed(topic, "")) { (format::count(stats.delayed_messages)) } }, Tone::Neutral))
+            }
+        }
+    }
+}
+
+/// Parses the position in the form field that is labeled `field`.
+pub(super) fn position(field: &str, text: &str) -> Result<StartAt, Status> {
+    let parsed = text.trim().trim_end_matches(" ago").parse::<StartAt>();
+    parsed.map_err(|error| Status::invalid_argument(format!("{field}: {error}")))
+}
+
+async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
+    let from = if matches!(browse.from.trim(), "" | "latest") {
+        None
+    } else {
+        Some(position("From", &browse.from)?)
+    };
+    let until =
+        if browse.until.trim().is_empty() { StartAt::Latest } else { position("Until", &browse.until)? };
+    let last = match browse.last.trim().parse::<u64>() {
+        Ok(last @ 1..=ROWS_MAX) => Some(last),
+        _ if browse.last.trim().is_empty() => None,
+        _ => return Err(Status::invalid_argument(format!("Last: expected a number from 1 to {ROWS_MAX}"))),
+    };
+    let selected = client.message_ids(&browse.topic, from.unwrap_or(StartAt::Earliest), until).await?;
+    let Range { start, end } = selected;
+    let (ids, order) = match (browse.before, browse.after) {
+        (Some(before), _) => (start..before.clamp(start, end), SearchOrder::NewestFirst),
+        (_, Some(after)) => (after.saturating_add(1).clamp(start, end)..end, SearchOrder::OldestFirst),
+        _ if from.is_some() && last.is_none() => (start..end, SearchOrder::OldestFirst),
+        _ => (start..end, SearchOrder::NewestFirst),
+    };
+    let mut search = client.search(&browse.topic, browse.filter(), ids.clone(), order);
+    let (mut found, mut missing) = (Found { selected, ..Found::default() }, last.unwrap_or(ROWS_DEFAULT));
+    let stop_at = Instant::now() + SEARCH_TIME_MAX;
+    loop {
+        let rest = search.remaining();
+        let (examined, next) = match order {
+            SearchOrder::NewestFirst => (rest.end..ids.end, browse.url("before", rest.end)),
+            SearchOrder::OldestFirst => {
+                (ids.start..rest.start, browse.url("after", rest.start.saturating_sub(1)))
+            }
+        };
+        let is_at_limit = examined.end - examined.start >= SEARCH_MESSAGES_MAX
+            || found.bytes_read >= SEARCH_BYTES_MAX
+            || Instant::now() >= stop_at;
+        found.examined = examined;
+        found.unfinished = (missing > 0 && !rest.is_empty()).then_some(next);
+        if found.unfinished.is_none() || is_at_limit || found.error.is_some() {
+            break;
+        }
+        match search.next(missing).await {
+            Ok(page) => {
+                let page = page.unwrap_or_default();
+                missing -= page.messages.len() as u64;
+                found.bytes_read += page.bytes_read;
+                found.rows.extend(page.messages.iter().map(|received| cells(&browse.topic, received)));
+            }
+            Err(error) => found.error = Some(error),
+        }
+    }
+    if order == SearchOrder::OldestFirst {
+        found.rows.reverse();
+    }
+    Ok(found)
+}
+
+fn cells(topic: &str, received: &ReceivedMessage) -> Markup {
+    html! {
+        td.nowrap { a href=(urls::message(topic, received.message_id)) { (received.message_id) } }
+        td.nowrap.muted { (format::time(received.push_time)) }
+        (payload::cells(received))
+    }
+}
+
+fn results(browse: &Browse, Found { rows, selected, examined, unfinished, error, .. }: Found) -> Markup {
+    let is_filtered = !browse.filter().is_empty();
+    html! {
+        @if let Some(error) = &error {
+            (failure("The messages cannot be read", error))
+        } @else if let Some(url) = &unfinished {
+            @let text = "One request examines a limited number of messages. `trunkline tail` has no such limit.";
+            (notice(Tone::Neutral, "Incomplete", "The search has not reached its end", text, Some((url.as_str(), "Continue"))))
+        } @else if rows.is_empty() && is_filtered {
+            (empty("No message matches", "The key and the attribute must match exactly, and case matters."))
+        } @else if rows.is_empty() {
+            (empty("No messages", "Messages appear here when they are pushed."))
+        }
+        @if !rows.is_empty() { (table(&["ID", "Pushed (UTC)", "Key", ">Size", "Payload"], rows)) }
+        footer {
+            span {
+                @if is_filtered && !examined.is_empty() { "Searched IDs " (examined.start) " to " (examined.end - 1) ". " }
+                "Browsing does not affect subscriptions."
+            }
+            span.pager {
+                @if browse.before.or(browse.after).is_some() { a href=(browse.url("", 0)) { "First page" } }
+                @if examined.end < selected.end { a href=(browse.url("after", examined.end.saturating_sub(1))) { "← Newer" } }
+                @if examined.start > selected.start { a href=(browse.url("before", examined.start)) { "Older →" } }
+            }
+        }
+    }
+}
