@@ -13,6 +13,7 @@ from client import TIMEOUT
 from cluster import BINARY, ROOT, Dev
 
 PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
+PAGES += ["docs/guides/finding-messages.md"]
 
 
 def transcript(page):
