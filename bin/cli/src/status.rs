@@ -2,11 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::time::Duration;
 
 use comfy_table::Table;
 use serde::Serialize;
 use serde_json::{Value, json};
-use trunkline_health::{disk_left, is_healthy, segment_space, used_percent};
+use tokio::time::timeout;
+use trunkline_client::api::{ListSubscriptionsRequest, ListSubscriptionsResponse};
+use trunkline_client::{Client, Options};
+use trunkline_health::{
+    RankedProblem, Subject, disk_left, is_healthy, rank_problems, reaches_quorum, segment_space, used_percent,
+};
 use trunkline_types::{ByteSize, ClusterMap};
 use trunkline_wire::internal::{NodeState, NodeStatus, ProblemSeverity, StatusResponse};
 
@@ -23,13 +29,16 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline status --json | jq 'select(.disk.days_left // 99 < 30) | .name'
   trunkline status --admin 10.0.0.7:7120
 
-Problems are printed first, each with the next step (docs/operations/troubleshooting.md).
+Problems are printed first, most severe first, each with the next step (docs/operations/troubleshooting.md). With --admin, those of subscriptions are included only if TRUNKLINE_ENDPOINTS is set too.
 
 DISK LEFT estimates the time until a node has no space for pushes, at its current growth rate. \"steady\" means more than a year, and \"-\" means that the node has not run long enough for an estimate (docs/operations/disks.md).
 
 STORED is the size of a store's segment files, and LIVE is the part that holds retained messages. TO RECLAIM falls to 0 while the store frees the space of deleted messages.
 
-Exit codes: 0 if the cluster is healthy, 1 if it has a warning or a critical problem, is not initialized, or cannot be reached. Notices do not affect the exit code.";
+Exit codes: 0 if the cluster is healthy, 1 if it has a warning or a critical problem, is not initialized, or cannot be reached. Notices and the problems of subscriptions do not affect the exit code.";
+
+/// The time for which the command waits for the subscriptions.
+const SUBSCRIPTIONS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The arguments of `trunkline status`.
 #[derive(Clone, Debug, clap::Args)]
@@ -40,7 +49,7 @@ pub struct Args {
 
 /// One line of the JSON output.
 #[derive(Debug, Serialize)]
-#[serde(tag = "kind", rename_all = "lowercase")]
+#[serde(tag = "kind", rename_all = "snake_case")]
 enum Line<'a> {
     Cluster {
         cluster: &'a str,
@@ -50,13 +59,8 @@ enum Line<'a> {
         cut_off: &'a [String],
         change: Option<Value>,
     },
-    Problem {
-        severity: &'static str,
-        reason: &'a str,
-        summary: &'a str,
-        next_step: &'a str,
-        datacenter: Option<&'a str>,
-    },
+    Problem(Problem<'a>),
+    SubscriptionProblem(Problem<'a>),
     Node(Box<Node<'a>>),
     Group {
         group: &'a str,
@@ -75,6 +79,20 @@ enum Line<'a> {
         records_behind: Option<u64>,
         behind_ms: Option<u64>,
     },
+}
+
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Problem<'a> {
+    severity: &'static str,
+    reason: &'a str,
+    summary: &'a str,
+    next_step: &'a str,
+    datacenter: Option<&'a str>,
+    /// Set, like `consumer`, if the problem is about a single subscription.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
@@ -191,12 +209,39 @@ impl<'a> Node<'a> {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let response = admin::status(context, &args.connection).await?;
-    let printed = context.out.print_all(&lines(&response), write_text);
+    let listing = list_subscriptions(context, &args.connection, &response).await.unwrap_or_else(|error| {
+        context.note(&format!("warning: the subscriptions cannot be checked: {error}"));
+        ListSubscriptionsResponse::default()
+    });
+    let problems = rank_problems(&response.problems, &listing);
+    let printed = context.out.print_all(&lines(&response, &problems), write_text);
     // The exit code must report an unhealthy cluster even if standard output is closed.
     if is_healthy(&response) { Ok(printed?) } else { Err(Failure::AlreadyReported) }
 }
 
-fn lines(response: &StatusResponse) -> Vec<Line<'_>> {
+/// Returns the subscriptions with the most severe problems. Returns none if the client endpoints are unknown, or if the
+/// cluster has no quorum, which stalls them all.
+async fn list_subscriptions(
+    context: &Context,
+    connection: &AdminConnection,
+    response: &StatusResponse,
+) -> Result<ListSubscriptionsResponse, Failure> {
+    let Some(endpoints) = connection.endpoints().filter(|_| reaches_quorum(response)) else {
+        return Ok(ListSubscriptionsResponse::default());
+    };
+    let (network, options) = (
+        context.network_for(&connection.credentials)?,
+        Options { fail_without_server: true, ..Options::default() },
+    );
+    let client = Client::with_network(network, context.process.clone(), &endpoints, options);
+    let request = ListSubscriptionsRequest { order_by_severity: true, ..ListSubscriptionsRequest::default() };
+    match timeout(SUBSCRIPTIONS_TIMEOUT, client.list_subscriptions(&request)).await {
+        Ok(listed) => Ok(listed?),
+        Err(_) => Err(Failure::Failed("no pop server has responded in time".to_owned())),
+    }
+}
+
+fn lines<'a>(response: &'a StatusResponse, problems: &'a [RankedProblem]) -> Vec<Line<'a>> {
     let change = serde_json::from_slice::<ClusterMap>(&response.map).ok().and_then(|map| map.change);
     let cluster = Line::Cluster {
         cluster: &response.cluster,
@@ -206,13 +251,7 @@ fn lines(response: &StatusResponse) -> Vec<Line<'_>> {
         cut_off: &response.cut_off,
         change: change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
     };
-    let problems = response.problems.iter().map(|problem| Line::Problem {
-        severity: severity(problem.severity()),
-        reason: &problem.reason,
-        summary: &problem.summary,
-        next_step: &problem.next_step,
-        datacenter: non_empty(&problem.datacenter),
-    });
+    let problems = problems.iter().map(problem_line);
     let members = response.nodes.iter().filter_map(|node| Node::new(node, state(node.state())));
     let waiting = response.waiting_nodes.iter().filter_map(|node| Node::new(node, "waiting"));
     let nodes = members.chain(waiting).map(|node| Line::Node(Box::new(node)));
@@ -236,6 +275,27 @@ fn lines(response: &StatusResponse) -> Vec<Line<'_>> {
     [cluster].into_iter().chain(problems).chain(nodes).chain(groups).chain(replication).collect()
 }
 
+fn problem_line(ranked: &RankedProblem) -> Line<'_> {
+    let problem = Problem {
+        severity: severity(ranked.problem.severity()),
+        reason: &ranked.problem.reason,
+        summary: &ranked.problem.summary,
+        next_step: &ranked.problem.next_step,
+        datacenter: non_empty(&ranked.problem.datacenter),
+        topic: None,
+        consumer: None,
+    };
+    match &ranked.subject {
+        Subject::Cluster => Line::Problem(problem),
+        Subject::Subscription { topic, consumer } => Line::SubscriptionProblem(Problem {
+            topic: Some(topic.as_str()),
+            consumer: Some(consumer.as_str()),
+            ..problem
+        }),
+        Subject::Subscriptions => Line::SubscriptionProblem(problem),
+    }
+}
+
 /// Writes the problems, and then a table for each other kind of line.
 fn write_text(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
     let headings = ["node", "role", "datacenter", "address", "version", "disk used", "disk left", "state"];
@@ -253,7 +313,8 @@ fn write_text(lines: &[Line<'_>], out: &mut dyn Write) -> io::Result<()> {
                     "cluster {cluster} is {health}, as seen from {datacenter} (map version {map_version})"
                 ));
             }
-            Line::Problem { severity, summary, next_step, .. } => {
+            Line::Problem(problem) | Line::SubscriptionProblem(problem) => {
+                let Problem { severity, summary, next_step, .. } = problem;
                 writeln!(out, "{}: {}\n  {}\n", severity.to_uppercase(), escape(summary), escape(next_step))?;
             }
             Line::Node(ref node) => node.add_rows(&mut nodes, &mut stores),

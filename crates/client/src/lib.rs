@@ -42,6 +42,7 @@
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Search`] finds messages by key, attribute and text, without a subscription.
 //! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
 //!   continues them in a consumer.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
@@ -64,6 +65,7 @@ mod push;
 mod push_stream;
 mod ranking;
 mod retry;
+mod search;
 mod seek;
 mod subscriber;
 mod subscriptions;
@@ -86,6 +88,7 @@ pub use payload::PayloadSource;
 pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
+pub use search::{MessageFilter, Search, SearchOrder, SearchPage};
 pub use seek::{InvalidStartAt, SeekPreview, StartAt};
 pub use subscriber::Subscriber;
 pub use trunkline_api::trace::TraceContext;
