@@ -79,12 +79,12 @@ pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
 
     /// Records the code and the reason of `error`. Its message is left out, because that can quote the request.
     fn fail(&self, error: &Status) {
-        let (code, reason) = (code_name(error.code()), status::reason_of(error));
+        let (code, reason) = (status::code_name(error.code()), status::reason_of(error));
         self.attribute(
             "error.type",
-            reason.filter(|reason| !reason.is_empty()).unwrap_or_else(|| code.clone()),
+            reason.filter(|reason| !reason.is_empty()).unwrap_or_else(|| code.to_owned()),
         );
-        self.set_error(code);
+        self.set_error(code.to_owned());
     }
 }
 
@@ -206,7 +206,7 @@ impl CallSpan {
     pub fn set_outcome(&self, outcome: Result<(), &Status>) {
         let error = outcome.err().filter(|error| self.is_unary || error.code() != Code::Cancelled);
         if let Some(error) = error {
-            self.pending.attribute("rpc.response.status_code", code_name(error.code()));
+            self.pending.attribute("rpc.response.status_code", status::code_name(error.code()).to_owned());
         }
         self.pending.set_outcome(error.map_or(Ok(()), Err));
     }
@@ -271,16 +271,4 @@ fn set_names(span: &Span, topic: &str, consumer: &str) {
         span.attribute("messaging.consumer.group.name", consumer.to_string());
         span.attribute("messaging.destination.subscription.name", consumer.into());
     }
-}
-
-/// Returns the name that gRPC gives to a code, such as `NOT_FOUND`.
-fn code_name(code: Code) -> String {
-    let mut name = String::new();
-    for letter in format!("{code:?}").chars() {
-        if letter.is_ascii_uppercase() && !name.is_empty() {
-            name.push('_');
-        }
-        name.push(letter.to_ascii_uppercase());
-    }
-    name
 }
