@@ -350,11 +350,11 @@ fn help(field: &FieldDescriptor) -> String {
     Vec::from_iter(lines.take_while(|line| !line.is_empty())).join(" ")
 }
 
-/// Returns the number and the text of each value except 0, such as "on next pop" for `ACK_MODE_ON_NEXT_POP`.
+/// Returns the number and the text of each value except 0, such as "on-next-pop" for `ACK_MODE_ON_NEXT_POP`.
 fn choices(values: &EnumDescriptor) -> Vec<(i32, String)> {
     let unspecified = values.default_value();
     let prefix = unspecified.name().trim_end_matches("UNSPECIFIED");
-    let text = |name: &str| name.strip_prefix(prefix).unwrap_or(name).replace('_', " ").to_lowercase();
+    let text = |name: &str| name.strip_prefix(prefix).unwrap_or(name).replace('_', "-").to_lowercase();
     values
         .values()
         .filter(|value| value.number() != 0)
