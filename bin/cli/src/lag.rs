@@ -114,7 +114,7 @@ fn cells(detail: &Detail) -> Vec<String> {
         detail.subscription.consumer.clone(),
         detail.subscription.position.to_string(),
         detail.outstanding.to_string(),
-        detail.lag_messages.to_string(),
+        detail.backlog(),
         detail.lag(),
         detail.client_count.to_string(),
         detail.dispatching_datacenter.as_deref().unwrap_or("-").to_owned(),

@@ -18,6 +18,7 @@ pub(crate) struct Detail {
     pub(crate) lag_messages: u64,
     /// The lag by commit time. `None` if the server could not determine it.
     pub(crate) lag_seconds: Option<f64>,
+    lag_growing: bool,
     oldest_unacknowledged: Option<u64>,
     pub(crate) dispatching_datacenter: Option<String>,
     pub(crate) stall: Option<Stall>,
@@ -98,6 +99,7 @@ impl Detail {
             outstanding: status.outstanding,
             lag_messages: status.lag_messages,
             lag_seconds: seconds(status.lag_time),
+            lag_growing: status.lag_growing,
             oldest_unacknowledged: Some(status.oldest_unacknowledged).filter(|&id| id > 0),
             dispatching_datacenter: Some(status.dispatching_datacenter).filter(|name| !name.is_empty()),
             stall: status.stall.map(|stall| Stall {
@@ -125,6 +127,11 @@ impl Detail {
     pub(super) fn with_clients(subscription: Subscription, mut status: SubscriptionStatus) -> Self {
         let clients = status.clients.drain(..).map(ClientDetail::from).collect();
         Self { clients: Some(clients), ..Self::new(subscription, status) }
+    }
+
+    /// Formats the lag in messages, such as `120` or `120 (growing)`.
+    pub(crate) fn backlog(&self) -> String {
+        format!("{}{}", self.lag_messages, if self.lag_growing { " (growing)" } else { "" })
     }
 
     /// Formats the lag in seconds, with millisecond precision.
@@ -155,7 +162,7 @@ impl Detail {
         rows.extend([
             ("position", position.to_string()),
             ("outstanding", self.outstanding.to_string()),
-            ("lag in messages", self.lag_messages.to_string()),
+            ("lag in messages", self.backlog()),
             ("lag in time", self.lag()),
             ("oldest unacknowledged", or_dash(self.oldest())),
             ("redeliveries", recent(self.redeliveries)),

@@ -29,6 +29,7 @@ fn status(lag_messages: u64) -> SubscriptionStatus {
         outstanding: 1,
         lag_messages,
         lag_time,
+        lag_growing: lag_messages == 3,
         oldest_unacknowledged: if lag_messages == 0 { 0 } else { 8 },
         dispatching_datacenter: "nyc".to_owned(),
         ..SubscriptionStatus::default()
@@ -212,17 +213,19 @@ async fn lag_reports_partial_failures() {
     assert_eq!(notes(&err), ["trunkline: b of orders: no store answers (UNAVAILABLE)"]);
     let error = "{\"kind\":\"error\",\"topic\":\"orders\",\"consumer\":\"b\",\"error\":\"no store answers\",\
                  \"code\":\"UNAVAILABLE\",\"reason\":\"UNREACHABLE\"}\n";
-    let line = |consumer: &str, lag: u64, seconds: &str| {
+    let line = |consumer: &str, lag: u64, seconds: &str, is_growing: bool| {
         format!(
             "{{\"topic\":\"orders\",\"consumer\":\"{consumer}\",\"position\":7,\"ack_deadline_seconds\":30.0,\
              \"labels\":{{}},\"generation\":2,\"outstanding\":1,\
-             \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"oldest_unacknowledged\":8,\
+             \"lag_messages\":{lag},\"lag_seconds\":{seconds},\"lag_growing\":{is_growing},\
+             \"oldest_unacknowledged\":8,\
              \"dispatching_datacenter\":\"nyc\",\"stall\":null,\"client_count\":0,\"redeliveries\":0,\
              \"dead_letters\":0,\"filtered\":0,\"ttl_expired\":0,\
              \"dispatcher_age_seconds\":null,\"oldest_attempts\":null}}\n"
         )
     };
-    assert_eq!(out, [error.to_owned(), line("a", 3, "6.25"), line("c", 9, "null")].concat());
+    assert_eq!(out, [error.to_owned(), line("a", 3, "6.25", true), line("c", 9, "null", false)].concat());
     let (_, out, _) = fixture.run("lag").await;
     assert!(out.contains("6.250s") && out.contains(" ? "), "{out}");
+    assert!(out.contains(" 3 (growing) ") && !out.contains("9 (growing)"), "{out}");
 }
