@@ -88,7 +88,7 @@ impl fmt::Debug for CredentialArgs {
     }
 }
 
-/// The flags that select a cluster's client endpoints, the credentials and the output format.
+/// The flags that select a cluster's client endpoints and the credentials.
 #[derive(Clone, Debug, Args)]
 pub struct Connection {
     /// Client addresses of the datacenters: one HOST:PORT, or a list such as nyc=HOST:PORT,sea=HOST:PORT [default: those of `trunkline dev`]
@@ -97,12 +97,15 @@ pub struct Connection {
     /// Use only this datacenter, without failover
     #[arg(long = "dc", value_name = "DATACENTER")]
     pub datacenter: Option<String>,
+    /// Add the calls and the pushed messages to the trace with this W3C traceparent. An invalid one is ignored
+    #[arg(long, env = "TRACEPARENT", value_name = "CONTEXT", hide_env_values = true)]
+    pub traceparent: Option<String>,
+    /// The W3C tracestate that belongs to the traceparent
+    #[arg(long, env = "TRACESTATE", hide = true)]
+    pub tracestate: Option<String>,
     /// If no server is listening yet, keep trying for about 10 s instead of failing at once
     #[arg(long)]
     pub wait_for_server: bool,
-    /// Print one JSON object per line
-    #[arg(long)]
-    pub json: bool,
     /// The CA, and the token or certificate
     #[command(flatten)]
     pub credentials: CredentialArgs,
@@ -121,14 +124,11 @@ impl Connection {
     }
 }
 
-/// The flags that select a cluster's admin addresses, the credentials and the output format.
+/// The flags that select a cluster's admin addresses and the credentials.
 #[derive(Clone, Debug, Args)]
 pub struct AdminConnection {
     #[command(flatten)]
     pub(crate) admin: Admin,
-    /// Print one JSON object per line
-    #[arg(long)]
-    pub(crate) json: bool,
     /// The client endpoints. If they are set, the admin addresses must be set too
     #[arg(long, env = "TRUNKLINE_ENDPOINTS", hide = true)]
     endpoints: Option<String>,
@@ -147,6 +147,14 @@ impl AdminConnection {
             let problem = "TRUNKLINE_ENDPOINTS is set, but the cluster's admin addresses are not";
             Failure::Usage(format!("{problem}: use --admin or TRUNKLINE_ADMIN"))
         })
+    }
+
+    /// Returns the client endpoints of the same cluster, if they are known.
+    pub(crate) fn endpoints(&self) -> Option<Endpoints> {
+        match &self.endpoints {
+            Some(endpoints) => endpoints.parse().ok(),
+            None => self.admin.admin.is_empty().then(Endpoints::dev),
+        }
     }
 }
 

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
-use trunkline_rpc::{Network, Process};
+use trunkline_rpc::{Network, Process, Traces};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
+use trunkline_telemetry::Tracer;
 use trunkline_transport::{
     Audience, AuditLog, Credentials, GrpcTransport, InProcessTransport, Protection, RetryableDenials, Wan,
     WanDialer,
@@ -51,8 +52,7 @@ pub(crate) struct Environment {
     pub(crate) wan: Option<Arc<Wan>>,
     pub(crate) in_process: InProcessTransport,
     pub(crate) round_trips: Option<RoundTrips>,
-    /// Whether calls create trace spans.
-    pub(crate) traced: bool,
+    pub(crate) tracer: Tracer,
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
     pub(crate) audit: Option<AuditLog>,
@@ -81,6 +81,13 @@ impl Environment {
         self.metrics.put("security of the process".to_owned(), registry);
     }
 
+    /// Registers the metrics of the tracer.
+    pub(crate) fn register_tracer(&self) {
+        let mut registry = Registry::with_prefix("trunkline");
+        self.tracer.register(&mut registry);
+        self.metrics.put("tracer of the process".to_owned(), registry);
+    }
+
     /// Returns the protection of a listener that presents the certificate of `role`.
     pub(crate) fn protection(&self, role: Role, audience: Audience) -> Protection {
         let security = self.security.as_ref().map(|security| Arc::new(security.listener(role, audience)));
@@ -90,6 +97,7 @@ impl Environment {
             hosts: self.hosts.clone(),
             origins: self.options.http.cors_origins.as_slice().into(),
             ticket_signer: self.security.as_ref().and_then(|security| security.ticket_signer()),
+            traces: Traces::default(),
         }
     }
 

@@ -13,6 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
+use trunkline_telemetry::Tracer;
 use trunkline_transport::{AuditLog, InProcessTransport, raise_open_files_limit};
 use trunkline_types::{DatacenterName, Role};
 
@@ -60,11 +61,12 @@ impl ConfigArgs {
 
 impl Serve {
     /// Runs `trunkline serve`: starts the configured services and runs them until SIGINT or SIGTERM. Then finishes
-    /// the work in flight and stops. SIGHUP reloads the configuration.
+    /// the work in flight and stops. SIGHUP reloads the configuration. With `json_logs`, the log is JSON.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or a node cannot start.
-    pub async fn run(self) -> anyhow::Result<()> {
+    pub async fn run(mut self, json_logs: bool) -> anyhow::Result<()> {
+        self.config.set.extend(json_logs.then(|| "telemetry.log-format=json".to_owned()));
         // A SIGHUP that arrives during start-up is handled afterward.
         let mut hangups = hangups();
         let sources = self.config.sources()?;
@@ -77,7 +79,7 @@ impl Serve {
         let process = tokio::select! {
             biased;
             () = signals.stop() => return Ok(()),
-            process = Server::start(&config, &self.roles) => process,
+            process = Server::start(&config, &self.roles, logging.tracer()) => process,
         };
         let mut process = match process {
             // Docker and Kubernetes restart a process whatever its exit code, so exiting again would be a crash loop.
@@ -130,7 +132,7 @@ struct Server {
 }
 
 impl Server {
-    async fn start(config: &Config, roles: &[Role]) -> Result<Self, StartupError> {
+    async fn start(config: &Config, roles: &[Role], tracer: Tracer) -> Result<Self, StartupError> {
         for warning in config.warnings(roles) {
             tracing::warn!("{warning}");
         }
@@ -149,7 +151,7 @@ impl Server {
             wan: None,
             in_process: InProcessTransport::default(),
             round_trips: None,
-            traced: config.telemetry.otlp_endpoint.is_some(),
+            tracer,
             newest_map: None,
             audit: Some(AuditLog::default()),
             security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
@@ -158,6 +160,7 @@ impl Server {
             probe_credentials: config.probe_credentials(),
         };
         env.start_security();
+        env.register_tracer();
         let client_listener = open_client_listener(config, roles, &env).await?;
         let starts = roles.iter().map(|role| {
             let routes =

@@ -10,11 +10,14 @@
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`webhook`]: the same for the option `webhook`, and the parts of its URL.
+//! - [`condition`]: the state of a subscription, by severity.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
+//! - [`trace`]: the trace context of a call or a message.
 
 pub mod cause;
 pub mod check;
+pub mod condition;
 pub mod convert;
 mod delay;
 mod descriptors;
@@ -26,6 +29,7 @@ mod restore;
 pub mod retry;
 pub mod status;
 pub mod subscription_options;
+pub mod trace;
 pub mod v1;
 pub mod webhook;
 

@@ -76,7 +76,8 @@ pub mod reason {
     /// `UNAVAILABLE`: The topic is being restored or imported. It can be used once that is complete. If the
     /// restore was interrupted, repeat it or delete the topic.
     pub const TOPIC_RESTORING: &str = "TOPIC_RESTORING";
-    /// `UNAVAILABLE`: The server is shutting down. Use another one.
+    /// `UNAVAILABLE`: The server is shutting down. Use another one. If `ErrorInfo.metadata` has `wrong_address = "yes"`,
+    /// its datacenter is not part of the cluster instead, so a retry at this address does not help.
     pub const DRAINING: &str = "DRAINING";
     /// `FAILED_PRECONDITION`: The calling node has been replaced in the cluster map. Used only between nodes.
     pub const NODE_REPLACED: &str = "NODE_REPLACED";
@@ -174,6 +175,17 @@ pub fn throttled(message: impl Into<String>, retry_after: Duration) -> Status {
 /// Returns the retry delay of an error that is marked as [`throttled`].
 pub fn throttle_delay(status: &Status) -> Option<Duration> {
     metadata_of(status, "throttled").and_then(|_| retry_after(status))
+}
+
+/// Returns `UNAVAILABLE` with `stored = "no"` and `wrong_address = "yes"`, for a call that another server can handle, but
+/// this one only after an operator has changed the cluster.
+pub fn wrong_address(reason: &str, message: impl Into<String>) -> Status {
+    with_metadata(&not_stored(&unavailable(reason, message)), "wrong_address", "yes")
+}
+
+/// Returns whether the error comes from [`wrong_address`].
+pub fn is_wrong_address(status: &Status) -> bool {
+    metadata_of(status, "wrong_address").is_some()
 }
 
 /// Returns `UNAVAILABLE` with reason `TOPIC_RESTORING`, a retry delay of 1 s and `stored = "no"`.
@@ -282,6 +294,29 @@ pub fn is_not_stored(status: &Status) -> bool {
 /// Returns the reason in the error's `ErrorInfo`, if it has one.
 pub fn reason_of(status: &Status) -> Option<String> {
     status.get_details_error_info().map(|info| info.reason)
+}
+
+/// Returns the canonical gRPC name of a code, such as `NOT_FOUND`.
+pub fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
+    }
 }
 
 /// Returns a copy of the error with an additional entry in `ErrorInfo.metadata`.

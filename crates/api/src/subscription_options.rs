@@ -31,9 +31,6 @@ use crate::v1::{
 /// The options that an update may state only with their current values. It may not state `start` at all.
 pub const IMMUTABLE: &[&str] = &["key_delivery"];
 
-/// The name under which [`SubscriptionOptions::describe`] lists the dead-letter policy.
-pub const DEAD_LETTERS: &str = "dead letters";
-
 /// The start of the year 10000, in milliseconds since the Unix epoch. Later timestamps have no JSON form, and the
 /// protobuf libraries of clients cannot convert them.
 const TIMESTAMP_END_MS: u64 = 253_402_300_800_000;
@@ -102,7 +99,7 @@ impl SubscriptionOptions {
         Ok(options)
     }
 
-    /// Returns the name and the value of each option, such as `("retry", "1s..5m")`, for the CLI, the console and
+    /// Returns the name and the value of each option, such as `("retry", "1s..5m")`, for the CLI and
     /// errors. `format` formats the durations.
     ///
     /// Omits the start, the labels, and the defaults of all options except the ack deadline and the ack mode.
@@ -124,7 +121,7 @@ impl SubscriptionOptions {
         let time =
             |time: Option<prost_types::Duration>| format(time.and_then(duration::to_std).unwrap_or_default());
         let ack_mode = match self.ack_mode() {
-            AckMode::Unspecified | AckMode::OnNextPop => "on next pop",
+            AckMode::Unspecified | AckMode::OnNextPop => "on-next-pop",
             AckMode::Explicit => "explicit",
             AckMode::Immediate => "immediate",
         };
@@ -135,14 +132,14 @@ impl SubscriptionOptions {
             processing_time_max.filter(|&max| Some(max) != whole_ms(PROCESSING_TIME_DEFAULT));
         let keys = match self.key_delivery() {
             KeyDelivery::Unspecified | KeyDelivery::InOrder => None,
-            KeyDelivery::OneAtATime => Some("one at a time"),
+            KeyDelivery::OneAtATime => Some("one-at-a-time"),
             KeyDelivery::Unordered => Some("unordered"),
         };
         let all = [
             ("ack deadline", ack_deadline.map(|deadline| time(Some(deadline)))),
             ("ack mode", Some(ack_mode.to_owned())),
             ("retry", retry.map(|retry| format!("{}..{}", time(retry.min), time(retry.max)))),
-            (DEAD_LETTERS, dead_letter.as_ref().map(dead_letters)),
+            ("dead letters", dead_letter.as_ref().map(dead_letters)),
             ("filter", (!filter.is_empty()).then(|| filter.clone())),
             ("processing time", processing_time_max.map(|max| format!("at most {}", time(Some(max))))),
             ("deleted", delete_after_idle.map(|idle| format!("after {} without use", time(Some(idle))))),
@@ -280,7 +277,7 @@ mod tests {
         assert_eq!(
             normalized.summary(duration::format),
             "ack deadline 30 s, ack mode explicit, retry 2 s..2 s, dead letters to dead after 5 attempts or the TTL, \
-             filter attributes:a, processing time at most 2 h, deleted after 5.5 s without use, keys one at a time"
+             filter attributes:a, processing time at most 2 h, deleted after 5.5 s without use, keys one-at-a-time"
         );
         assert_eq!(normalized.clone().normalize().unwrap(), normalized);
     }

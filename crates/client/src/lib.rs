@@ -43,6 +43,9 @@
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
 //! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
 //! - A subscription whose options have an [`api::Webhook`] needs no consumer: the server sends its messages to a URL.
+//! - [`Search`] finds messages by key, attribute and text, without a subscription.
+//! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
+//!   continues them in a consumer.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
@@ -63,6 +66,7 @@ mod push;
 mod push_stream;
 mod ranking;
 mod retry;
+mod search;
 mod seek;
 mod subscriber;
 mod subscriptions;
@@ -70,6 +74,7 @@ mod subscriptions;
 mod tests;
 mod tokio_process;
 mod topics;
+mod traces;
 
 pub use backup::Backup;
 pub use builder::{ClientBuilder, ConnectError};
@@ -84,8 +89,10 @@ pub use payload::PayloadSource;
 pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
+pub use search::{MessageFilter, Search, SearchOrder, SearchPage};
 pub use seek::{InvalidStartAt, SeekPreview, StartAt};
 pub use subscriber::Subscriber;
+pub use trunkline_api::trace::TraceContext;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
 pub use trunkline_api::{Code, Status};

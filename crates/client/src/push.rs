@@ -81,12 +81,17 @@ impl Client {
         level: AckLevel,
     ) -> Result<Vec<PushOutcome>, Status> {
         check::messages(&messages)?;
+        self.trace.add_to(&mut messages);
         if self.assigns_producer_ids {
             self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }
         let kind = RetrySafety::for_push(&messages);
-        let mut request =
-            PushRequest { topic: topic.to_owned(), messages, ack_level: level.into(), ..Default::default() };
+        let mut request = PushRequest {
+            topic: topic.to_owned(),
+            messages,
+            ack_level: level.into(),
+            require_topic: self.requires_topic,
+        };
         let params = CallParams {
             class: TrafficClass::Records,
             kind,

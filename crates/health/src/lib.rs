@@ -2,12 +2,13 @@
 //! `trunkline status` and the web console display the result.
 //!
 //! This crate is pure: it has no I/O and no clock. `summary` aggregates the reports of the nodes, and `problems`
-//! has the rules that find problems in them.
+//! has the rules that find problems in them. `subscriptions` derives problems from a listing of subscriptions.
 
 mod backup;
 mod problems;
 mod resize;
 mod stores;
+mod subscriptions;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -19,13 +20,14 @@ pub use crate::backup::LastBackup;
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
+pub use crate::subscriptions::{RankedProblem, Subject, rank_problems};
 
 /// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
 /// that `trunkline status` and the console show.
 ///
-/// It reads the fields `nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`, `replication`, and
-/// each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has the bucket sizes
-/// of the [`stores_to_poll`] that have responded.
+/// It reads the fields `nodes`, `waiting_nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`,
+/// `replication`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
+/// the bucket sizes of the [`stores_to_poll`] that have responded.
 pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
         node.state = summary::node_state(node, map).into();

@@ -8,6 +8,7 @@
 //! - [`http_api`]: the interface between a listener and an HTTP API with raw bodies and streams.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
+//! - [`spans`]: the spans of calls and messages.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
 //! - [`process`]: tasks, the wall clock, random numbers and process exit.
 //! - [`backoff`]: delays between retries.
@@ -21,6 +22,7 @@ pub mod network;
 pub mod process;
 mod responder;
 pub mod router;
+pub mod spans;
 pub mod trace;
 pub mod transcoder;
 
@@ -34,4 +36,5 @@ pub use network::{
 pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};
+pub use spans::{CallTrace, Span, Traces};
 pub use transcoder::{RestTarget, Transcoder};
