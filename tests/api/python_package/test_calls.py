@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from itertools import islice
 
 import pytest
@@ -12,7 +13,12 @@ import trunkline
 from client import MIB, TIMEOUT, seconds, stays, wait_until
 from cluster import ROOT
 
-FIRST_EXAMPLE, WORKER_EXAMPLE = re.findall(r"```python\n(.*?)```", (ROOT / "clients/python/README.md").read_text(), re.DOTALL)
+
+def examples(page):
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+FIRST_EXAMPLE, WORKER_EXAMPLE, CACHE_EXAMPLE, PYTEST_EXAMPLE = examples("clients/python/README.md")
 
 
 def outstanding(client):
@@ -20,6 +26,7 @@ def outstanding(client):
 
 
 def test_first_example(shared):
+    assert FIRST_EXAMPLE in examples("README.md")
     script = FIRST_EXAMPLE.replace("127.0.0.1:7101", shared.endpoints["nyc"])
     assert "payload=b'hello'" in subprocess.check_output([sys.executable, "-c", script], text=True, timeout=TIMEOUT)
     assert shared.client(topic="greetings").using(consumer="printer").position() == 1
@@ -36,6 +43,20 @@ def test_worker_example_stops_on_sigterm(shared):
     finally:
         worker.kill()
     assert orders.GetSubscription().status.lag_messages == 1
+
+
+def test_cache_example(shared):
+    printed = subprocess.check_output([sys.executable, "-c", CACHE_EXAMPLE], env=shared.cli_env(), text=True, timeout=TIMEOUT)
+    assert printed == "{'tea': 5, 'jam': 4} 3\n"
+
+
+def test_pytest_example_gets_an_empty_cluster(tmp_path):
+    second = "\n\ndef test_next(trunkline_client):\n    assert trunkline_client.list_topics(consistent=True) == []\n"
+    (tmp_path / "test_example.py").write_text(PYTEST_EXAMPLE + second)
+    # The fixture must not use the application's own settings.
+    env = os.environ | {"TRUNKLINE_ENDPOINTS": "127.0.0.1:1", "TRUNKLINE_TOKEN": "production"}
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, env=env, capture_output=True, text=True, timeout=5 * TIMEOUT)
+    assert "2 passed" in done.stdout, done.stdout
 
 
 def test_pop_nack_and_ack(package, nyc, topic):
@@ -123,7 +144,7 @@ def test_leases_are_renewed_until_a_nack(package, nyc, topic):
         wait_until(lambda: outstanding(nyc) == 2)
         stays(lambda: not nyc.poll(), 3)
         taken.nack()
-        assert [(message.id, message.attempt) for message in islice(messages, 2)] == [(2, 1), (1, 2)]
+        assert sorted((message.id, message.attempt) for message in islice(messages, 2)) == [(1, 2), (2, 1)]
 
 
 def test_immediate_mode_accepts_acks(package, nyc, topic, caplog):
@@ -151,9 +172,11 @@ def test_expired_ranges_are_reported_and_acknowledged(package, nyc, topic):
     assert (expired, nyc.position(), streaming.position()) == ([range(1, 3)] * 2, 2, 2)
 
 
-def test_own_producer_id_deduplicates_calls(package, topic):
-    results = [package.push(topic, b"x", ack_level="ordered", producer_id=b"p" * 16, sequence=1) for _ in range(2)]
-    assert [(result.message_id, result.duplicate) for result in results] == [(1, False), (1, True)]
+@pytest.mark.parametrize("name", ["checkout-1", "0b1f6d0c-52a3-4f7e-9a51-3c2d1e0f4b6a"])
+def test_producer_names_mean_the_same_as_in_the_command(shared, package, topic, name):
+    shared.cli("push", topic, "x", "--producer", name, "--sequence", "1", "--ack", "ordered")
+    results = [package.push(topic, b"x", ack_level="ordered", producer_id=name, sequence=sequence) for sequence in (1, 2)]
+    assert [(result.message_id, result.duplicate) for result in results] == [(1, True), (2, False)]
 
 
 def test_push_succeeds_at_the_producer_limit(package, nyc, topic):
@@ -164,11 +187,11 @@ def test_push_succeeds_at_the_producer_limit(package, nyc, topic):
 
 def test_failed_pushes_do_not_exhaust_the_gaps(package, topic, monkeypatch):
     monkeypatch.setattr("trunkline._producer.FAILURES_MAX", 1)
-    first = package._producer._id
+    first = package._session.producer._id
     with pytest.raises(trunkline.NotStoredError):
         package.push(topic, b"x", key="k" * 2000)
     assert not package.push(topic, b"x", ack_level="ordered").duplicate
-    assert package._producer._id != first
+    assert package._session.producer._id != first
 
 
 def test_invalid_push_is_not_stored(package, topic):
@@ -206,6 +229,20 @@ def test_errors_name_the_invalid_argument(package, topic, tmp_path):
         (TypeError, "attributes", lambda: package.push(topic, b"", attributes={"a": 1})),
         (ValueError, "start", lambda: package.subscribe(topic, "c", start="first")),
         (TypeError, "retry_delay", lambda: package.subscribe(topic, "c", retry_delay=5)),
+        (ValueError, "ack_mode", lambda: package.subscribe(topic, "c", ack_mode="on next pop")),
+        (TypeError, "ack_dedline", lambda: package.subscribe(topic, "c", ack_dedline=5)),
+        (TypeError, "webhook", lambda: package.subscribe(topic, "c", webhook={"uri": "http://host"})),
+        (ValueError, "options", lambda: package.update_topic(topic)),
+        (ValueError, "ttl", lambda: package.push(topic, b"", ttl=float("nan"))),
+        (TypeError, "deliver_at", lambda: package.push(topic, b"", deliver_at=datetime(2030, 1, 1))),
+        (ValueError, "producer_id", lambda: package.push(topic, b"", producer_id="seventeen-letters", sequence=1)),
+        (TypeError, "messages", lambda: package.push_batch(topic, "one text")),
+        (TypeError, "payload", lambda: package.push_batch(topic, [b"", None])),
+        (ValueError, "topic", lambda: package.consume("no spaces", "c")),
+        (TypeError, "max_messages", lambda: package.consume(topic, "c", max_messages=1.5)),
+        (ValueError, "shard", lambda: package.consume(topic, "c", shard=(4, 4))),
+        (ValueError, "start", lambda: package.tail(topic, None)),
+        (TypeError, "ids", lambda: package.redrive_dead_letters(topic, "c", "12")),
         (TypeError, "wait", lambda: package.pop(topic, "c", wait=None)),
         (TypeError, "timeout", lambda: trunkline.connect(timeout=None)),
         (ValueError, "token", lambda: trunkline.connect(token="secret.tokn")),
@@ -216,10 +253,30 @@ def test_errors_name_the_invalid_argument(package, topic, tmp_path):
         assert "secret" not in str(raised.value)
 
 
-def test_forked_client_is_rejected(package, topic, monkeypatch):
-    with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="fork"):
-        patch.setattr(os, "getpid", lambda: 0)
-        package.push(topic, b"x")
+FORKING_PROGRAM = """
+import os, sys, trunkline
+client, topic = trunkline.connect(sys.argv[1]), sys.argv[2]
+client.push(topic, "before", ack_level="ordered")
+with client.consume(topic, "c") as messages:
+    taken = next(messages)
+    for name in ("first child", "second child"):
+        if not os.fork():
+            client.push(topic, name, ack_level="ordered")
+            # This leaves the `with` block, which must not affect the parent's consumer.
+            sys.exit()
+        assert os.wait()[1] == 0
+    taken.ack()
+    client.push(topic, "after", ack_level="ordered")
+    for _ in range(3):
+        with next(messages) as message:
+            print(message.payload.decode(), message.attempt)
+"""
+
+
+def test_client_works_in_forked_processes(nyc, topic):
+    nyc.subscribe()
+    printed = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM, nyc.address, topic], text=True, timeout=TIMEOUT)
+    assert (printed, nyc.position()) == ("first child 1\nsecond child 1\nafter 1\n", 4)
 
 
 def test_tls_with_a_token_or_a_certificate(secured, topic, tmp_path, monkeypatch):

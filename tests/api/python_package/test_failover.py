@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -16,7 +17,7 @@ class Proxy(grpc.GenericRpcHandler):
 
     def __init__(self, channel):
         self.channel, self.cuts, self.calls = channel, {}, []
-        self.before_cut = lambda: None
+        self.before_cut, self.code = lambda: None, grpc.StatusCode.UNAVAILABLE
 
     def service(self, details):
         name = details.method.split("/")[-1]
@@ -29,7 +30,7 @@ class Proxy(grpc.GenericRpcHandler):
             for index, response in enumerate(call):
                 if index == cut:
                     self.before_cut()
-                    context.abort(grpc.StatusCode.UNAVAILABLE, "the response was lost")
+                    context.abort(self.code, "the response was lost")
                 yield response
 
         return grpc.stream_stream_rpc_method_handler(forward)
@@ -72,6 +73,28 @@ def test_unconfirmed_ack_is_sent_again(proxy, nyc, topic):
     assert (proxy.calls, nyc.position()) == (["Consume"] * 2, 1)
 
 
+def test_running_job_is_not_repeated_on_a_new_stream(proxy, nyc, topic):
+    nyc.subscribe()
+    nyc.push(b"running")
+    proxy.cuts["Consume"] = 1
+    with trunkline.connect(proxy.address) as client, client.consume(topic, "c") as messages:
+        running = next(messages)
+        nyc.push(b"next")
+        wait_until(lambda: nyc.GetSubscription().status.oldest_attempts.attempts == 2)
+        with next(messages) as message:
+            assert message.payload == b"next"
+        running.ack()
+        wait_until(lambda: nyc.position() == 2)
+
+
+def test_closed_port_fails_quickly_and_stores_nothing():
+    started = time.monotonic()
+    with trunkline.connect("127.0.0.1:1,127.0.0.1:2", timeout=10 * TIMEOUT) as client:
+        with pytest.raises(trunkline.NotStoredError, match="cannot connect to 127.0.0.1:1, 127.0.0.1:2"):
+            client.push("t", b"x")
+    assert time.monotonic() - started < TIMEOUT
+
+
 def test_download_resumes(proxy, nyc, topic):
     nyc.subscribe()
     payload = os.urandom(2 * MIB)
@@ -80,6 +103,19 @@ def test_download_resumes(proxy, nyc, topic):
     with trunkline.connect(proxy.address) as client:
         assert client.pop(topic, "c").payload == payload
     assert proxy.calls.count("Fetch") == 2
+
+
+def test_download_resumes_in_the_next_delivery(proxy, nyc, topic):
+    nyc.subscribe()
+    payload = os.urandom(2 * MIB)
+    nyc.push_large(payload)
+    proxy.cuts["Fetch"], proxy.code = 3, grpc.StatusCode.INTERNAL
+    with trunkline.connect(proxy.address) as client, client.consume(topic, "c") as messages:
+        with pytest.raises(trunkline.TrunklineError, match="^INTERNAL"):
+            next(messages)
+        # The header and six chunks are left. A download from the start would be cut again.
+        proxy.cuts["Fetch"] = 7
+        assert next(messages).payload == payload
 
 
 def test_calls_return_to_a_recovered_endpoint(proxy, nyc, monkeypatch):

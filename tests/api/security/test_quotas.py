@@ -4,7 +4,6 @@ import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
 
 import pytest
 import trunkline
@@ -126,7 +125,9 @@ def test_worker_with_the_only_stream_receives_a_large_message_in_order(secured, 
     with connect(secured, user) as client, client.consume(user.topic, "c") as received:
         for payload in (b"first", large, b"last"):
             client.push(user.topic, payload, key="k", ack_level="ordered")
-        assert [(message.payload, message.attempt) for message in islice(received, 3)] == [(b"first", 1), (large, 1), (b"last", 1)]
+        for payload, message in zip((b"first", large, b"last"), received):
+            assert (message.payload, message.attempt) == (payload, 1)
+            message.ack()
 
 
 @pytest.mark.parametrize("receiver", ["package", "command"])

@@ -1,22 +1,58 @@
-"""Client for Trunkline, a geo-distributed PubSub service. Start with `connect`."""
+"""Client for Trunkline, a geo-distributed PubSub service. Start with `connect`, or `connect_async` for asyncio."""
 
 import pkgutil
 
-from ._client import Client, connect
-from ._consumer import Consumer
-from ._errors import MaybeStoredError, NotStoredError, TrunklineError
-from ._message import Message
-from ._producer import PushResult
+from ._client import AsyncClient, Client
+from ._connect import connect, connect_async
+from ._consumer import AsyncConsumer, Consumer
+from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError
+from ._message import AsyncMessage, Message, StoredMessage
+from ._options import SubscriptionOptions, TopicOptions, Webhook
+from ._producer import NewMessage, PushResult
+from ._reading import AsyncTail, Page, Tail
+from ._results import (
+    CancelResult,
+    DeadLetter,
+    DelayedMessage,
+    Receipt,
+    RedriveResult,
+    Subscription,
+    SubscriptionDescription,
+    Topic,
+    TopicDescription,
+)
 
 __all__ = [
+    "AsyncClient",
+    "AsyncConsumer",
+    "AsyncMessage",
+    "AsyncTail",
+    "CancelResult",
     "Client",
     "Consumer",
+    "DeadLetter",
+    "DelayedMessage",
     "MaybeStoredError",
     "Message",
+    "NewMessage",
     "NotStoredError",
+    "Page",
+    "PushError",
     "PushResult",
+    "Receipt",
+    "RedriveResult",
+    "StoredMessage",
+    "Subscription",
+    "SubscriptionDescription",
+    "SubscriptionOptions",
+    "Tail",
+    "Topic",
+    "TopicDescription",
+    "TopicOptions",
     "TrunklineError",
+    "Webhook",
     "connect",
+    "connect_async",
 ]
 
 # Stubs that an application generates from the protos are named `trunkline.v1`. This keeps them importable.

@@ -1,265 +1,468 @@
-"""The public calls."""
+"""The public calls. `_Calls` implements each as a coroutine, and `Client` runs the same code in the calling thread."""
+
+from __future__ import annotations
 
 import contextlib
-import os
+import inspect
 import re
 import threading
-import time
 import uuid
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
-from typing import Any, Literal
+from collections.abc import Callable, Iterable, Mapping
+from datetime import datetime
+from typing import Any, Generic, Literal
 
 import grpc
+from typing_extensions import Unpack
 
-from ._connection import Attempt, Connection
-from ._consumer import Consumer
+from ._buffer import Buffer
+from ._connection import Connection
+from ._consumer import AsyncConsumer, Consumer, Receiver
+from ._download import Downloader
 from ._errors import TrunklineError
-from ._message import Message, Subscription
-from ._producer import Producer, PushResult
-from ._proto import duration, message_class
+from ._message import AsyncMessage, M, Message, OnExpired, fields_of
+from ._options import (
+    SubscriptionOptions,
+    TopicOptions,
+    decode_options,
+    encode_options,
+    options_to_keep,
+    path_of,
+    update_paths,
+)
+from ._popping import Popper, Subscriber
+from ._process import PerProcess
+from ._producer import AckLevel, NewMessage, Payload, Producer, PushResult
+from ._proto import Position, Seconds, decode, encode, get_field, to_count, to_seconds
+from ._reading import AsyncTail, Page, Reader, Tail, TailT
+from ._results import (
+    CancelResult,
+    DeadLetter,
+    DelayedMessage,
+    Receipt,
+    RedriveResult,
+    Subscription,
+    SubscriptionDescription,
+    Topic,
+    TopicDescription,
+    subscription_fields,
+    topic_fields,
+)
+from ._waiting import blocking
 
-DEV_ENDPOINTS = "127.0.0.1:7101,127.0.0.1:7201,127.0.0.1:7301"
-# Seconds that one Pop call waits at most. A longer wait takes several calls, each of which selects an endpoint.
-POP_WAIT_MAX = 5.0
-# Three Base64 parts, of which the first encodes a JSON object.
-JWT = re.compile(rb"e[wy][\w=-]+\.[\w=-]+\.[\w=-]*")
-
-FilePath = str | os.PathLike[str]
-
-
-def connect(
-    endpoints: str | Sequence[str] | None = None,
-    *,
-    ca: FilePath | None = None,
-    token: FilePath | Callable[[], str] | None = None,
-    cert: FilePath | None = None,
-    cert_key: FilePath | None = None,
-    timeout: float = 30,
-) -> "Client":
-    """Returns a client. Connections are opened by the first call.
-
-    Each argument except `timeout` defaults to an environment variable, such as TRUNKLINE_CERT_KEY for `cert_key`. Any
-    of `ca`, `token` and `cert` turns TLS on.
-
-    Args:
-        endpoints: One `[NAME=]HOST:PORT` per datacenter, nearest first, as a list or separated by commas. Defaults to
-            the addresses of `trunkline dev`.
-        ca: A PEM file with the CAs to trust. Defaults to the public CAs that grpcio trusts.
-        token: A bearer token, a file that contains it, or a function that returns it. The file is read, and the
-            function is called, for every attempt of a call.
-        cert: A PEM file with a client certificate. With a certificate, TRUNKLINE_TOKEN is ignored.
-        cert_key: A PEM file with the private key of `cert`.
-        timeout: The seconds that a call may take, including its retries. Each MB of payload adds one second.
-            Waiting for the principal's quota on a rate or on open streams does not count.
-    """
-    _check_seconds("timeout", timeout)
-    if endpoints is None:
-        endpoints = os.environ.get("TRUNKLINE_ENDPOINTS") or DEV_ENDPOINTS
-    ca = ca or os.environ.get("TRUNKLINE_CA")
-    cert = cert or os.environ.get("TRUNKLINE_CERT")
-    cert_key = cert_key or os.environ.get("TRUNKLINE_CERT_KEY")
-    token = token or (None if cert else os.environ.get("TRUNKLINE_TOKEN"))
-    if bool(cert) != bool(cert_key):
-        raise ValueError("cert and cert_key must be given together")
-    files = [Path(file).read_bytes() if file else None for file in (ca, cert_key, cert)]
-    tls = grpc.ssl_channel_credentials(*files) if ca or token or cert else None
-    return Client(Connection(_addresses(endpoints), tls, _token_source(token), timeout))
+REDRIVE_IDS_MAX = 1_000
+CANCEL_IDS_MAX = 100
+KEY_SHARDS_MAX = 1_024
+ID_MAX = (1 << 64) - 1
 
 
-def _check_seconds(name: str, value: object) -> None:
-    if not isinstance(value, int | float):
-        raise TypeError(f"{name} must be a number of seconds, not {value!r}")
-
-
-def _addresses(endpoints: str | Sequence[str]) -> list[str]:
-    addresses = []
-    for entry in filter(str.strip, endpoints.split(",") if isinstance(endpoints, str) else endpoints):
-        match = re.fullmatch(r"(?:[^=]+=)?([^/=\s]+:\d+)", entry.strip())
-        if not match:
-            raise ValueError(f"endpoint {entry!r} is not HOST:PORT or NAME=HOST:PORT")
-        addresses.append(match[1])
-    if not addresses:
-        raise ValueError("endpoints is empty; pass at least one HOST:PORT")
-    return addresses
-
-
-def _token_source(token: FilePath | Callable[[], str] | None) -> Callable[[], str | None]:
-    if not token:
-        return lambda: None
-    if callable(token):
-        return lambda: token().strip()
-    if isinstance(token, str) and JWT.fullmatch(token.strip().encode()):
-        return token.strip
-    if not os.path.exists(token):
-        # The error does not quote the value, because it may be secret.
-        raise ValueError("token (TRUNKLINE_TOKEN) is neither a JSON Web Token nor the name of an existing file")
-    path = Path(token).absolute()
-    if path.is_dir() or not JWT.fullmatch(path.read_bytes().strip()):
-        raise ValueError(f"token (TRUNKLINE_TOKEN) names {path}, which must contain only a JSON Web Token")
-    return lambda: path.read_text().strip()
-
-
-class Client:
-    """A client of all datacenters. Create it with `connect`, and share it between threads.
-
-    Calls retry and fail over until the client's timeout, and then raise `TrunklineError`. Durations are in seconds.
-    """
+class _Session:
+    """The state of a client in one process. A forked child must not use its parent's connections or producer ID."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection, self._producer, self._id = connection, Producer(connection), uuid.uuid4().hex
-        self._lock = threading.Lock()
-        # The background thread of a consumer keeps it alive until it is closed.
-        self._consumers: weakref.WeakSet[Consumer] = weakref.WeakSet()
+        self.connection, self.producer, self.popper = connection, Producer(connection), Popper()
+        self.lock = threading.Lock()
+        # The background thread of a receiver keeps it alive until it is closed.
+        self.receivers: weakref.WeakSet[Receiver[Any]] = weakref.WeakSet()
 
-    def __enter__(self) -> "Client":
-        return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+class _State(Generic[M, TailT]):
+    """The part that `Client` and `AsyncClient` have in common.
 
-    def close(self) -> None:
-        """Closes the client's consumers, which commits their acks, and then its connections."""
-        with contextlib.ExitStack() as stack, self._lock:
-            stack.callback(self._connection.close)
-            for consumer in self._consumers:
-                stack.callback(consumer.close)
+    The methods of `_Calls` run with either as `self`. They can use this class, but cannot call each other.
+    """
 
-    def push(
+    _message_class: type[M]
+    _tail_class: type[TailT]
+
+    def __init__(self, open_connection: Callable[[], Connection]) -> None:
+        self._sessions = PerProcess(lambda: _Session(open_connection()))
+        self._downloader = Downloader(lambda: self._session.connection)
+
+    @property
+    def _session(self) -> _Session:
+        return self._sessions.get()
+
+    async def _call(self, method: str, /, **fields: Any) -> Any:
+        return await self._session.connection.call(method, **fields)
+
+    def _subscriber(self, topic: str, consumer: str) -> Subscriber:
+        _check_name("topic", topic)
+        _check_name("consumer", consumer)
+        return Subscriber(topic, consumer, lambda: self._session.connection, self._downloader)
+
+    def _reader(self, topic: str) -> Reader:
+        return Reader(topic, lambda: self._session.connection, self._downloader)
+
+    def _receiver(
         self,
         topic: str,
-        payload: bytes | str,
+        consumer: str,
+        max_messages: int,
+        max_bytes: int,
+        one_per_key: bool,
+        shard: tuple[int, int] | None,
+        on_expired: OnExpired | None,
+    ) -> Receiver[M]:
+        limits = to_count("max_messages", max_messages, 100_000), to_count("max_bytes", max_bytes, 1 << 30)
+        buffer = Buffer(*limits, bool(one_per_key))
+        subscriber, session = self._subscriber(topic, consumer), self._session
+        with session.lock:
+            receiver = Receiver(subscriber, self._message_class, buffer, _key_shard(shard), _callback(on_expired))
+            session.receivers.add(receiver)
+        return receiver
+
+
+class _Calls(_State[M, TailT]):
+    async def close(self) -> None:
+        """Closes the client's consumers, which commits their acks, and then its connections."""
+        session = self._session
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(session.connection.close)
+            with session.lock:
+                for receiver in session.receivers:
+                    stack.push_async_callback(receiver.close)
+
+    async def push(
+        self,
+        topic: str,
+        payload: Payload,
         *,
         key: str = "",
         attributes: Mapping[str, str] | None = None,
-        ack_level: Literal["none", "local", "ordered", "everywhere"] | None = None,
-        ttl: float | None = None,
-        delay: float | None = None,
-        producer_id: bytes = b"",
+        ack_level: AckLevel | None = None,
+        ttl: Seconds | None = None,
+        delay: Seconds | None = None,
+        deliver_at: datetime | None = None,
+        producer_id: str | uuid.UUID | bytes = b"",
         sequence: int = 0,
+        require_topic: bool = False,
     ) -> PushResult:
         """Pushes a message, and waits until it has reached `ack_level`. Retries do not create duplicates.
 
         Args:
             payload: Up to 100,000,000 bytes. Text is encoded as UTF-8.
-            key: Messages with the same key are delivered in ID order, to one client at a time.
+            key: Messages with the same key are delivered in ID order, and processed one at a time.
             ack_level: Defaults to the level of the topic, which is "local" unless configured otherwise.
             ttl: The time after which subscriptions skip the message.
-            delay: The time before the message is delivered.
-            producer_id: 16 bytes. Set it and `sequence` (from 1) to also deduplicate repeated calls of `push`.
+            delay: The time before the message is delivered. `deliver_at` gives a point in time instead.
+            producer_id: A name of up to 16 bytes, a UUID, or exactly 16 bytes, as in `trunkline push --producer`. Set
+                it and `sequence` (from 1) to also deduplicate repeated calls of `push`.
+            require_topic: Fails instead of creating a missing topic.
 
         Raises:
             NotStoredError: The message will never be delivered.
-            MaybeStoredError: The message may still be delivered.
+            MaybeStoredError: The message may still be delivered. That is also so if the call is cancelled.
         """
-        attributes = dict(attributes or {})
-        for name, value in attributes.items():
-            if not (isinstance(name, str) and isinstance(value, str)):
-                raise TypeError(f"attributes must map str to str, but {name!r} maps to {type(value).__name__}")
-        message = {
-            "key": key,
-            "attributes": attributes,
-            "ttl": duration(ttl),
-            "delay": duration(delay),
-            "producer_id": producer_id,
-            "producer_sequence": sequence,
-        }
-        level = ack_level and f"ACK_LEVEL_{ack_level.upper()}"
-        request = message_class("PushRequest")(topic=topic, messages=[message], ack_level=level)
-        data = payload.encode() if isinstance(payload, str) else payload
-        return self._producer.push(request, data if isinstance(data, bytes) else bytes(memoryview(data)))
+        message = NewMessage(
+            payload,
+            key=key,
+            attributes=attributes,
+            ttl=ttl,
+            delay=delay,
+            deliver_at=deliver_at,
+            producer_id=producer_id,
+            sequence=sequence,
+        )
+        [result] = await self._session.producer.push(topic, [message], ack_level, require_topic)
+        return result
 
-    def subscribe(
+    async def push_batch(
         self,
         topic: str,
-        consumer: str,
+        messages: Iterable[NewMessage | Payload],
         *,
-        start: Literal["latest", "earliest"] | int = "latest",
-        ack_mode: Literal["on_next_pop", "explicit", "immediate"] = "on_next_pop",
-        ack_deadline: float | None = None,
-        filter: str = "",
-        retry_delay: tuple[float, float] | None = None,
-        dead_letter_topic: str | None = None,
-        max_attempts: int | None = None,
-    ) -> None:
-        """Creates a subscription, unless it exists. Fails with the reason "OPTIONS_DIFFER" if it has other options.
+        ack_level: AckLevel | None = None,
+        require_topic: bool = False,
+    ) -> list[PushResult]:
+        """Pushes any number of messages in order, and returns their results. See `push`.
+
+        A batch is not atomic. It is sent in requests of up to 1,000 messages, and ends at the first one that fails. If
+        only some messages of a request have to be retried, they come after the others.
+
+        Raises:
+            NotStoredError: None of the messages will ever be delivered.
+            MaybeStoredError: Some may be delivered. The error's `results` has the outcome of each.
+        """
+        if isinstance(messages, str | bytes | bytearray | memoryview | Mapping):
+            raise TypeError(f"messages must be a list of payloads or of NewMessage, not {type(messages).__name__}")
+        batch = [message if isinstance(message, NewMessage) else NewMessage(message) for message in messages]
+        return await self._session.producer.push(topic, batch, ack_level, require_topic)
+
+    async def get_receipt(self, receipt: str) -> Receipt:
+        """Returns the current state of the message that has this `PushResult.receipt`."""
+        response = await self._call("GetReceipt", receipt=receipt)
+        return Receipt(get_field(response, "state"), response.message_id or None, list(response.datacenters))
+
+    async def subscribe(
+        self, topic: str, consumer: str, *, require_topic: bool = False, **options: Unpack[SubscriptionOptions]
+    ) -> Subscription:
+        """Creates a subscription, or returns the existing one. `help(trunkline.SubscriptionOptions)` lists the options.
+
+        Only the options that you pass are compared with those of an existing subscription. If one differs, the call
+        fails with the reason "OPTIONS_DIFFER"; change it with `update_subscription`.
 
         Args:
             consumer: The name of the subscription. Clients that use the same name share its messages.
-            start: The first message of a new subscription. A number is a message ID.
-            ack_mode: With "on_next_pop", `pop` returns a thread's last message again unless it was acknowledged. With
-                "explicit", the message stays reserved until its ack deadline. "immediate" delivers at most once.
-            ack_deadline: The time after which an unacknowledged message is delivered again. Defaults to 30 s.
-            filter: Selects messages by their attributes, for example `attributes.region = "eu"`.
-            retry_delay: The first and the longest delay before a redelivery. It doubles with each attempt.
-            dead_letter_topic: Receives the messages that have failed `max_attempts` times, by default 5.
+            require_topic: Fails instead of creating a missing topic.
         """
-        if not isinstance(start, int) and start not in ("latest", "earliest"):
-            raise ValueError(f'start must be "latest", "earliest" or a message ID, not {start!r}')
-        options: dict[str, Any] = {
-            "start": {"message_id": start} if isinstance(start, int) else {start: {}},
-            "ack_mode": f"ACK_MODE_{ack_mode.upper()}",
-            "ack_deadline": duration(ack_deadline),
-            "filter": filter,
-        }
-        match retry_delay:
-            case None:
-                pass
-            case (int() | float() as first, int() | float() as longest):
-                options["retry"] = {"min": duration(first), "max": duration(longest)}
-            case _:
-                raise TypeError(f"retry_delay must be a pair of seconds, (first, longest), not {retry_delay!r}")
-        if dead_letter_topic or max_attempts:
-            options["dead_letter"] = {"topic": dead_letter_topic, "attempts": max_attempts}
-        self._connection.call("Subscribe", topic=topic, consumer=consumer, options=options)
+        stated = {name: value for name, value in options.items() if value is not None}
+        response = await self._call(
+            "Subscribe",
+            topic=topic,
+            consumer=consumer,
+            options=encode_options(SubscriptionOptions, {**options, "ack_mode": "explicit", **stated}),
+            require_topic=require_topic,
+            compare_mask={"paths": map(path_of, stated)},
+        )
+        self._session.popper.record_ack_mode(response.subscription, is_stated="ack_mode" in stated)
+        return Subscription(*subscription_fields(response.subscription))
 
-    def pop(
+    async def pop(
         self,
         topic: str,
         consumer: str,
         *,
-        wait: float = 10,
+        wait: Seconds = 10,
         ack: bool = False,
-        on_expired: Callable[[range], None] | None = None,
-    ) -> Message | None:
-        """Returns the next message, or None if there is none within `wait`. Its ack deadline is not extended.
+        shard: tuple[int, int] | None = None,
+        on_expired: OnExpired | None = None,
+    ) -> M | None:
+        """Returns the next message, or None if there is none within `wait`.
+
+        The message stays reserved until its ack deadline, also if you pop again. Only `extend` moves that deadline, so
+        use `consume` for jobs that may take longer or wait in a queue.
 
         Args:
             ack: Acknowledges the message before returning it. A crash while processing it then loses it.
+            shard: See `consume`.
             on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
         """
-        _check_seconds("wait", wait)
-        subscription = Subscription(self._connection, topic, consumer, on_expired)
-        # The server allows one Pop in flight per client ID.
-        client_id = f"{self._id}-{threading.get_ident()}"
-        deadline = time.monotonic() + wait
+        subscriber, seconds = self._subscriber(topic, consumer), to_seconds("wait", wait)
+        popper = self._session.popper
+        return await popper.pop(subscriber, self._message_class, seconds, ack, _key_shard(shard), _callback(on_expired))
 
-        def remaining() -> float:
-            return min(max(deadline - time.monotonic(), 0), POP_WAIT_MAX)
+    async def read(
+        self,
+        topic: str,
+        start: Position = "earliest",
+        *,
+        max_messages: int = 1_000,
+        wait: Seconds = 0,
+        topic_id: int | None = None,
+    ) -> Page:
+        """Returns the messages from `start` on, in ID order, without a subscription.
 
-        def run(attempt: Attempt) -> Any:
-            # Only a pop that waits learns that its datacenter is cut off.
-            wait_min = 0.001 if wait or self._connection.has_healthy_endpoint(other_than=attempt.endpoint) else 0
-            seconds = max(remaining(), wait_min)
-            fields = {"topic": topic, "consumer": consumer, "client_id": client_id, "wait": duration(seconds)}
-            return attempt.invoke("Pop", message_class("PopRequest")(**fields))
+        Args:
+            start: "earliest", "latest", a message ID or a time.
+            max_messages: At most 1,000. A page can be shorter because of its size.
+            wait: The time to wait for the first message.
+            topic_id: The `topic_id` of an earlier page. The call fails with NOT_FOUND if the topic has since been
+                deleted and created again.
+        """
+        count, seconds = to_count("max_messages", max_messages, 1_000), to_seconds("wait", wait)
+        return await self._reader(topic).read(start, count, seconds, topic_id)
 
-        def may_retry(error: TrunklineError) -> bool:
-            return error.reason != "CUT_OFF" or not wait or remaining() > 0 or self._connection.has_healthy_endpoint()
+    async def tail(
+        self, topic: str, start: Position = "latest", *, follow: bool = True, on_expired: OnExpired | None = None
+    ) -> TailT:
+        """Returns an iterator over the messages from `start` on, in ID order, without a subscription.
 
-        while True:
-            response = self._connection.retry(run, remaining(), may_retry)
-            for expired in response.expired:
-                subscription.report_expired(expired)
-                subscription.settle(expired, "Ack")
-            if response.deliveries:
-                message = subscription.message(response.deliveries[0], subscription.settle)
-                if ack:
-                    message.ack()
-                return message
-            if not response.expired and not remaining():
-                return None
+        It neither skips nor repeats a message when it moves to another datacenter.
+
+        Args:
+            start: "earliest", "latest" (the end of the topic during this call), a message ID or a time.
+            follow: Waits for new messages, and retries for as long as necessary. If False, the iteration ends after
+                the message that is the newest during this call.
+            on_expired: Called with the IDs of messages that retention has removed. By default, they are logged.
+        """
+        return await self._reader(topic).tail(self._tail_class, start, follow, _callback(on_expired))
+
+    async def newest_id(self, topic: str) -> int:
+        """Returns the highest message ID that can be read in the client's datacenter, or 0 if there has been none."""
+        return int((await self._call("GetTopic", topic=topic)).watermark)
+
+    async def seek(self, topic: str, consumer: str, to: Position) -> Subscription:
+        """Makes a subscription continue at "earliest", "latest", a message ID or a time. Its deliveries end."""
+        response = await self._call("Seek", topic=topic, consumer=consumer, to=to, seek_id=uuid.uuid4().hex)
+        return Subscription(*subscription_fields(response.subscription))
+
+    async def list_topics(self, prefix: str = "", *, consistent: bool = False) -> list[str]:
+        """Returns the sorted names of the topics that start with `prefix`.
+
+        With `consistent`, the list reflects all earlier changes, also those in other datacenters. That needs a quorum.
+        """
+        pages = self._session.connection.pages("ListTopics", prefix=prefix, consistent=consistent)
+        return [topic.name async for page in pages for topic in page.topics]
+
+    async def create_topic(self, topic: str, **options: Unpack[TopicOptions]) -> Topic:
+        """Creates a topic, or returns the existing one. `help(trunkline.TopicOptions)` lists the options.
+
+        Only the options that you pass are compared with those of an existing topic. If one differs, the call fails with
+        the reason "OPTIONS_DIFFER"; change it with `update_topic`.
+        """
+        encoded = encode_options(TopicOptions, options)
+        try:
+            return Topic(*topic_fields((await self._call("CreateTopic", topic=topic, options=encoded)).topic))
+        except TrunklineError as error:
+            if error.reason != "OPTIONS_DIFFER":
+                raise
+        existing = Topic(*topic_fields((await self._call("GetTopic", topic=topic)).topic))
+        wanted, current = decode_options(TopicOptions, encoded), dict[str, Any](existing.options)
+        current["labels"] = {name: value for name, value in current["labels"].items() if name in wanted["labels"]}
+        for name, value in options.items():
+            if value is not None and wanted[name] != current[name]:
+                message = f"topic {topic} has {name} {current[name]!r}, not {wanted[name]!r}; call update_topic"
+                raise TrunklineError(grpc.StatusCode.ALREADY_EXISTS, message, "OPTIONS_DIFFER")
+        return existing
+
+    async def describe_topic(self, topic: str) -> TopicDescription:
+        """Returns a topic's options, its range of message IDs, and its size and rates."""
+        response = await self._call("GetTopic", topic=topic)
+        stats = get_field(response, "stats")
+        return TopicDescription(*topic_fields(response.topic), response.earliest, response.watermark, stats)
+
+    async def update_topic(self, topic: str, **options: Unpack[TopicOptions]) -> Topic:
+        """Changes the options that you pass. None resets an option to its default."""
+        changes, paths = dict(options), update_paths(options)
+        if kept := options_to_keep(options):
+            current = decode_options(TopicOptions, (await self._call("GetTopic", topic=topic)).topic.options)
+            changes |= {name: current[name] for name in kept}
+        encoded = encode_options(TopicOptions, changes)
+        response = await self._call("UpdateTopic", topic=topic, options=encoded, update_mask={"paths": paths})
+        return Topic(*topic_fields(response.topic))
+
+    async def delete_topic(self, topic: str) -> None:
+        """Deletes a topic with its messages and subscriptions, if it exists."""
+        await self._call("DeleteTopic", topic=topic)
+
+    async def list_subscriptions(self, topic: str = "", consumer: str = "") -> list[Subscription]:
+        """Returns the subscriptions, sorted by topic and consumer name. An empty argument matches all names."""
+        pages = self._session.connection.pages("ListSubscriptions", topic=topic, consumer=consumer)
+        return [Subscription(*subscription_fields(one)) async for page in pages for one in page.subscriptions]
+
+    async def describe_subscription(self, topic: str, consumer: str) -> SubscriptionDescription:
+        """Returns a subscription's options, position, lag and clients, and the cause if it is stalled."""
+        response = await self._call("GetSubscription", topic=topic, consumer=consumer)
+        return SubscriptionDescription(*subscription_fields(response.subscription), decode(response.status))
+
+    async def update_subscription(
+        self, topic: str, consumer: str, *, filter_from: Position | None = None, **options: Unpack[SubscriptionOptions]
+    ) -> Subscription:
+        """Changes the options that you pass. None resets an option to the server's default.
+
+        `start` and `key_delivery` cannot be changed. Use `seek` to move the subscription.
+
+        Args:
+            filter_from: The first message to which a new `filter` applies. Defaults to "latest".
+        """
+        changes, paths, names = dict(options), update_paths(options), {"topic": topic, "consumer": consumer}
+        if kept := options_to_keep(options):
+            response = await self._call("GetSubscription", **names)
+            current = decode_options(SubscriptionOptions, response.subscription.options)
+            changes |= {name: current[name] for name in kept}
+        response = await self._call(
+            "UpdateSubscription",
+            options=encode_options(SubscriptionOptions, changes),
+            update_mask={"paths": paths},
+            filter_from=filter_from,
+            **names,
+        )
+        if "ack_mode" in options:
+            self._session.popper.record_ack_mode(response.subscription, is_stated=options["ack_mode"] is not None)
+        return Subscription(*subscription_fields(response.subscription))
+
+    async def delete_subscription(self, topic: str, consumer: str) -> None:
+        """Deletes a subscription, if it exists."""
+        await self._call("DeleteSubscription", topic=topic, consumer=consumer)
+
+    async def list_dead_letters(
+        self, topic: str, consumer: str, *, limit: int | None = None, dead_letter_topic: str | None = None
+    ) -> list[DeadLetter]:
+        """Returns the dead letters of a subscription, oldest first, including those that have been redriven.
+
+        Args:
+            limit: The maximum number to return. Defaults to all.
+            dead_letter_topic: Needed only if the subscription's dead-letter topic has since been changed or removed.
+        """
+        letters = []
+        fields = {"topic": topic, "consumer": consumer, "dead_letter_topic": dead_letter_topic}
+        for page, letter in await self._session.connection.items("ListDeadLetters", "dead_letters", limit, **fields):
+            payload = await self._downloader.payload(page.dead_letter_topic, letter.message)
+            own = ("original_id", "attempts", "reason", "error", "redriven", "unverified")
+            letters.append(DeadLetter(**fields_of(letter.message, payload) | {n: getattr(letter, n) for n in own}))
+        return letters
+
+    async def redrive_dead_letters(
+        self,
+        topic: str,
+        consumer: str,
+        ids: Iterable[int] | Literal["all"],
+        *,
+        force: bool = False,
+        dead_letter_topic: str | None = None,
+    ) -> RedriveResult:
+        """Returns dead letters to their subscription, as new messages. Each is redriven only once.
+
+        Args:
+            ids: The `id` of each dead letter, or "all".
+            force: Also redrives unverified dead letters.
+            dead_letter_topic: See `list_dead_letters`.
+        """
+        fields = {"topic": topic, "consumer": consumer, "dead_letter_topic": dead_letter_topic}
+        if ids == "all":
+            pages = self._session.connection.pages("ListDeadLetters", **fields)
+            ids = [letter.message.message_id async for page in pages for letter in page.dead_letters]
+        result, remaining = RedriveResult([], [], [], []), _ids("ids", ids)
+        while remaining:
+            response = await self._call("RedriveDeadLetters", ids=remaining[:REDRIVE_IDS_MAX], force=force, **fields)
+            remaining[:REDRIVE_IDS_MAX] = response.remaining
+            for outcome, found in vars(result).items():
+                found.extend(getattr(response, outcome))
+        return result
+
+    async def list_delayed(self, topic: str, *, limit: int | None = None) -> list[DelayedMessage]:
+        """Returns the first `limit` delayed messages that are not due yet, in push order. Defaults to all.
+
+        A message is listed once its push has reached the ack level "ordered".
+        """
+        items = await self._session.connection.items("ListDelayedMessages", "messages", limit, topic=topic)
+        return [
+            DelayedMessage(
+                one.delay_id,
+                get_field(one.message, "due_time"),
+                None if page.content_hidden or one.message.HasField("large") else one.message.message.payload,
+                one.message.message.key,
+                dict(one.message.message.attributes),
+            )
+            for page, one in items
+        ]
+
+    async def cancel_delayed(self, topic: str, delay_ids: Iterable[int] | Literal["all"]) -> CancelResult:
+        """Cancels the delayed messages with these delay IDs, or "all". A cancelled message is never delivered."""
+        if delay_ids == "all":
+            responses = [await self._call("CancelDelayedMessages", topic=topic, all=True)]
+        else:
+            ids = _ids("delay_ids", delay_ids)
+            parts = [ids[first : first + CANCEL_IDS_MAX] for first in range(0, len(ids), CANCEL_IDS_MAX)]
+            responses = [await self._call("CancelDelayedMessages", topic=topic, delay_ids=part) for part in parts]
+        not_waiting = [delay_id for response in responses for delay_id in response.not_waiting]
+        return CancelResult(sum(response.cancelled for response in responses), not_waiting)
+
+
+class AsyncClient(_Calls[AsyncMessage, AsyncTail]):
+    """A client for asyncio. Create it with `connect_async`, and share it between tasks.
+
+    It has the methods of `Client`. Await all of them except `consume`.
+    """
+
+    _message_class, _tail_class = AsyncMessage, AsyncTail
+
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     def consume(
         self,
@@ -268,31 +471,103 @@ class Client:
         *,
         max_messages: int = 100,
         max_bytes: int = 16 << 20,
-        on_expired: Callable[[range], None] | None = None,
+        one_per_key: bool = True,
+        shard: tuple[int, int] | None = None,
+        on_expired: OnExpired | None = None,
+    ) -> AsyncConsumer:
+        """Streams the messages of a subscription. See `Client.consume`."""
+        return AsyncConsumer(self._receiver(topic, consumer, max_messages, max_bytes, one_per_key, shard, on_expired))
+
+
+class Client(_State[Message, Tail]):
+    """A client of all datacenters. Create it with `connect`, and share it between threads and forked processes.
+
+    Calls retry and fail over until the client's timeout, and then raise `TrunklineError`. An argument of the wrong type
+    or form raises TypeError or ValueError. Durations are seconds or a `timedelta`, and times are a `datetime` with a
+    time zone.
+    """
+
+    _message_class, _tail_class = Message, Tail
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def consume(
+        self,
+        topic: str,
+        consumer: str,
+        *,
+        max_messages: int = 100,
+        max_bytes: int = 16 << 20,
+        one_per_key: bool = True,
+        shard: tuple[int, int] | None = None,
+        on_expired: OnExpired | None = None,
     ) -> Consumer:
         """Streams the messages of a subscription, and extends their ack deadlines until they are acked or nacked.
 
         Args:
-            max_messages: The limit on unacknowledged messages, including buffered ones. At most 100,000.
+            max_messages: The limit on unacknowledged messages, including buffered ones. At most 100,000. In the ack
+                mode "immediate", buffered messages are lost when the consumer is closed.
             max_bytes: The limit on their size, at most 1 GiB. One message can exceed it. Payloads above 1 MiB do not
                 count, because the iterator downloads each only when it reaches the message.
+            one_per_key: Returns a message only after the previous one with its key is acknowledged. Set it to False to
+                hold several, for example to acknowledge them together. A nacked one then comes again after later ones.
+            shard: `(index, count)` selects one of `count` fixed subsets of the keys. Each needs a running client.
             on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
         """
-        if not consumer:
-            raise ValueError("consumer must not be empty")
-        if not (1 <= max_messages <= 100_000 and 1 <= max_bytes <= 1 << 30):
-            raise ValueError("max_messages must be from 1 to 100,000, and max_bytes from 1 to 1 GiB")
-        with self._lock:
-            stream = Consumer(Subscription(self._connection, topic, consumer, on_expired), max_messages, max_bytes)
-            self._consumers.add(stream)
-        return stream
+        return Consumer(self._receiver(topic, consumer, max_messages, max_bytes, one_per_key, shard, on_expired))
 
-    def list_topics(self, prefix: str = "") -> list[str]:
-        """Returns the sorted names of the topics that start with `prefix`."""
-        names: list[str] = []
-        page_token = ""
-        while True:
-            page = self._connection.call("ListTopics", prefix=prefix, page_token=page_token)
-            names += [topic.name for topic in page.topics]
-            if not (page_token := page.next_page_token):
-                return names
+    close = blocking(AsyncClient.close)
+    push = blocking(AsyncClient.push)
+    push_batch = blocking(AsyncClient.push_batch)
+    get_receipt = blocking(AsyncClient.get_receipt)
+    subscribe = blocking(AsyncClient.subscribe)
+    pop = blocking(_Calls[Message, Tail].pop)
+    read = blocking(AsyncClient.read)
+    tail = blocking(_Calls[Message, Tail].tail)
+    newest_id = blocking(AsyncClient.newest_id)
+    seek = blocking(AsyncClient.seek)
+    list_topics = blocking(AsyncClient.list_topics)
+    create_topic = blocking(AsyncClient.create_topic)
+    describe_topic = blocking(AsyncClient.describe_topic)
+    update_topic = blocking(AsyncClient.update_topic)
+    delete_topic = blocking(AsyncClient.delete_topic)
+    list_subscriptions = blocking(AsyncClient.list_subscriptions)
+    describe_subscription = blocking(AsyncClient.describe_subscription)
+    update_subscription = blocking(AsyncClient.update_subscription)
+    delete_subscription = blocking(AsyncClient.delete_subscription)
+    list_dead_letters = blocking(AsyncClient.list_dead_letters)
+    redrive_dead_letters = blocking(AsyncClient.redrive_dead_letters)
+    list_delayed = blocking(AsyncClient.list_delayed)
+    cancel_delayed = blocking(AsyncClient.cancel_delayed)
+
+
+def _check_name(argument: str, name: object) -> None:
+    if not isinstance(name, str):
+        raise TypeError(f"{argument} must be a str, not {type(name).__name__}")
+    if len(name) > 255 or not re.fullmatch(r"[A-Za-z0-9._-]+", name.removeprefix("@" * (argument == "consumer"))):
+        raise ValueError(f"{argument} must have 1 to 255 letters, digits, '.', '_' or '-', not {name[:300]!r}")
+
+
+def _callback(on_expired: OnExpired | None) -> OnExpired | None:
+    if on_expired is not None and (not callable(on_expired) or inspect.iscoroutinefunction(on_expired)):
+        raise TypeError(f"on_expired must be a plain function, not {on_expired!r}")
+    return on_expired
+
+
+def _key_shard(shard: tuple[int, int] | None) -> Any:
+    if shard is None:
+        return None
+    if not isinstance(shard, tuple | list) or len(shard) != 2:
+        raise TypeError(f"shard must be a pair, (index, count), not {shard!r}")
+    count = to_count("shard count", shard[1], KEY_SHARDS_MAX)
+    return encode("KeyShard", index=to_count("shard index", shard[0], count - 1, 0), count=count)
+
+
+def _ids(argument: str, ids: object) -> list[int]:
+    if isinstance(ids, str | bytes) or not isinstance(ids, Iterable):
+        raise TypeError(f'{argument} must be a list of IDs or "all", not {ids!r}')
+    return sorted({to_count(argument, one, ID_MAX) for one in ids})

@@ -1,26 +1,39 @@
 """Channels to all datacenters, with retries and failover."""
 
 import logging
-import os
 import random
+import re
+import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
 import grpc
 
+from . import _tracing
 from ._errors import TrunklineError, from_rpc, should_fail_over
-from ._proto import message_class, methods
+from ._proto import encode, methods, to_count
+from ._waiting import Notifier, in_background, is_blocking
 
 T = TypeVar("T")
 log = logging.getLogger("trunkline")
 
 # Seconds that one attempt may take, so that a call has time left for another datacenter.
 ATTEMPT_TIMEOUT = 10.0
+# Seconds after which a call fails if all endpoints have refused every connection so far. They are probably wrong.
+FIRST_CONNECTION_TIMEOUT = 2.0
+TIMED_OUT = re.compile("time(d )?out|deadline", re.IGNORECASE)
+# The timeout of a transfer grows with its size, so that it can complete at this rate.
+SLOW_BYTES_PER_SECOND = 1e6
 # Seconds after which a call that a quota has rejected is repeated at the latest. The quota may have been raised.
 QUOTA_WAIT_MAX = 10.0
+# Seconds that one Pop or Read call waits at most.
+POLL_WAIT_MAX = 5.0
+PAGE_SIZE_MAX = 1_000
 # Seconds between the health checks of an endpoint that has failed.
 PROBE_INTERVAL = 30.0
 # Seconds for which an endpoint counts as cut off after it has reported that. Health checks do not show it.
@@ -36,6 +49,9 @@ CHANNEL_OPTIONS = [
     # Despite its name, this is the timeout for connecting.
     ("grpc.min_reconnect_backoff_ms", 3_000),
     ("grpc.max_reconnect_backoff_ms", 3_000),
+    ("grpc.initial_reconnect_backoff_ms", 200),
+    # Otherwise the channels of a forked process would reuse the connections of its parent.
+    ("grpc.use_local_subchannel_pool", 1),
 ]
 
 
@@ -84,42 +100,65 @@ class Attempt:
 
     endpoint: Endpoint
     token: str | None
-    timeout: float | None
+    timeout: float
     # Starts the timeout of the whole call again. A transfer calls it when it makes progress, or waits for a quota.
     restart_timeout: Callable[[], None]
 
-    def invoke(self, method: str, request: Any) -> Any:
-        return self.endpoint.methods[method](request, self.timeout, _metadata(self.token))
-
-    def stream(self, method: str, request: Any) -> Generator[Any, None, None]:
-        """Yields the responses of a stream. The timeout applies to each, because a quota can slow a transfer down."""
-        call = self.endpoint.methods[method](request, None, _metadata(self.token))
+    async def invoke(self, method: str, request: Any) -> Any:
+        """Makes a unary call."""
+        stub, arguments = self.endpoint.methods[method], (request, self.timeout, self._metadata())
         try:
-            while True:
-                watchdog = threading.Timer(self.timeout or 0, call.cancel)
-                watchdog.daemon = True
-                watchdog.start()
-                try:
-                    response = next(call, None)
-                except grpc.RpcError:
-                    if call.cancelled():
-                        raise TrunklineError(grpc.StatusCode.DEADLINE_EXCEEDED, "no response in time") from None
-                    raise
-                finally:
-                    watchdog.cancel()
-                if response is None:
+            if is_blocking():
+                return stub(*arguments)
+            call, ended = stub.future(*arguments), Notifier()
+            try:
+                call.add_done_callback(lambda _: ended.notify())
+                await ended.wait_for(call.done)
+                return call.result()
+            finally:
+                call.cancel()
+        except grpc.RpcError as error:
+            raise from_rpc(error) from None
+
+    def open(self, method: str, request: Any) -> Any:
+        """Starts a streaming call without a deadline. Iterating over it blocks, and raises `grpc.RpcError`."""
+        return self.endpoint.methods[method](request, None, self._metadata())
+
+    async def stream(self, method: str, request: Any) -> AsyncGenerator[Any, None]:
+        """Yields the responses of a stream. The timeout applies to each, because a quota can slow a transfer down."""
+        call, arrived = self.open(method, request), Notifier()
+        # Ends with None or an error. It holds at most one payload, which the caller keeps in memory anyway.
+        responses: deque[Any] = deque()
+
+        def receive() -> None:
+            try:
+                for response in call:
+                    responses.append(response)
+                    arrived.notify()
+                responses.append(None)
+            except grpc.RpcError as error:
+                responses.append(from_rpc(error))
+            arrived.notify()
+
+        try:
+            in_background("transfer", receive)
+            while await arrived.wait_for(lambda: len(responses), self.timeout):
+                if (response := responses.popleft()) is None:
                     return
+                if isinstance(response, TrunklineError):
+                    raise response
                 yield response
+            raise TrunklineError(grpc.StatusCode.DEADLINE_EXCEEDED, "no response in time")
         finally:
             call.cancel()
 
-
-def _metadata(token: str | None) -> list[tuple[str, str]]:
-    return [("authorization", f"Bearer {token}")] if token else []
+    def _metadata(self) -> list[tuple[str, str]]:
+        authorization = [("authorization", f"Bearer {self.token}")] if self.token else []
+        return [*authorization, *_tracing.current_context().items()]
 
 
 class Connection:
-    """Sends each call to the first healthy endpoint, and retries it at the others."""
+    """Sends each call to the first healthy endpoint, and retries it at the others. It belongs to one process."""
 
     def __init__(
         self,
@@ -131,16 +170,58 @@ class Connection:
         self.timeout = timeout
         self._endpoints = [Endpoint(address, tls) for address in addresses]
         self._token = token
-        self._lock, self._closed, self._pid = threading.Lock(), threading.Event(), os.getpid()
+        self._lock, self._closing = threading.Lock(), Notifier()
+        self._is_closed = self._may_be_reachable = False
 
-    def call(self, method: str, **fields: Any) -> Any:
+    async def call(self, method: str, /, **fields: Any) -> Any:
         """Makes a unary call that is safe to repeat."""
-        request = message_class(f"{method}Request")(**fields)
-        return self.retry(lambda attempt: attempt.invoke(method, request))
+        request = encode(f"{method}Request", **fields)
+        return await self.retry(lambda attempt: attempt.invoke(method, request))
 
-    def retry(
+    async def pages(self, method: str, /, **fields: Any) -> AsyncGenerator[Any, None]:
+        """Yields the responses of a listing."""
+        page = await self.call(method, **fields)
+        yield page
+        while page.next_page_token:
+            page = await self.call(method, page_token=page.next_page_token, **fields)
+            yield page
+
+    async def items(self, method: str, field: str, limit: int | None, /, **fields: Any) -> list[tuple[Any, Any]]:
+        """Returns the first `limit` entries of a listing's `field`, each with its response."""
+        page_size = None if limit is None else min(to_count("limit", limit, sys.maxsize), PAGE_SIZE_MAX)
+        found: list[tuple[Any, Any]] = []
+        async with aclosing(self.pages(method, page_size=page_size, **fields)) as pages:
+            async for page in pages:
+                found += [(page, item) for item in getattr(page, field)]
+                if limit and len(found) >= limit:
+                    break
+        return found[:limit]
+
+    async def poll(self, method: str, request: Any, deadline: float) -> Any:
+        """Makes a Pop or Read call that waits for messages, at most until the monotonic time `deadline`.
+
+        The call can return earlier without messages, so that the next one can select another endpoint.
+        """
+
+        def remaining() -> float:
+            return min(max(deadline - time.monotonic(), 0), POLL_WAIT_MAX)
+
+        waits = remaining() > 0
+
+        async def run(attempt: Attempt) -> Any:
+            # Only a call that waits learns that its datacenter is cut off.
+            wait_min = 0.001 if waits or self._has_healthy_endpoint(other_than=attempt.endpoint) else 0
+            request.wait.FromMicroseconds(round(max(remaining(), wait_min) * 1e6))
+            return await attempt.invoke(method, request)
+
+        def may_retry(error: TrunklineError) -> bool:
+            return error.reason != "CUT_OFF" or not waits or remaining() > 0 or self._has_healthy_endpoint()
+
+        return await self.retry(run, remaining(), may_retry)
+
+    async def retry(
         self,
-        run: Callable[[Attempt], T],
+        run: Callable[[Attempt], Awaitable[T]],
         extra_time: float = 0,
         may_retry: Callable[[TrunklineError], bool] = lambda _: True,
     ) -> T:
@@ -150,7 +231,8 @@ class Connection:
 
         `extra_time` is added to the timeouts. `may_retry` is called with every error, and can make it final.
         """
-        deadline = time.monotonic() + self.timeout + extra_time
+        started = time.monotonic()
+        deadline = started + self.timeout + extra_time
         failures = dict.fromkeys(self._endpoints, 0)
         is_token_replaced, warn_at = False, deadline
 
@@ -162,20 +244,24 @@ class Connection:
             endpoint, token = self._select(failures), self._token()
             timeout = min(ATTEMPT_TIMEOUT + extra_time, deadline - time.monotonic())
             try:
-                result = run(Attempt(endpoint, token, timeout, restart_timeout))
-                endpoint.failed_at = 0.0
+                result = await run(Attempt(endpoint, token, timeout, restart_timeout))
+                endpoint.failed_at, self._may_be_reachable = 0.0, True
                 return result
-            except grpc.RpcError as rpc_error:
-                error = from_rpc(rpc_error)
             except TrunklineError as raised:
                 error = raised
             log.debug("a call to %s failed: %s", endpoint.address, error)
+            # A connection that has timed out may only be slow.
+            self._may_be_reachable |= not error._is_not_sent or bool(TIMED_OUT.search(error.message))
             if should_fail_over(error):
                 endpoint.record_failure(error)
                 failures[endpoint] += 1
                 # The backoff starts when every endpoint has been tried.
                 rounds = min(failures.values())
                 delay = min(0.05 * 2 ** min(rounds, 5), 1) * random.uniform(0.5, 1) if rounds else 0
+                if rounds and not self._may_be_reachable:
+                    deadline = min(deadline, started + FIRST_CONNECTION_TIMEOUT)
+                    addresses = ", ".join(one.address for one in self._endpoints)
+                    error.message = f"cannot connect to {addresses}; check the endpoints and TLS ({error.message})"
             elif error._is_throttled:
                 # The jitter gives each of the calls that wait a chance to be first.
                 delay = min(error.retry_delay or 0, QUOTA_WAIT_MAX) + random.uniform(0.0125, 0.025)
@@ -187,19 +273,20 @@ class Connection:
                 is_token_replaced, delay = True, 0
             else:
                 delay = float("inf") if error.retry_delay is None else error.retry_delay
-            if not may_retry(error) or time.monotonic() + delay >= deadline or self._closed.wait(delay):
+            if not may_retry(error) or time.monotonic() + delay >= deadline or await self.sleep(delay):
                 raise error
 
-    def has_healthy_endpoint(self, other_than: Endpoint | None = None) -> bool:
+    async def sleep(self, seconds: float) -> bool:
+        """Waits, and returns whether the connection has been closed meanwhile."""
+        return await self._closing.wait_for(lambda: self._is_closed, seconds)
+
+    def _has_healthy_endpoint(self, other_than: Endpoint | None = None) -> bool:
         """Returns whether an endpoint has not failed and is not cut off."""
         return any(not (one is other_than or one.failed_at or one.is_cut_off) for one in self._endpoints)
 
     def _select(self, failures: dict[Endpoint, int]) -> Endpoint:
-        if os.getpid() != self._pid:
-            # Two processes would use the same sequence numbers, and their messages would be dropped as duplicates.
-            raise RuntimeError("a client cannot be used after a fork; call connect() in the child process")
         with self._lock:
-            if self._closed.is_set():
+            if self._is_closed:
                 raise ValueError("the client is closed")
             for endpoint in self._endpoints:
                 endpoint.check_health()
@@ -208,6 +295,7 @@ class Connection:
 
     def close(self) -> None:
         with self._lock:
-            self._closed.set()
+            self._is_closed = True
+        self._closing.notify()
         for endpoint in self._endpoints:
             endpoint.channel.close()

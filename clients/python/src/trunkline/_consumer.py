@@ -1,4 +1,8 @@
-"""The client side of a Consume stream: credit, lease renewal, acks and reconnection."""
+"""The client side of a Consume stream: credit, deadline extensions, acks and reconnection.
+
+Two background threads serve the stream, also for asyncio, so that deadlines are extended while the event loop is busy.
+One receives responses and reconnects. The other belongs to grpcio, and runs the generator of requests.
+"""
 
 import atexit
 import os
@@ -7,44 +11,383 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
-from typing import Any
+from dataclasses import dataclass, field
+from typing import Any, Generic
 
 import grpc
 
+from . import _tracing
+from ._buffer import Buffer, Held
 from ._connection import Attempt, log
-from ._errors import TrunklineError, from_status
-from ._message import Message, Outcome, Subscription
-from ._proto import duration, message_class
+from ._errors import TrunklineError, from_rpc, from_status
+from ._message import AsyncMessage, M, Message, OnExpired, fields_of, ids_of, report_expired
+from ._popping import PoppedDelivery, Subscriber
+from ._process import current_process
+from ._proto import encode, message_class
+from ._waiting import Notifier, block, blocking, in_background, let_others_run
 
 # The limit on the acks, nacks, releases or extensions of one request.
 TOKENS_MAX = 1_000
 RENEWALS_PER_DEADLINE = 3
+# Seconds between the checks of the buffer.
+TICK = 0.1
+# Seconds between the extensions of one buffered message. A rejected one reveals a seek or a failover.
+PROBE_INTERVAL = 0.5
+# If a tick is this many seconds late, or half of the ack deadline, the process was paused. Deliveries may then have
+# waited in the socket, so those that arrive within the next two ticks are released.
+PAUSE_MIN = 2.0
 # Seconds before a rejected ack is sent again, if the server suggests no delay.
 ACK_RETRY_DELAY = 0.2
-
-
-@dataclass
-class _Lease:
-    """A delivery that has been received, and not yet acknowledged, nacked or released."""
-
-    size: int
-    is_renewable: bool = True
 
 
 @dataclass
 class _Stream:
     """The state that does not carry over to the next stream."""
 
-    unsent_acks: deque[bytes]
+    ticked_at: float = field(default_factory=time.monotonic)
     unsent_extensions: deque[bytes] = field(default_factory=deque)
     # Unused credit. The bytes are negative after a message that exceeds the credit.
     credit_messages: int = 0
     credit_bytes: int = 0
     acks_paused_until: float = 0
-    renew_at: float = 0
+    distrust_until: float = 0
+    renewed_at: float = 0
+    probed_at: float = 0
     is_stop_sent: bool = False
     has_ended: bool = False
+
+
+class Receiver(Generic[M]):
+    """The implementation of `Consumer` and `AsyncConsumer`."""
+
+    def __init__(
+        self,
+        subscriber: Subscriber,
+        message_type: type[M],
+        buffer: Buffer,
+        key_shard: Any,
+        on_expired: OnExpired | None,
+    ) -> None:
+        self.subscriber, self._message_type, self._on_expired = subscriber, message_type, on_expired
+        self._connection, self._process = subscriber.connection, current_process()
+        self._start = encode(
+            "ConsumeStart",
+            topic=subscriber.topic,
+            consumer=subscriber.consumer,
+            client_id=f"{socket.gethostname()[:200]}-{os.getpid()}",
+            key_shard=key_shard,
+        )
+        # Wake the application and the generator of requests.
+        self._readable, self._writable = Notifier(), Notifier()
+        # Guards the fields below. It is reentrant, so that a signal handler cannot deadlock.
+        self._lock = threading.RLock()
+        self._buffer = buffer
+        self._expired: deque[Any] = deque()
+        self._nacks: deque[Any] = deque()
+        self._stream = _Stream()
+        self._call: Any = None
+        self._opened_at = 0.0
+        self._error: Exception | None = None
+        self._is_stopped = self._is_closed = self._has_ended = False
+        # Whether the stream must end in the way that makes the server count its deliveries as failed.
+        self._ends_as_failure = False
+        in_background("consumer", lambda: block(self._run()))
+        atexit.register(self._close_at_exit)
+
+    async def next(self) -> M | None:
+        """Returns the next message, or None after `stop`."""
+        if self._process != current_process():
+            raise RuntimeError("a consumer cannot be used after a fork; call consume() in the child process")
+        await let_others_run()
+        while True:
+            item = await self._readable.wait_for(self._take)
+            if isinstance(item, Exception):
+                raise item
+            if item is True:
+                return None
+            if not isinstance(item, Held):
+                report_expired(self.subscriber.topic, ids_of(item), self._on_expired)
+                with self._lock:
+                    self._buffer.ack_range(item.token)
+                self._writable.notify()
+            elif message := await self._hand_out(item):
+                return message
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        self._readable.notify()
+        self._writable.notify()
+
+    async def close(self) -> None:
+        atexit.unregister(self._close_at_exit)
+        if self._process != current_process():
+            return
+        with self._lock:
+            if not self._is_closed:
+                self._buffer.release_waiting()
+                unsettled = self._buffer.taken()
+                # If there are several, one may have made the others fail. The server finds it by delivering them
+                # alone, but only if they fail without a nack.
+                self._ends_as_failure = len(unsettled) > 1
+                if len(unsettled) == 1:
+                    self._queue_nack(unsettled[0], None, "the consumer was closed before the message was acknowledged")
+            self._is_closed = self._is_stopped = True
+        self.stop()
+        await self._readable.wait_for(lambda: self._has_ended, self._connection.timeout)
+        with self._lock:
+            unconfirmed = len(self._buffer.unconfirmed)
+            self._buffer.unconfirmed.clear()
+            if self._call:
+                self._call.cancel()
+        if unconfirmed:
+            message = f"{unconfirmed} acks were not confirmed, so their messages may be delivered again"
+            raise TrunklineError(grpc.StatusCode.UNAVAILABLE, message) from self._error
+
+    def _close_at_exit(self) -> None:
+        block(self.close())
+
+    def settle(self, held: Held, outcome: str, delay: float | None = None, error: str = "") -> bool:
+        """Queues an "Ack", a "Nack" or a "Release". Returns False if this process has no stream that can send it."""
+        if self._process != current_process():
+            return False
+        with self._lock:
+            if self._is_closed or self._error:
+                return False
+            if outcome == "Ack":
+                self._buffer.ack(held)
+            elif outcome == "Nack":
+                self._queue_nack(held, delay, error)
+            else:
+                self._buffer.releases.append(held.token)
+                self._buffer.give_back(held)
+        self._writable.notify()
+        if held.key:
+            self._readable.notify()
+        return True
+
+    def _queue_nack(self, held: Held, delay: float | None, error: str) -> None:
+        self._nacks.append(encode("ConsumeNack", token=held.token, delay=delay, error=error))
+        self._buffer.give_back(held)
+
+    def _take(self) -> Any:
+        """Returns an error, True at the end, an expired range, a delivery, or None if the application has to wait."""
+        with self._lock:
+            if self._error or self._is_stopped:
+                return self._error or True
+            if self._expired:
+                return self._expired.popleft()
+            held = self._buffer.take(time.monotonic())
+            if self._buffer.room()[0] > self._stream.credit_messages:
+                self._writable.notify()
+            return held
+
+    async def _hand_out(self, held: Held) -> M | None:
+        subscriber, received = self.subscriber, held.delivery.message
+        try:
+            with _tracing.span("receive", subscriber.topic, subscriber.consumer, received.message.attributes) as span:
+                span.set_message_id(held.id)
+                payload = await subscriber.payload(held.delivery)
+        except BaseException as error:
+            is_final = isinstance(error, TrunklineError) and not error.retryable
+            self.settle(held, "Nack" if is_final else "Release", error="the payload cannot be downloaded")
+            # NOT_FOUND means that the message has expired since its delivery.
+            if not isinstance(error, TrunklineError) or (is_final and error.code != grpc.StatusCode.NOT_FOUND):
+                raise
+            log.warning("cannot download message %d of %s: %s", held.id, subscriber.topic, error)
+            return None
+        if received.HasField("large"):
+            with self._lock:
+                is_valid = not self._is_closed and self._buffer.is_still_valid(held, time.monotonic())
+            if not is_valid:
+                subscriber.keep(held.delivery, payload)
+                self.settle(held, "Release")
+                return None
+        delivery = _StreamedDelivery(self, held)
+        return self._message_type(**fields_of(received, payload), attempt=held.delivery.attempt, _delivery=delivery)
+
+    def _is_finished(self) -> bool:
+        return self._is_closed and not self._buffer.unconfirmed
+
+    async def _run(self) -> None:
+        try:
+            while not self._is_finished():
+                try:
+                    await self._connection.retry(self._run_stream, may_retry=lambda _: not self._is_finished())
+                except TrunklineError as error:
+                    # A stream ends when its token expires. If there is no new token, the next stream fails at once.
+                    has_expired = error.reason == "UNAUTHENTICATED" and time.monotonic() > self._opened_at + 1
+                    if not error.retryable and not has_expired:
+                        raise
+                    if not await self._writable.wait_for(self._is_finished, error.retry_delay or 0.1):
+                        log.warning("reconnecting to the subscription of %s: %s", self.subscriber.topic, error)
+        except Exception as error:
+            self._error = error
+        finally:
+            self._has_ended = True
+            self._readable.notify()
+
+    async def _run_stream(self, attempt: Attempt) -> None:
+        with self._lock:
+            if self._is_finished():
+                return
+            stream = self._stream = _Stream()
+            self._buffer.acks = deque(self._buffer.unconfirmed)
+            self._opened_at = time.monotonic()
+            self._call = attempt.open("Consume", self._requests(stream))
+        try:
+            for response in self._call:
+                with self._lock:
+                    self._receive(stream, response)
+                self._readable.notify()
+                self._writable.notify()
+        except grpc.RpcError as error:
+            raise from_rpc(error) from None
+        finally:
+            with self._lock:
+                stream.has_ended = True
+                self._expired.clear()
+                self._buffer.orphan_all()
+            self._writable.notify()
+        if not self._is_finished():
+            raise TrunklineError(grpc.StatusCode.UNAVAILABLE, "the server ended the stream")
+
+    def _receive(self, stream: _Stream, response: Any) -> None:
+        now, buffer = time.monotonic(), self._buffer
+        stream.credit_messages -= len(response.deliveries)
+        stream.credit_bytes -= buffer.receive(response, now)
+        if response.deliveries and (self._is_stopped or self._was_paused(stream, now) or now < stream.distrust_until):
+            buffer.release_waiting()
+        self._expired.extend([expired for expired in response.expired if expired not in self._expired])
+        for token in response.acked:
+            buffer.record_commit(token)
+        for token in response.extended:
+            buffer.record_extension(token, has_succeeded=True)
+        for failure in response.errors:
+            self._handle_failure(stream, failure.token, from_status(failure.status))
+
+    def _was_paused(self, stream: _Stream, now: float) -> bool:
+        return now > stream.ticked_at + min(PAUSE_MIN, self._buffer.ack_deadline / 2)
+
+    def _handle_failure(self, stream: _Stream, token: bytes, error: TrunklineError) -> None:
+        # After the processing time, an ack can still succeed. Extensions go on, because they reveal the delivery's end.
+        if error.retryable or error.reason == "PROCESSING_TIME_EXCEEDED":
+            self._buffer.record_extension(token, has_succeeded=False)
+            if error.retryable and token in self._buffer.unconfirmed:
+                self._buffer.acks.append(token)
+                stream.acks_paused_until = time.monotonic() + (error.retry_delay or ACK_RETRY_DELAY)
+        elif self._buffer.record_rejection(token):
+            log.warning("a message of %s may be delivered again: %s", self.subscriber.topic, error)
+
+    def _requests(self, stream: _Stream) -> Iterator[Any]:
+        """Yields the requests of one stream. grpcio runs this in a thread of its own."""
+        start = self._start
+
+        def poll() -> Any:
+            with self._lock:
+                if stream.has_ended:
+                    return True
+                request = self._next_request(stream, start)
+                return request if request.ListFields() else self._is_finished()
+
+        while (request := block(self._writable.wait_for(poll, TICK))) is not True:
+            if request:
+                start = None
+                yield request
+        if self._ends_as_failure and not stream.has_ended:
+            # Any credit takes back the `stop`. Bytes alone allow no delivery.
+            yield message_class("ConsumeRequest")(credit_bytes=1)
+
+    def _next_request(self, stream: _Stream, start: Any) -> Any:
+        now, buffer = time.monotonic(), self._buffer
+        if now >= stream.ticked_at + TICK:
+            self._tick(stream, now)
+        request = message_class("ConsumeRequest")(
+            start=start,
+            delivery={"one_batch_per_key": buffer.one_per_key} if start else None,
+            acks=_take(buffer.acks) if now >= stream.acks_paused_until else [],
+            nacks=_take(self._nacks),
+            releases=_take(buffer.releases),
+            extensions=[{"token": token} for token in _take(stream.unsent_extensions) if buffer.holds(token)],
+        )
+        if self._is_stopped:
+            request.stop, stream.is_stop_sent = not stream.is_stop_sent, True
+        elif now >= stream.distrust_until and not buffer.releases:
+            messages, size = buffer.room()
+            request.credit_messages = max(messages - stream.credit_messages, 0)
+            request.credit_bytes = max(size - stream.credit_bytes, 0)
+            stream.credit_messages += request.credit_messages
+            stream.credit_bytes += request.credit_bytes
+        return request
+
+    def _tick(self, stream: _Stream, now: float) -> None:
+        buffer = self._buffer
+        if self._was_paused(stream, now):
+            stream.distrust_until = now + 2 * TICK
+        stream.ticked_at = now
+        if self._is_stopped:
+            buffer.release_waiting()
+        buffer.sweep(now)
+        self._readable.notify()
+        if now >= stream.renewed_at + buffer.ack_deadline / RENEWALS_PER_DEADLINE - TICK:
+            stream.renewed_at = now
+            stream.unsent_extensions.extend(buffer.extend(now, only_first_waiting=False))
+        elif now >= stream.probed_at + PROBE_INTERVAL:
+            stream.probed_at = now
+            stream.unsent_extensions.extend(buffer.extend(now, only_first_waiting=True))
+
+
+def _take(queue: deque[Any]) -> list[Any]:
+    return [queue.popleft() for _ in range(min(len(queue), TOKENS_MAX))]
+
+
+class _StreamedDelivery(PoppedDelivery):
+    """Settles a delivery on its stream, or with a unary call if the stream is gone."""
+
+    def __init__(self, receiver: Receiver[Any], held: Held) -> None:
+        super().__init__(receiver.subscriber, held.token)
+        self._receiver, self._held = receiver, held
+
+    async def _send(self, method: str, **fields: Any) -> None:
+        if method == "ExtendDeadline" or not self._receiver.settle(self._held, method, **fields):
+            # The token changes if the message is delivered again while it is being processed.
+            await self._subscriber.call(method, self._held.token, **fields)
+
+
+class AsyncConsumer:
+    """An asynchronous iterator over the messages of a subscription. See `Consumer`.
+
+    A task that is cancelled while it waits for a message loses none.
+    """
+
+    def __init__(self, receiver: Receiver[AsyncMessage]) -> None:
+        self._receiver = receiver
+
+    async def __aenter__(self) -> "AsyncConsumer":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> "AsyncConsumer":
+        return self
+
+    async def __anext__(self) -> AsyncMessage:
+        if message := await self._receiver.next():
+            return message
+        raise StopAsyncIteration
+
+    def stop(self) -> None:
+        """Ends the iteration without waiting. Messages that it has returned can still be acknowledged."""
+        self._receiver.stop()
+
+    async def close(self) -> None:
+        """Ends the iteration, and waits until all acks are committed.
+
+        Messages that the iterator has returned, and that are not acknowledged, count as failed. Buffered messages are
+        released, which does not count as a delivery attempt. Raises `TrunklineError` if an ack is not committed within
+        the client's timeout.
+        """
+        await self._receiver.close()
 
 
 class Consumer:
@@ -54,30 +397,8 @@ class Consumer:
     retry cannot help. Any number of threads can iterate, ack and nack.
     """
 
-    def __init__(self, subscription: Subscription, max_messages: int, max_bytes: int) -> None:
-        self._subscription, self._max_messages, self._max_bytes = subscription, max_messages, max_bytes
-        client_id = f"{socket.gethostname()[:200]}-{os.getpid()}"
-        self._start = message_class("ConsumeStart")(
-            topic=subscription.topic, consumer=subscription.consumer, client_id=client_id
-        )
-        # Guards the fields below. Its lock is reentrant, so a signal handler can call `stop`.
-        self._changed = threading.Condition()
-        # Deliveries and expired ranges that the iterator has not reached yet.
-        self._buffered: deque[Any] = deque()
-        self._expired: deque[Any] = deque()
-        self._leases: dict[bytes, _Lease] = {}
-        self._unconfirmed_acks: set[bytes] = set()
-        self._nacks: deque[Any] = deque()
-        self._releases: deque[bytes] = deque()
-        self._ack_deadline = 30.0
-        self._stream = _Stream(deque())
-        self._call: Any = None
-        self._opened_at = 0.0
-        self._error: Exception | None = None
-        self._is_stopped = self._is_closed = False
-        self._thread = threading.Thread(target=self._run, name="trunkline-consumer", daemon=True)
-        self._thread.start()
-        atexit.register(self.close)
+    def __init__(self, receiver: Receiver[Message]) -> None:
+        self._receiver = receiver
 
     def __enter__(self) -> "Consumer":
         return self
@@ -89,203 +410,12 @@ class Consumer:
         return self
 
     def __next__(self) -> Message:
-        while True:
-            with self._changed:
-                # The timeout covers a signal handler that calls `stop` between the check and the wait.
-                while not (self._buffered or self._expired or self._is_stopped or self._error):
-                    self._changed.wait(1)
-                if self._error:
-                    raise self._error
-                if self._is_stopped:
-                    raise StopIteration
-                is_range = bool(self._expired)
-                item = (self._expired if is_range else self._buffered).popleft()
-            if is_range:
-                self._subscription.report_expired(item)
-                self._send(item.token, "Ack")
-            elif message := self._download(item):
-                return message
+        if message := block(self._receiver.next()):
+            return message
+        raise StopIteration
 
     def stop(self) -> None:
         """Ends the iteration without waiting. Messages that it has returned can still be acknowledged."""
-        with self._changed:
-            self._is_stopped = True
-            self._changed.notify_all()
+        self._receiver.stop()
 
-    def close(self) -> None:
-        """Ends the iteration, and waits until all acks are committed.
-
-        Messages that the iterator has returned, and that are not acknowledged, are nacked. Buffered messages are
-        released, which does not count as a delivery attempt. Raises `TrunklineError` if an ack is not committed within
-        the client's timeout.
-        """
-        atexit.unregister(self.close)
-        with self._changed:
-            self._release_buffered()
-            while self._leases:
-                self._send(self._leases.popitem()[0], "Nack")
-            self._is_closed = True
-            self.stop()
-        self._thread.join(self._subscription.connection.timeout)
-        with self._changed:
-            unconfirmed = len(self._unconfirmed_acks)
-            self._unconfirmed_acks.clear()
-            if self._call:
-                self._call.cancel()
-        if unconfirmed:
-            message = f"{unconfirmed} acks were not confirmed, so their messages may be delivered again"
-            raise TrunklineError(grpc.StatusCode.UNAVAILABLE, message) from self._error
-
-    def _download(self, delivery: Any) -> Message | None:
-        try:
-            return self._subscription.message(delivery, self._settle)
-        except TrunklineError as error:
-            self._settle(delivery, "Release" if error.retryable else "Nack")
-            # NOT_FOUND means that the message has expired since its delivery.
-            if not error.retryable and error.code != grpc.StatusCode.NOT_FOUND:
-                raise
-            log.warning("cannot download message %d of %s: %s", delivery.message.message_id, self._start.topic, error)
-            return None
-
-    def _settle(self, delivery: Any, outcome: Outcome, delay: float | None = None) -> None:
-        with self._changed:
-            if not self._is_closed and not self._error:
-                if delivery.token in self._leases:
-                    self._send(delivery.token, outcome, delay)
-                return
-        self._subscription.settle(delivery, outcome, delay)
-
-    def _send(self, token: bytes, outcome: Outcome, delay: float | None = None) -> None:
-        with self._changed:
-            if outcome == "Ack":
-                self._unconfirmed_acks.add(token)
-                self._stream.unsent_acks.append(token)
-            elif outcome == "Nack":
-                self._nacks.append(message_class("ConsumeNack")(token=token, delay=duration(delay)))
-            else:
-                self._releases.append(token)
-            self._leases.pop(token, None)
-            self._changed.notify_all()
-
-    def _release_buffered(self) -> None:
-        self._expired.clear()
-        while self._buffered:
-            self._send(self._buffered.popleft().token, "Release")
-
-    def _is_finished(self) -> bool:
-        return self._is_closed and not self._unconfirmed_acks
-
-    def _run(self) -> None:
-        try:
-            while not self._is_finished():
-                try:
-                    self._subscription.connection.retry(self._run_stream, may_retry=lambda _: not self._is_finished())
-                except TrunklineError as error:
-                    # A stream ends when its token expires. If there is no new token, the next stream fails at once.
-                    has_expired = error.reason == "UNAUTHENTICATED" and time.monotonic() > self._opened_at + 1
-                    if not error.retryable and not has_expired:
-                        raise
-                    with self._changed:
-                        if not self._changed.wait_for(self._is_finished, error.retry_delay or 0.1):
-                            log.warning("reconnecting to the subscription of %s: %s", self._start.topic, error)
-        except Exception as error:
-            with self._changed:
-                self._error = error
-                self._changed.notify_all()
-
-    def _run_stream(self, attempt: Attempt) -> None:
-        with self._changed:
-            if self._is_finished():
-                return
-            stream = self._stream = _Stream(deque(self._unconfirmed_acks))
-            self._opened_at = time.monotonic()
-            self._call = replace(attempt, timeout=None).invoke("Consume", self._requests(stream))
-        try:
-            for response in self._call:
-                with self._changed:
-                    self._receive(stream, response)
-                    self._changed.notify_all()
-        finally:
-            with self._changed:
-                stream.has_ended = True
-                # The server delivers these messages again, so keeping them would create duplicates.
-                self._release_buffered()
-                self._changed.notify_all()
-        if not self._is_finished():
-            raise TrunklineError(grpc.StatusCode.UNAVAILABLE, "the server ended the stream")
-
-    def _receive(self, stream: _Stream, response: Any) -> None:
-        now = time.monotonic()
-        if response.HasField("ack_deadline"):
-            self._ack_deadline = response.ack_deadline.ToNanoseconds() / 1e9 or self._ack_deadline
-            stream.renew_at = min(stream.renew_at, now + self._ack_deadline / RENEWALS_PER_DEADLINE)
-        for delivery in response.deliveries:
-            message = delivery.message.message
-            texts = (message.key, *message.attributes, *message.attributes.values())
-            size = len(message.payload) + sum(len(text.encode()) for text in texts)
-            stream.credit_messages -= 1
-            stream.credit_bytes -= size
-            self._leases[delivery.token] = _Lease(size)
-            self._buffered.append(delivery)
-        self._expired.extend([expired for expired in response.expired if expired not in self._expired])
-        self._unconfirmed_acks.difference_update(response.acked)
-        for failure in response.errors:
-            self._handle_failure(stream, failure.token, from_status(failure.status))
-
-    def _handle_failure(self, stream: _Stream, token: bytes, error: TrunklineError) -> None:
-        if error.retryable:
-            if token in self._unconfirmed_acks:
-                stream.unsent_acks.append(token)
-                stream.acks_paused_until = time.monotonic() + (error.retry_delay or ACK_RETRY_DELAY)
-            return
-        log.warning("a message of %s may be delivered again: %s", self._start.topic, error)
-        if token in self._leases:
-            self._leases[token].is_renewable = False
-        # That reason belongs to an extension. An ack with the same token can still succeed.
-        if error.reason != "PROCESSING_TIME_EXCEEDED":
-            self._unconfirmed_acks.discard(token)
-
-    def _requests(self, stream: _Stream) -> Iterator[Any]:
-        """Yields the requests of one stream. grpcio runs this in a thread of its own."""
-        start = self._start
-        while True:
-            with self._changed:
-                if stream.has_ended:
-                    return
-                request = self._next_request(stream, start)
-                if not request.ListFields():
-                    if self._is_finished():
-                        return
-                    now = time.monotonic()
-                    wake_at = min(stream.renew_at, stream.acks_paused_until) if stream.unsent_acks else stream.renew_at
-                    self._changed.wait(wake_at - now)
-                    continue
-            start = None
-            yield request
-
-    def _next_request(self, stream: _Stream, start: Any) -> Any:
-        now = time.monotonic()
-        if now >= stream.renew_at:
-            stream.renew_at = now + self._ack_deadline / RENEWALS_PER_DEADLINE
-            stream.unsent_extensions = deque(token for token, lease in self._leases.items() if lease.is_renewable)
-        deadline = duration(self._ack_deadline)
-        request = message_class("ConsumeRequest")(
-            start=start,
-            acks=_take(stream.unsent_acks) if now >= stream.acks_paused_until else [],
-            nacks=_take(self._nacks),
-            releases=_take(self._releases),
-            extensions=[{"token": token, "deadline": deadline} for token in _take(stream.unsent_extensions)],
-        )
-        if self._is_stopped:
-            request.stop, stream.is_stop_sent = not stream.is_stop_sent, True
-        else:
-            held_bytes = sum(lease.size for lease in self._leases.values())
-            request.credit_messages = max(self._max_messages - len(self._leases) - stream.credit_messages, 0)
-            request.credit_bytes = max(self._max_bytes - held_bytes - stream.credit_bytes, 0)
-            stream.credit_messages += request.credit_messages
-            stream.credit_bytes += request.credit_bytes
-        return request
-
-
-def _take(queue: deque[Any]) -> list[Any]:
-    return [queue.popleft() for _ in range(min(len(queue), TOKENS_MAX))]
+    close = blocking(AsyncConsumer.close)

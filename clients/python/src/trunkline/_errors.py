@@ -1,13 +1,20 @@
 """Exceptions, and their classification according to docs/reference/errors.md."""
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 from grpc import StatusCode
 
 from ._proto import message_class
 
+if TYPE_CHECKING:
+    from ._producer import PushResult
+
 _CODES = {code.value[0]: code for code in StatusCode}
 _NO_RESPONSE = (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED, StatusCode.UNKNOWN)
+# The texts with which grpcio fails a call for which it has no connection. No status code tells that case apart from a
+# connection that broke during the call. Any other text counts as the latter, which is the safe assumption.
+_NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 
 
 class TrunklineError(Exception):
@@ -17,8 +24,10 @@ class TrunklineError(Exception):
     `retry_delay` is the number of seconds after which the server suggests a retry, if it does.
     """
 
-    # Whether the server has reported that this attempt stored nothing. Only a push uses it.
+    # Whether this attempt has certainly stored nothing. Only a push uses it.
     _is_not_stored = False
+    # Whether there was no connection on which to send the request.
+    _is_not_sent = False
     # Whether the cause is a quota that passes with time.
     _is_throttled = False
 
@@ -35,12 +44,18 @@ class TrunklineError(Exception):
         return should_fail_over(self) or self.retry_delay is not None
 
 
-class NotStoredError(TrunklineError):
-    """A push has failed, and its message will never be delivered."""
+class PushError(TrunklineError):
+    """A push has failed. After `push_batch`, `results` has the result or the error of each message, in their order."""
+
+    results: "Sequence[PushResult | PushError]" = ()
 
 
-class MaybeStoredError(TrunklineError):
-    """A push has failed, but its message may still be delivered."""
+class NotStoredError(PushError):
+    """A push has failed, and none of its messages will ever be delivered."""
+
+
+class MaybeStoredError(PushError):
+    """A push has failed, but its messages may still be delivered."""
 
 
 def should_fail_over(error: TrunklineError) -> bool:
@@ -66,4 +81,7 @@ def from_rpc(error: Any) -> TrunklineError:
     details = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
     status = message_class("Status", "google.rpc").FromString(details)
     status.code, status.message = error.code().value[0], error.details() or ""
-    return from_status(status)
+    converted = from_status(status)
+    if converted.code == StatusCode.UNAVAILABLE and not details and status.message.startswith(_NOT_SENT):
+        converted._is_not_sent = converted._is_not_stored = True
+    return converted

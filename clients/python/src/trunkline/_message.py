@@ -1,110 +1,168 @@
-"""Received messages, and the download of large payloads."""
+"""The messages that an application receives."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
-from datetime import datetime, timezone
-from functools import partial
-from typing import Any, Literal
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from types import TracebackType
+from typing import Any, Protocol, TypeVar
 
-import grpc
-import xxhash
+from . import _tracing
+from ._connection import log
+from ._proto import Seconds, to_seconds
+from ._waiting import blocking
 
-from ._connection import ATTEMPT_TIMEOUT, Attempt, Connection, log
-from ._errors import TrunklineError
-from ._proto import duration, message_class
+NACK_DELAY_MAX = 3_600
+NACK_ERROR_BYTES_MAX = 1_024
+ACK_DEADLINE_MAX = 600
 
-# The timeout of a transfer grows with its size, so that it can complete at this rate.
-SLOW_BYTES_PER_SECOND = 1e6
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
-Outcome = Literal["Ack", "Nack", "Release"]
+OnExpired = Callable[[range], None]
+M = TypeVar("M", bound="Delivered")
 
 
 @dataclass(frozen=True, eq=False)
-class Message:
-    """A received message. It is delivered again unless `ack` is called.
+class StoredMessage:
+    """A message of a topic.
 
-    `id` is its position in the topic, and `attempt` counts its deliveries, both starting at 1.
+    `id` is its position in the topic, starting at 1. `expire_time` is the end of its TTL, and `due_time` the end of its
+    delay. A dead letter or a redriven message has `original_id`, the ID under which it was first pushed.
     """
 
     id: int
     payload: bytes
     key: str
     attributes: dict[str, str]
-    attempt: int
     push_time: datetime = field(repr=False)
-    _settle: Callable[[Outcome, float | None], None] = field(repr=False)
+    expire_time: datetime | None = field(repr=False)
+    due_time: datetime | None = field(repr=False)
+    original_id: int | None = field(repr=False)
 
-    def ack(self) -> None:
+
+def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
+    """Converts a ReceivedMessage to the fields of `StoredMessage`."""
+    return {
+        "id": received.message_id,
+        "payload": payload,
+        "key": received.message.key,
+        "attributes": dict(received.message.attributes),
+        "original_id": received.provenance.original_id or None,
+        "push_time": _time(received, "push_time"),
+        "expire_time": _time(received, "expire_time"),
+        "due_time": _time(received, "due_time"),
+    }
+
+
+def _time(received: Any, name: str) -> datetime | None:
+    if not received.HasField(name):
+        return None
+    time = getattr(received, name)
+    return _EPOCH + timedelta(0, time.seconds, time.nanos // 1_000)
+
+
+def ids_of(expired: Any) -> range:
+    """Converts an ExpiredRange."""
+    return range(getattr(expired, "from"), expired.to)
+
+
+def report_expired(topic: str, ids: range, on_expired: OnExpired | None) -> None:
+    """Passes the IDs of expired messages to the application's function, or logs them."""
+    if on_expired:
+        on_expired(ids)
+    else:
+        log.warning("messages %d to %d of %s expired before delivery", ids.start, ids.stop - 1, topic)
+
+
+class Delivery(Protocol):
+    """The operations on one delivery. `pop` implements them with unary calls, and `consume` on its stream."""
+
+    topic: str
+    consumer: str
+
+    async def ack(self) -> None: ...
+    async def nack(self, delay: float | None, error: str) -> None: ...
+    async def release(self) -> None: ...
+    async def extend(self, seconds: float) -> None: ...
+
+
+@dataclass(frozen=True, eq=False)
+class Delivered(StoredMessage):
+    """The fields of `Message` and `AsyncMessage`."""
+
+    attempt: int
+    _delivery: Delivery = field(repr=False)
+    # Holds the span of a `with` block.
+    _block: ExitStack = field(repr=False, default_factory=ExitStack)
+
+    def _begin(self) -> None:
+        span = _tracing.span("process", self._delivery.topic, self._delivery.consumer, self.attributes)
+        self._block.enter_context(span).set_message_id(self.id)
+
+
+class AsyncMessage(Delivered):
+    """A message from a subscription of an `AsyncClient`. See `Message`."""
+
+    async def ack(self) -> None:
         """Reports that the message has been processed.
 
         For a message from `pop`, this waits for the commit. It raises `TrunklineError` with the reason
-        "DELIVERY_EXPIRED" if the message has gone to another client. A `Consumer` sends the ack in the background.
+        "DELIVERY_EXPIRED" if the message has gone to another client. A consumer sends the ack in the background.
         """
-        self._settle("Ack", None)
+        await self._delivery.ack()
 
-    def nack(self, delay: float | None = None) -> None:
-        """Reports that processing failed. `delay` is in seconds, and replaces the subscription's retry delay."""
-        self._settle("Nack", delay)
+    async def nack(self, delay: Seconds | None = None, *, error: str | BaseException = "") -> None:
+        """Reports that processing has failed. The message is delivered again, or becomes a dead letter.
+
+        Args:
+            delay: Replaces the subscription's retry delay. At most one hour.
+            error: The cause, which the dead letter and the console show. It is cut off after 1,024 bytes.
+        """
+        seconds = None if delay is None else to_seconds("delay", delay, NACK_DELAY_MAX)
+        await self._delivery.nack(seconds, _error_text(error))
+
+    async def release(self) -> None:
+        """Returns the message unprocessed. It is available again at once, and the attempt does not count."""
+        await self._delivery.release()
+
+    async def extend(self, seconds: Seconds) -> None:
+        """Moves the ack deadline to `seconds` (1 to 600) from now. A consumer does this by itself."""
+        await self._delivery.extend(to_seconds("seconds", seconds, ACK_DEADLINE_MAX, 1))
+
+    async def __aenter__(self: M) -> M:
+        self._begin()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._block.__exit__(kind, error, traceback)
+        await (self._delivery.nack(None, _error_text(error)) if error is not None else self._delivery.ack())
 
 
-@dataclass(frozen=True)
-class Subscription:
-    """The calls on deliveries that `pop` and `Consumer` share."""
+class Message(Delivered):
+    """A message from a subscription. It has the fields of `StoredMessage`, and `attempt`, which starts at 1.
 
-    connection: Connection
-    topic: str
-    consumer: str
-    on_expired: Callable[[range], None] | None
+    It is delivered again unless `ack` is called. Only the first call of `ack`, `nack` or `release` has an effect.
 
-    def settle(self, delivery: Any, outcome: Outcome, delay: float | None = None) -> None:
-        """Acknowledges, nacks or releases a delivery or an expired range with a unary call."""
-        fields = {"delay": duration(delay)} if outcome == "Nack" else {}
-        self.connection.call(outcome, topic=self.topic, consumer=self.consumer, tokens=[delivery.token], **fields)
+    `with message:` runs a block in a span that belongs to the message's trace, and then acknowledges the message. If
+    the block raises an exception, the message is nacked with it instead, and the exception propagates.
+    """
 
-    def report_expired(self, expired: Any) -> None:
-        ids = range(getattr(expired, "from"), expired.to)
-        if self.on_expired:
-            self.on_expired(ids)
-        else:
-            log.warning("messages %d to %d of %s expired before delivery", ids.start, ids.stop - 1, self.topic)
+    ack = blocking(AsyncMessage.ack)
+    nack = blocking(AsyncMessage.nack)
+    release = blocking(AsyncMessage.release)
+    extend = blocking(AsyncMessage.extend)
+    __exit__ = blocking(AsyncMessage.__aexit__)
 
-    def message(self, delivery: Any, settle: Callable[[Any, Outcome, float | None], None]) -> Message:
-        """Converts a delivery, and downloads its payload if it is large."""
-        received = delivery.message
-        return Message(
-            id=received.message_id,
-            payload=self._fetch(delivery) if received.HasField("large") else received.message.payload,
-            key=received.message.key,
-            attributes=dict(received.message.attributes),
-            attempt=delivery.attempt,
-            push_time=received.push_time.ToDatetime(timezone.utc),
-            _settle=partial(settle, delivery),
-        )
+    def __enter__(self: M) -> M:
+        self._begin()
+        return self
 
-    def _fetch(self, delivery: Any) -> bytes:
-        received = delivery.message
-        # With the token, the server restarts the ack deadline while the download waits for a rate quota.
-        fields = dict(topic=self.topic, message_id=received.message_id, consumer=self.consumer, token=delivery.token)
-        # A retry keeps these chunks, and resumes after them.
-        chunks: list[bytes] = []
-        most_chunks = 0
 
-        def run(attempt: Attempt) -> bytes:
-            nonlocal most_chunks
-            if sum(map(len, chunks)) < received.large.bytes:
-                request = message_class("FetchRequest")(first_chunk=len(chunks), **fields)
-                # A download that waits for a quota is silent for up to 7 s.
-                for response in replace(attempt, timeout=ATTEMPT_TIMEOUT).stream("Fetch", request):
-                    if response.data:
-                        chunks.append(response.data)
-                    is_waiting = not response.data and not response.HasField("payload")
-                    if is_waiting or len(chunks) > most_chunks:
-                        most_chunks = max(most_chunks, len(chunks))
-                        attempt.restart_timeout()
-            payload = b"".join(chunks)
-            if xxhash.xxh3_64_intdigest(payload) != received.large.checksum:
-                chunks.clear()
-                raise TrunklineError(grpc.StatusCode.UNAVAILABLE, "the downloaded payload does not match its checksum")
-            return payload
-
-        return self.connection.retry(run, received.large.bytes / SLOW_BYTES_PER_SECOND)
+def _error_text(error: object) -> str:
+    if isinstance(error, BaseException):
+        error = f"{type(error).__name__}: {error}".removesuffix(": ")
+    if not isinstance(error, str):
+        raise TypeError(f"error must be a str or an exception, not {type(error).__name__}")
+    return error.encode(errors="replace")[:NACK_ERROR_BYTES_MAX].decode(errors="ignore")

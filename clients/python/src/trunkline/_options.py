@@ -1,0 +1,143 @@
+"""The options of topics and subscriptions, as keyword arguments.
+
+An option has the name and the meaning of its field in the protos, unless `_PATHS` says otherwise.
+"""
+
+from collections.abc import Mapping
+from typing import Any, Literal, TypedDict
+
+from ._producer import AckLevel
+from ._proto import Position, Seconds, get_field, message_class, set_field
+
+
+class TopicOptions(TypedDict, total=False):
+    """The options of a topic. docs/reference/api.md has their limits.
+
+    default_ack_level: The level of pushes that state none. Defaults to "local".
+    message_bytes_max: The size limit of a message. Defaults to 100,000,000.
+    labels: Metadata for the application.
+    retention_age: The age at which messages expire. Defaults to 100 days.
+    retention_bytes: Older messages expire when the topic exceeds this size. Defaults to no limit.
+    retain_until_acknowledged: Keeps unacknowledged messages up to this age.
+    retain_within_limits: Makes `retain_until_acknowledged` yield to `retention_bytes` and to quotas.
+    declared_lost_below: Lets readers skip the messages below this ID that are corrupt on every replica.
+    default_ttl: The TTL of messages that are pushed without one.
+    """
+
+    default_ack_level: AckLevel | None
+    message_bytes_max: int | None
+    labels: Mapping[str, str] | None
+    retention_age: Seconds | None
+    retention_bytes: int | None
+    retain_until_acknowledged: Seconds | None
+    retain_within_limits: bool | None
+    declared_lost_below: int | None
+    default_ttl: Seconds | None
+
+
+class Webhook(TypedDict, total=False):
+    """An HTTP endpoint to which the server sends the messages of a subscription.
+
+    url: The destination, which the operator must have allowed.
+    concurrency_max: The limit on requests in flight. Defaults to 16.
+    format: The form of the requests. Defaults to "raw".
+    audience: The `aud` claim of each request's token. Defaults to `url`.
+    """
+
+    url: str
+    concurrency_max: int
+    format: Literal["raw", "pubsub", "pubsub-unwrapped", "pubsub-unwrapped-with-metadata"] | None
+    audience: str
+
+
+class SubscriptionOptions(TypedDict, total=False):
+    """The options of a subscription. docs/reference/api.md has their limits.
+
+    start: The first message of a new subscription. Defaults to "latest".
+    ack_mode: With "explicit", the default, a message stays reserved until its ack deadline. With "on-next-pop", `pop`
+        repeats the last message of a thread or task unless it was acknowledged. "immediate" delivers at most once.
+    ack_deadline: The time after which an unacknowledged message is delivered again. Defaults to 30 s.
+    processing_time_max: The time for which a consumer can extend the ack deadline. Defaults to one hour.
+    filter: Selects messages by their attributes, for example `attributes.region = "eu"`.
+    retry_delay: The first and the longest delay before a redelivery. It doubles with each attempt.
+    dead_letter_topic: Receives the messages that have failed `max_attempts` times.
+    max_attempts: Defaults to 5.
+    dead_letter_ttl_expired: Also makes dead letters of the messages whose TTL has passed.
+    key_delivery: "unordered" lets messages with the same key be processed concurrently. It cannot be changed.
+    delete_after_idle: Deletes the subscription when no client has used it for this long.
+    labels: Metadata for the application.
+    webhook: A URL or a `Webhook`. The server then sends the messages there, and `pop` and `consume` fail.
+    """
+
+    start: Position | None
+    ack_mode: Literal["explicit", "on-next-pop", "immediate"] | None
+    ack_deadline: Seconds | None
+    processing_time_max: Seconds | None
+    filter: str | None
+    retry_delay: tuple[Seconds, Seconds] | None
+    dead_letter_topic: str | None
+    max_attempts: int | None
+    dead_letter_ttl_expired: bool | None
+    key_delivery: Literal["in-order", "one-at-a-time", "unordered"] | None
+    delete_after_idle: Seconds | None
+    labels: Mapping[str, str] | None
+    webhook: str | Webhook | None
+
+
+_PATHS = {
+    "retry_delay": "retry",
+    "dead_letter_topic": "dead_letter.topic",
+    "max_attempts": "dead_letter.attempts",
+    "dead_letter_ttl_expired": "dead_letter.ttl_expired",
+}
+# The options that one path of an update mask replaces together. Resetting the first resets the others.
+_GROUPS = {
+    "dead_letter": ("dead_letter_topic", "max_attempts", "dead_letter_ttl_expired"),
+    "retain_until_acknowledged": ("retain_until_acknowledged", "retain_within_limits"),
+}
+
+
+def path_of(name: str) -> str:
+    return _PATHS.get(name, name)
+
+
+def encode_options(kind: type, options: Mapping[str, Any]) -> Any:
+    """Returns the protobuf message for `TopicOptions` or `SubscriptionOptions`."""
+    message = message_class(kind.__name__)()
+    for name, value in options.items():
+        if name not in kind.__annotations__:
+            raise TypeError(f"{name} is not an option; the options are {', '.join(kind.__annotations__)}")
+        match name, value:
+            case "retry_delay", (first, longest):
+                value = {"min": first, "max": longest}
+            case "retry_delay", _ if value is not None:
+                raise TypeError(f"retry_delay must be a pair of durations, (first, longest), not {value!r}")
+            case "webhook", str():
+                value = {"url": value}
+        policy, _, field = path_of(name).rpartition(".")
+        set_field(getattr(message, policy) if policy else message, field, value, name)
+    return message
+
+
+def decode_options(kind: type, message: Any) -> Any:
+    """Reverses `encode_options`."""
+    options = {}
+    for name in kind.__annotations__:
+        policy, _, field = path_of(name).rpartition(".")
+        value = (get_field(message, policy) or {}).get(field) if policy else get_field(message, field)
+        options[name] = (value["min"], value["max"]) if name == "retry_delay" and value else value
+    return options
+
+
+def update_paths(changes: Mapping[str, Any]) -> list[str]:
+    """Returns the update mask for `changes`."""
+    if not changes:
+        raise ValueError("options must name at least one option to change")
+    grouped = {name: path for path, names in _GROUPS.items() for name in names}
+    return sorted({grouped.get(name) or path_of(name) for name in changes})
+
+
+def options_to_keep(changes: Mapping[str, Any]) -> list[str]:
+    """Returns the options that the update mask for `changes` would reset, although they are not meant to change."""
+    groups = [names for names in _GROUPS.values() if changes.keys() & names and changes.get(names[0], "") is not None]
+    return [name for names in groups for name in names if name not in changes]

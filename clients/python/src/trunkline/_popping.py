@@ -1,0 +1,179 @@
+"""The unary calls on a subscription's messages."""
+
+import asyncio
+import contextlib
+import threading
+import time
+import uuid
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from . import _tracing
+from ._connection import Connection
+from ._download import Downloader
+from ._errors import TrunklineError
+from ._message import M, OnExpired, fields_of, ids_of, report_expired
+from ._proto import encode, get_field
+from ._waiting import block, in_background, is_blocking
+
+# The number of subscriptions whose ack modes are cached.
+ACK_MODES_MAX = 1 << 16
+
+
+@dataclass(frozen=True)
+class Subscriber:
+    """Makes calls on one subscription, through the connection of the calling process."""
+
+    topic: str
+    consumer: str
+    _connection: Callable[[], Connection]
+    _downloader: Downloader
+
+    @property
+    def connection(self) -> Connection:
+        return self._connection()
+
+    async def call(self, method: str, token: bytes, **fields: Any) -> None:
+        await self.connection.call(method, topic=self.topic, consumer=self.consumer, tokens=[token], **fields)
+
+    async def payload(self, delivery: Any) -> bytes:
+        return await self._downloader.payload(self.topic, delivery.message, self.consumer, delivery.token)
+
+    def keep(self, delivery: Any, payload: bytes) -> None:
+        self._downloader.keep(delivery.message, payload)
+
+
+class PoppedDelivery:
+    """Settles a delivery with unary calls, and then calls `on_settled`."""
+
+    def __init__(self, subscriber: Subscriber, token: bytes, on_settled: Callable[[], None] = lambda: None) -> None:
+        self.topic, self.consumer = subscriber.topic, subscriber.consumer
+        self._subscriber, self._token, self._on_settled = subscriber, token, on_settled
+        # Held from the first ack, nack or release on, unless that fails.
+        self._settled = threading.Lock()
+
+    async def ack(self) -> None:
+        await self._settle("Ack")
+
+    async def nack(self, delay: float | None, error: str) -> None:
+        await self._settle("Nack", delay=delay, error=error)
+
+    async def release(self) -> None:
+        await self._settle("Release")
+
+    async def extend(self, seconds: float) -> None:
+        await self._send("ExtendDeadline", deadline=seconds)
+
+    async def _settle(self, outcome: str, **fields: Any) -> None:
+        if not self._settled.acquire(blocking=False):
+            return
+        try:
+            await self._send(outcome, **fields)
+        except BaseException:
+            self._settled.release()
+            raise
+        self._on_settled()
+
+    async def _send(self, method: str, **fields: Any) -> None:
+        await self._subscriber.call(method, self._token, **fields)
+
+
+class Popper:
+    """Pops messages, and chooses the client ID of each call.
+
+    The server allows one Pop in flight per client ID. In the ack mode "on-next-pop", it also takes back the messages
+    that this client ID still holds, although another thread may be processing them. Unless the application has asked
+    for that mode, an ID is therefore used again only when its message is settled. In the other modes it is used again
+    at once, so that the server knows which messages fail together in a crash.
+    """
+
+    def __init__(self) -> None:
+        self._prefix = uuid.uuid4().hex
+        self._idle_ids: deque[str] = deque()
+        # By topic and consumer name: the subscription's ack mode, and whether the application has stated it.
+        self._ack_modes: dict[tuple[str, str], tuple[str, bool]] = {}
+
+    def record_ack_mode(self, subscription: Any, is_stated: bool) -> None:
+        if len(self._ack_modes) >= ACK_MODES_MAX:
+            self._ack_modes.clear()
+        mode = get_field(subscription.options, "ack_mode")
+        self._ack_modes[subscription.topic, subscription.consumer] = mode, is_stated
+
+    async def pop(
+        self,
+        subscriber: Subscriber,
+        message_class: type[M],
+        wait: float,
+        ack: bool,
+        key_shard: Any,
+        on_expired: OnExpired | None,
+    ) -> M | None:
+        topic, consumer = subscriber.topic, subscriber.consumer
+        request = encode("PopRequest", topic=topic, consumer=consumer, key_shard=key_shard)
+        deadline = time.monotonic() + wait
+        with _tracing.span("receive", topic, consumer) as span, contextlib.ExitStack() as reservation:
+            mode, is_stated = await self._ack_mode(subscriber)
+            if mode == "on-next-pop" and is_stated:
+                caller = threading.get_ident() if is_blocking() else id(asyncio.current_task())
+                request.client_id = f"{self._prefix}-{caller}"
+            else:
+                request.client_id = self._take_idle_id()
+                reservation.callback(self._idle_ids.append, request.client_id)
+            if not (delivery := await _receive(subscriber, request, deadline, on_expired)):
+                return None
+            span.set_message_id(delivery.message.message_id)
+            span.link(delivery.message.message.attributes)
+            on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
+            settler = PoppedDelivery(subscriber, delivery.token, on_settled)
+            try:
+                payload = await subscriber.payload(delivery)
+            except BaseException as error:
+                if not isinstance(error, TrunklineError) or error.retryable:
+                    in_background("release", lambda: _release_if_possible(settler))
+                raise
+            if ack:
+                await settler.ack()
+            return message_class(**fields_of(delivery.message, payload), attempt=delivery.attempt, _delivery=settler)
+
+    def _take_idle_id(self) -> str:
+        try:
+            return self._idle_ids.pop()
+        except IndexError:
+            return uuid.uuid4().hex
+
+    async def _ack_mode(self, subscriber: Subscriber) -> tuple[str, bool]:
+        names = subscriber.topic, subscriber.consumer
+        if names not in self._ack_modes:
+            try:
+                response = await subscriber.connection.call(
+                    "GetSubscription", topic=subscriber.topic, consumer=subscriber.consumer, without_status=True
+                )
+                self.record_ack_mode(response.subscription, is_stated=False)
+            except TrunklineError as error:
+                # The Pop reports a missing subscription.
+                if error.code != grpc.StatusCode.NOT_FOUND:
+                    raise
+        return self._ack_modes.get(names, ("on-next-pop", False))
+
+
+async def _receive(subscriber: Subscriber, request: Any, deadline: float, on_expired: OnExpired | None) -> Any:
+    """Returns the next delivery, or None at the deadline."""
+    while True:
+        response = await subscriber.connection.poll("Pop", request, deadline)
+        for expired in response.expired:
+            report_expired(subscriber.topic, ids_of(expired), on_expired)
+            await subscriber.call("Ack", expired.token)
+        if response.deliveries:
+            return response.deliveries[0]
+        if not response.expired and time.monotonic() >= deadline:
+            return None
+
+
+def _release_if_possible(delivery: PoppedDelivery) -> None:
+    # After a failure, or if the client is closed, the message returns at its ack deadline.
+    with contextlib.suppress(TrunklineError, ValueError):
+        block(delivery.release())

@@ -1,0 +1,115 @@
+"""The results of the calls that manage topics and subscriptions."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Literal
+
+from ._message import StoredMessage
+from ._options import SubscriptionOptions, TopicOptions, decode_options
+
+
+@dataclass(frozen=True)
+class Topic:
+    """A topic. One that is deleted and created again has another `id`."""
+
+    name: str
+    id: int
+    options: TopicOptions
+
+
+@dataclass(frozen=True)
+class TopicDescription(Topic):
+    """A topic with its range of message IDs in the datacenter that has responded.
+
+    `newest_id` is 0 if there has been no message. `stats` has the fields of `TopicStats` in docs/reference/api.md, such
+    as "retained_bytes", and is None if no store has reported them.
+    """
+
+    earliest_id: int
+    newest_id: int
+    stats: dict[str, Any] | None
+
+
+@dataclass(frozen=True)
+class Subscription:
+    """A subscription. All messages up to the ID `position` are acknowledged or skipped."""
+
+    topic: str
+    consumer: str
+    options: SubscriptionOptions
+    position: int
+
+
+@dataclass(frozen=True)
+class SubscriptionDescription(Subscription):
+    """A subscription with the fields of `SubscriptionStatus` in docs/reference/api.md, such as "lag_messages"."""
+
+    status: dict[str, Any]
+
+
+@dataclass(frozen=True, eq=False)
+class DeadLetter(StoredMessage):
+    """A message that has used up its attempts. Its `id` is its position in the dead-letter topic.
+
+    `reason` is "nack", "deadline", "next-pop" or "ttl", and `error` is the text of its latest nack. An `unverified`
+    dead letter is redriven only with `force`.
+    """
+
+    attempts: int
+    reason: str
+    error: str
+    redriven: bool
+    unverified: bool
+
+
+@dataclass(frozen=True)
+class RedriveResult:
+    """The IDs of the requested dead letters, by outcome. After a retry, some can count as `already_redriven`."""
+
+    redriven: list[int]
+    already_redriven: list[int]
+    unverified: list[int]
+    not_found: list[int]
+
+
+@dataclass(frozen=True)
+class DelayedMessage:
+    """A message that is not due yet. `delay_id` is unrelated to the ID that it will get.
+
+    `payload` is None if it is larger than 1 MiB. Without the consume permission, `payload` is None too, and the key and
+    the attributes are empty.
+    """
+
+    delay_id: int
+    due_time: datetime
+    payload: bytes | None
+    key: str
+    attributes: dict[str, str]
+
+
+@dataclass(frozen=True)
+class CancelResult:
+    """The number of cancelled messages, and the requested delay IDs that were already due or do not exist."""
+
+    cancelled: int
+    not_waiting: list[int]
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """The state of a pushed message, its ID if it is known, and the datacenters that have it on disk."""
+
+    state: Literal[
+        "pending", "ordered", "topic-deleted", "never-stored", "duplicate", "expired", "scheduled", "released"
+    ]
+    message_id: int | None
+    datacenters: list[str]
+
+
+def topic_fields(topic: Any) -> tuple[str, int, TopicOptions]:
+    return topic.name, topic.topic_id, decode_options(TopicOptions, topic.options)
+
+
+def subscription_fields(subscription: Any) -> tuple[str, str, SubscriptionOptions, int]:
+    options = decode_options(SubscriptionOptions, subscription.options)
+    return subscription.topic, subscription.consumer, options, subscription.position
