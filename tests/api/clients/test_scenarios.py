@@ -1,0 +1,147 @@
+"""One table of scenarios for the Python package, the Rust client and the command line, with TLS and a token.
+
+A row has a step of `drivers.py`, its arguments and its result. Three steps do not involve the client: `idle` lets a time
+limit pass, and an operator runs `update` and `purge`.
+"""
+
+import re
+import time
+
+import pytest
+from client import MIB, TIMEOUT, seconds, wait_until
+from drivers import Asyncio, Command, Failure, Python, Rust
+
+WAIT = {"wait": int(TIMEOUT)}
+LARGE = "0123456789abcdef" * (MIB // 16 + 1)
+# These steps change nothing, and are repeated until they have their result.
+POLLED = ("newest_id", "dead_letters", "delayed")
+
+
+def pushes(*payloads, **fields):
+    return [("push", {"payload": payload, **fields}, number) for number, payload in enumerate(payloads, 1)]
+
+
+def receives(*payloads):
+    """Each payload arrives in its first attempt."""
+    return [("receive", WAIT, [payload, 1]) for payload in payloads]
+
+
+SCENARIOS = {
+    "restart neither repeats a message nor uses up an attempt": [
+        ("subscribe", {}, None),
+        *pushes("a", "b", "c"),
+        *receives("a"),
+        ("restart", {}, None),
+        ("subscribe", {}, None),
+        *receives("b", "c"),
+    ],
+    "key stays in order after a nack": [
+        ("subscribe", {}, None),
+        *pushes("created", "paid", "shipped", key="order"),
+        ("fail", WAIT | {"error": "try again"}, ["created", 1]),
+        ("receive", WAIT, ["created", 2]),
+        *receives("paid", "shipped"),
+    ],
+    "dead letter has the error text and is redriven once": [
+        ("subscribe", {"attempts": 1}, None),
+        *pushes("poison", "healthy", key="k"),
+        ("fail", WAIT | {"error": "no such user"}, ["poison", 1]),
+        *receives("healthy"),
+        ("dead_letters", {}, [["poison", "nack", "no such user"]]),
+        ("redrive", {}, 1),
+        ("redrive", {}, 0),
+        *receives("poison"),
+    ],
+    "buffered message is skipped after its TTL": [
+        ("subscribe", {}, None),
+        *pushes("first"),
+        ("push", {"payload": "brief", "ttl": 1}, 2),
+        ("push", {"payload": "last"}, 3),
+        *receives("first"),
+        ("idle", {"seconds": 1.5}, None),
+        *receives("last"),
+    ],
+    "buffered message keeps its attempt beyond the processing time": [
+        ("subscribe", {"ack_deadline": 2, "processing_time_max": 2, "attempts": 1}, None),
+        *pushes("first", "buffered"),
+        *receives("first"),
+        ("idle", {"seconds": 2.2}, None),
+        *receives("buffered"),
+        ("dead_letters", {}, []),
+    ],
+    "buffered message is dropped after a seek": [
+        ("subscribe", {}, None),
+        *pushes("first", "purged"),
+        *receives("first"),
+        ("purge", {}, None),
+        ("push", {"payload": "new"}, 3),
+        ("idle", {"seconds": 1.5}, None),
+        *receives("new"),
+    ],
+    "subscribe compares only the stated options": [
+        ("subscribe", {"attempts": 3}, None),
+        ("update", {"ack_deadline": seconds(120), "labels": {"team": "mail"}, "ack_mode": "ACK_MODE_EXPLICIT"}, None),
+        ("subscribe", {"attempts": 3}, None),
+        ("subscribe", {"ack_deadline": 5}, Failure("OPTIONS_DIFFER: .*ack.deadline.*update")),
+    ],
+    "producer name deduplicates": [
+        ("push", {"payload": "a", "producer": "checkout-1", "sequence": 1}, 1),
+        ("push", {"payload": "a", "producer": "checkout-1", "sequence": 1}, 1),
+        ("push", {"payload": "b", "producer": "checkout-1", "sequence": 2}, 2),
+    ],
+    "large payload arrives whole and in order": [
+        ("subscribe", {}, None),
+        *pushes(LARGE, "small", key="k"),
+        *receives(LARGE, "small"),
+    ],
+    "read needs no subscription, and seek replays": [
+        *pushes("a", "b"),
+        ("newest_id", {}, 2),
+        ("read", {"start": 2}, "b"),
+        ("subscribe", {}, None),
+        *receives("a", "b"),
+        ("restart", {}, None),
+        ("seek", {"to": 2}, None),
+        *receives("b"),
+    ],
+    "delayed message is listed and cancelled": [
+        ("push", {"payload": "cancelled", "delay": 3600}, None),
+        ("push", {"payload": "kept", "delay": 3600}, None),
+        ("delayed", {}, [[1, "cancelled"], [2, "kept"]]),
+        ("cancel", {"delay_id": 1}, 1),
+        ("delayed", {}, [[2, "kept"]]),
+    ],
+    "errors have their reason": [
+        *pushes("a"),
+        ("push", {"payload": "b", "key": "k" * 1025}, Failure("INVALID: .*key")),
+        ("receive", WAIT, Failure("NOT_SUBSCRIBED: ")),
+    ],
+}
+
+
+@pytest.fixture(params=[Python, Asyncio, Rust, Command], ids=lambda driver: driver.__name__.lower())
+def driver(request, secured, topic):
+    driver = request.param(topic, secured.admin().env() | {"TRUNKLINE_ENDPOINTS": secured.endpoints["nyc"]})
+    yield driver
+    driver.close()
+
+
+@pytest.mark.parametrize("name", SCENARIOS, ids=lambda name: re.sub(r"\W+", "_", name))
+def test_scenario(secured, topic, driver, name):
+    operator = secured.client(topic=topic)
+    for row, (step, arguments, expected) in enumerate(SCENARIOS[name], 1):
+        if step == "idle":
+            time.sleep(arguments["seconds"])
+        elif step == "update":
+            operator.UpdateSubscription(options=arguments)
+        elif step == "purge":
+            operator.Seek(to={"latest": {}})
+        elif isinstance(expected, Failure):
+            with pytest.raises(Failure, match=f"^{expected}"):
+                driver.run(step, arguments)
+        elif step in POLLED:
+            wait_until(lambda: driver.run(step, arguments) == expected)
+        else:
+            # Comparing outside of `assert` keeps a large payload out of the report.
+            is_expected = (result := driver.run(step, arguments)) == expected
+            assert is_expected, f"row {row}: {step} returned {result!r:.200}"
