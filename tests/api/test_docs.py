@@ -2,23 +2,32 @@
 
 In such a block, a line that starts with `$ ` is a shell command, and the lines below it are its expected output.
 Timestamps and the width of spaces may differ, and `…` matches any text within a line.
+
+A `python` block after the words "Save it as `NAME`:" is written to that file first, and must have fewer than 40 lines.
 """
 
 import os
 import re
 import subprocess
+import sys
 
 import pytest
 from client import TIMEOUT
 from cluster import BINARY, ROOT, Dev
 
 PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
+PAGES += ["docs/guides/asyncio-job-queue.md"]
 
 
 def transcript(page):
     """Returns the commands of a page, each with its expected output."""
     blocks = re.findall(r"^```console\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
     return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
+
+
+def programs(page):
+    """Returns the name and the text of each program that a page asks the reader to save."""
+    return re.findall(r"Save it as `(\S+)`:\n\n```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
 
 
 def normalize(output):
@@ -37,8 +46,11 @@ def test_commands_print_the_documented_output(page, tmp_path):
     assert commands
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin/trunkline").symlink_to(BINARY)
+    for name, text in programs(page):
+        assert len(text.splitlines()) < 40
+        (tmp_path / name).write_text(text)
     with Dev(tmp_path) as cluster:
-        env = cluster.launch(wan="real").cli_env() | {"PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}"}
+        env = cluster.launch(wan="real").cli_env() | {"PATH": f"{tmp_path / 'bin'}:{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
         for command, expected in commands:
             done = subprocess.run(
                 ["bash", "-o", "pipefail", "-c", command],
