@@ -1,25 +1,30 @@
 //! The streaming [`Consumer`], which yields the messages of a subscription with a handle to ack or nack each
 //! one.
 
-mod command;
 mod delivery;
+mod outcomes;
 mod outstanding;
+mod shared;
 mod stream;
 mod worker;
 
-use tokio::sync::mpsc;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 use trunkline_api::Status;
-use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
+use trunkline_api::status::invalid;
+use trunkline_types::{ConsumerName, TopicName};
 
 use crate::client::Client;
 use crate::options::ConsumeOptions;
-use command::Command;
 pub use delivery::{Acked, Delivery};
+use outcomes::PendingAck;
+use outstanding::Next;
+use shared::Shared;
 use worker::Worker;
-
-/// The largest message credit that a server accepts.
-const MESSAGES_MAX: u32 = 100_000;
-const _: () = assert!(MESSAGES_MAX as u64 == CREDIT_MESSAGES_MAX);
 
 /// An item returned by [`Consumer::next`]: a delivered message, or a notice that messages have expired.
 #[derive(Debug)]
@@ -36,38 +41,51 @@ pub enum Event {
     },
 }
 
-/// A stream of messages from one subscription.
+/// A stream of messages from one subscription. Its deliveries can be processed in any number of tasks.
 ///
-/// A background task extends each message's ack deadline until the application acks, nacks or releases it, at most
-/// for [`ConsumeOptions::processing_time_max`](crate::ConsumeOptions::processing_time_max). If the
-/// gRPC stream ends, the task opens a new one, in another datacenter if necessary. Deliveries from the old stream
-/// remain valid where possible.
+/// A background task prefetches messages, and extends each message's ack deadline until the application acks, nacks or
+/// releases it, at most for [`ConsumeOptions::processing_time_max`]. If the gRPC stream ends, the task opens a new one,
+/// in another datacenter if necessary.
+///
+/// - The next message of a key is returned only after the previous one is acked. After a nack, the failed message comes
+///   first again. See [`ConsumeOptions::one_per_key`].
+/// - A prefetched message is not returned if its TTL has passed, if its delivery may have ended, or if it has waited for
+///   a tenth of its processing time. It goes back to the server, which does not count that as an attempt.
+/// - If the server delivers a message again while the application still processes it, for example after a failover, it
+///   is not returned twice.
 ///
 /// Dropping the consumer returns its prefetched messages to the server in the background. Deliveries that the
 /// application holds stay valid. Call [`Consumer::close`] before the process exits.
 #[derive(Debug)]
 pub struct Consumer {
-    events: mpsc::Receiver<Result<worker::QueuedEvent, Status>>,
-    worker: mpsc::Sender<Command>,
+    shared: Arc<Shared>,
+    /// Resolves when the background task has ended.
+    stopped: oneshot::Receiver<()>,
     /// The token of the last expired range returned. The next call to `next` acknowledges it.
-    expired_range_token: Option<bytes::Bytes>,
+    expired_range_token: Option<Bytes>,
 }
 
 impl Client {
-    /// Starts streaming messages from the existing subscription named `consumer` on `topic`. Errors are reported by
-    /// [`Consumer::next`].
+    /// Starts streaming messages from the existing subscription named `consumer` on `topic`.
+    ///
+    /// Errors are reported by [`Consumer::next`]. If an argument is invalid, its first call fails at once.
     pub fn consume(&self, topic: &str, consumer: &str, options: ConsumeOptions) -> Consumer {
-        let options = ConsumeOptions {
-            messages_max: options.messages_max.clamp(1, MESSAGES_MAX),
-            bytes_max: options.bytes_max.clamp(1, CREDIT_BYTES_MAX),
-            ..options
-        };
-        let (events, receiver) = mpsc::channel(options.messages_max as usize + worker::EXPIRED_RANGES_MAX);
-        let (worker, commands) = mpsc::channel(worker::COMMANDS_MAX);
-        let task = Worker::new(self.clone(), topic, consumer, options, events, worker.clone(), commands);
-        self.inner.process.spawn("consumer", task.run());
-        Consumer { events: receiver, worker, expired_range_token: None }
+        let (shared, (running, stopped)) = (Arc::new(Shared::new(options)), oneshot::channel());
+        match validate(topic, consumer, &options) {
+            Ok(()) => {
+                let worker = Worker::new(self.clone(), topic, consumer, options, shared.clone(), running);
+                self.inner.process.spawn("consumer", worker.run());
+            }
+            Err(error) => shared.stop(Some(error)),
+        }
+        Consumer { shared, stopped, expired_range_token: None }
     }
+}
+
+fn validate(topic: &str, consumer: &str, options: &ConsumeOptions) -> Result<(), Status> {
+    TopicName::new(topic).map_err(|problem| invalid("topic", problem.to_string()))?;
+    ConsumerName::new(consumer).map_err(|problem| invalid("consumer", problem.to_string()))?;
+    options.validate()
 }
 
 impl Consumer {
@@ -78,21 +96,41 @@ impl Consumer {
     /// Returns only errors that a retry cannot fix, such as `NOT_SUBSCRIBED` or an invalid argument. The
     /// consumer stops afterwards.
     pub async fn next(&mut self) -> Option<Result<Event, Status>> {
-        if let Some(token) = &self.expired_range_token {
-            // If the worker has stopped, the range cannot be acknowledged.
-            if let Ok(permit) = self.worker.reserve().await {
-                permit.send(Command::AckExpiredRange(token.clone()));
+        let mut has_waited = false;
+        loop {
+            // Taking a message can also release others, and make room for more.
+            let polled = self.try_next(has_waited);
+            self.shared.worker.notify_one();
+            if let Poll::Ready(event) = polled {
+                return event;
             }
-            self.expired_range_token = None;
+            has_waited = true;
+            self.shared.application.notified().await;
         }
-        let queued = self.events.recv().await?;
-        Some(queued.map(|event| match event {
-            worker::QueuedEvent::Message(delivery) => Event::Message(delivery.start()),
-            worker::QueuedEvent::Expired { from, to, token } => {
-                self.expired_range_token = Some(token);
-                Event::Expired { from, to }
+    }
+
+    fn try_next(&mut self, has_waited: bool) -> Poll<Option<Result<Event, Status>>> {
+        let mut state = self.shared.state();
+        if let Some(token) = self.expired_range_token.take() {
+            state.outstanding.outcomes.ack(token, PendingAck::default());
+        }
+        let event = match state.outstanding.take_next(Instant::now()) {
+            Some(Next::Message(delivery, started)) => {
+                Event::Message(Delivery::new(*delivery, started, self.shared.clone()))
             }
-        }))
+            Some(Next::Expired(range)) => {
+                self.expired_range_token = Some(range.token);
+                Event::Expired { from: range.from, to: range.to }
+            }
+            None if state.is_stopped => return Poll::Ready(state.error.take().map(Err)),
+            None => {
+                if !has_waited {
+                    state.outstanding.widen();
+                }
+                return Poll::Pending;
+            }
+        };
+        Poll::Ready(Some(Ok(event)))
     }
 
     /// Stops consuming and shuts the consumer down in two steps:
@@ -103,8 +141,15 @@ impl Consumer {
     ///
     /// If no server is reachable, this method gives up about 10 s after the application finished its last delivery.
     /// The unacknowledged messages are then redelivered when their ack deadlines pass.
-    pub async fn close(self) {
-        drop(self.events);
-        self.worker.closed().await;
+    pub async fn close(mut self) {
+        self.shared.close();
+        // The task drops the sender when it ends.
+        let _ = (&mut self.stopped).await;
+    }
+}
+
+impl Drop for Consumer {
+    fn drop(&mut self) {
+        self.shared.close();
     }
 }

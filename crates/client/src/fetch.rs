@@ -32,7 +32,9 @@ pub struct Fetch {
     /// The open stream and the index of its endpoint.
     source: Option<(usize, Receiver<FetchResponse>)>,
     attempts: Vec<u32>,
-    deadline: Instant,
+    /// The end of the retries, counted from the first failure or wait since the last chunk. It does not count from that
+    /// chunk, because a stalled stream or a slow application would then leave no time for a retry.
+    deadline: Option<Instant>,
 }
 
 impl std::fmt::Debug for Fetch {
@@ -62,7 +64,7 @@ impl Client {
             payload: None,
             source: None,
             attempts: self.new_attempt_counts(),
-            deadline: self.deadline(Duration::ZERO),
+            deadline: None,
         }
     }
 }
@@ -107,7 +109,8 @@ impl Fetch {
                 }
                 decision => decision,
             };
-            if !self.client.wait_for_retry(decision, endpoint, &self.attempts, self.deadline).await {
+            let deadline = self.deadline();
+            if !self.client.wait_for_retry(decision, endpoint, &self.attempts, deadline).await {
                 return Err(error);
             }
         }
@@ -123,6 +126,11 @@ impl Fetch {
             all.extend_from_slice(&chunk);
         }
         Ok(all.freeze())
+    }
+
+    /// Returns the end of the retries, and starts their time if it is not running.
+    fn deadline(&mut self) -> Instant {
+        *self.deadline.get_or_insert_with(|| self.client.deadline(Duration::ZERO))
     }
 
     /// Verifies the checksum of the whole payload.
@@ -156,8 +164,8 @@ impl Fetch {
         if response.payload.is_none() && response.data.is_empty() {
             // The download waits for a rate quota.
             if self.client.inner.options.wait_for_quota {
-                self.deadline = self.client.deadline(Duration::ZERO);
-            } else if Instant::now() >= self.deadline {
+                self.deadline = None;
+            } else if Instant::now() >= self.deadline() {
                 return Err((
                     endpoint,
                     Status::resource_exhausted("the principal's rate quota delays the download"),
@@ -177,8 +185,7 @@ impl Fetch {
             return Err((endpoint, Status::data_loss("a chunk does not match its checksum")));
         }
         // Progress resets the attempt counts and the deadline.
-        (self.attempts, self.deadline) =
-            (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
+        (self.attempts, self.deadline) = (self.client.new_attempt_counts(), None);
         self.next_chunk += 1;
         self.received_bytes += response.data.len() as u64;
         self.running_checksum.update(&response.data);
@@ -188,7 +195,8 @@ impl Fetch {
     /// Opens a stream that starts at the next chunk. Takes `&mut self` because the future would not be `Send`
     /// with a shared reference to the receiver.
     async fn open(&mut self) -> Result<(usize, Receiver<FetchResponse>), (usize, Status)> {
-        let endpoint = self.client.select_endpoint(&self.attempts, self.deadline).await;
+        let endpoint =
+            self.client.select_endpoint(&self.attempts, self.client.deadline(Duration::ZERO)).await;
         let peer = self.client.inner.peer(endpoint, TrafficClass::Payloads);
         let options = self.client.call_options(None);
         let opening = self.client.inner.network.open(&peer, pop_service::FETCH, options);

@@ -4,7 +4,7 @@
 //! # Example
 //!
 //! This program pushes a message and consumes it. Start a local cluster with `trunkline dev` to run it. It needs
-//! only this crate and `tokio`.
+//! only this crate and `tokio`; `docs/guides/rust.md` in the repository shows the dependencies and a job queue.
 //!
 //! ```no_run
 //! use trunkline_client::api::{AckLevel, Message, SubscriptionOptions};
@@ -41,7 +41,8 @@
 //! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
-//! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Consumer`] streams a subscription, extends ack deadlines, keeps keys in order across tasks and reconnects
+//!   automatically.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 

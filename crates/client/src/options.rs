@@ -2,8 +2,13 @@
 
 use std::time::Duration;
 
+use trunkline_api::Status;
+use trunkline_api::status::invalid;
 use trunkline_api::v1::{AckLevel, KeyShard};
-use trunkline_types::limits::{DEADLINE_DEFAULT, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_types::limits::{
+    ACK_DEADLINE_MIN, CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, DEADLINE_DEFAULT, KEY_SHARDS_MAX,
+    PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
+};
 
 /// Settings that apply to all calls of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,23 +93,53 @@ impl Default for StreamOptions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumeOptions {
     /// The maximum number of messages that are not yet acked, nacked or released, including prefetched ones.
-    /// Clamped to 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost when the
+    /// From 1 to 100,000; defaults to 100. In IMMEDIATE mode, prefetched messages are lost when the
     /// application exits.
     pub messages_max: u32,
     /// The maximum total size in bytes of the messages that are not yet acked, nacked or released. One message may
-    /// exceed it. Clamped to at most 1 GiB; defaults to 8 MiB.
+    /// exceed it. From 1 byte to 1 GiB; defaults to 8 MiB.
     pub bytes_max: u64,
-    /// The total number of deliveries after which the consumer requests no more. Redeliveries count. `None`,
-    /// the default, means no limit.
+    /// The number of deliveries that the consumer returns in total. It prefetches no more than that. Redeliveries count.
+    /// `None`, the default, means no limit.
     pub total_max: Option<u64>,
     /// If set, only messages with keys in this key shard are delivered.
     pub key_shard: Option<KeyShard>,
     /// The time for which the consumer keeps extending the ack deadline of a message that the application has not
-    /// finished. Defaults to one hour.
+    /// finished. At least 1 s; defaults to one hour.
     ///
     /// The subscription has a limit with the same name and default, and the shorter one applies. At either limit, the
     /// message is redelivered. An ack still succeeds until another client has received the message.
     pub processing_time_max: Duration,
+    /// If true, the default, the consumer returns a message only after the previous one with the same key is acked. A key
+    /// then stays in order, however many tasks process messages, and whichever of them fail. This has no effect if the
+    /// subscription does not order keys, or has the ack mode IMMEDIATE.
+    ///
+    /// Set it to false to hold several messages of a key at once, for example to acknowledge them together. They still
+    /// arrive in order, but a message that you nack comes again after later ones.
+    pub one_per_key: bool,
+}
+
+impl ConsumeOptions {
+    /// Fails with `INVALID_ARGUMENT` if an option is out of its range.
+    pub(crate) fn validate(&self) -> Result<(), Status> {
+        let shard = self.key_shard.unwrap_or(KeyShard { index: 0, count: 1 });
+        let numbers = [
+            ("messages_max", u64::from(self.messages_max), 1..=CREDIT_MESSAGES_MAX),
+            ("bytes_max", self.bytes_max, 1..=CREDIT_BYTES_MAX),
+            ("key_shard.count", shard.count.into(), 1..=u64::from(KEY_SHARDS_MAX)),
+            ("key_shard.index", shard.index.into(), 0..=u64::from(shard.count.saturating_sub(1))),
+        ];
+        for (field, value, allowed) in numbers {
+            if !allowed.contains(&value) {
+                let (min, max) = allowed.into_inner();
+                return Err(invalid(field, format!("is {value}, {min} to {max} are allowed")));
+            }
+        }
+        if self.processing_time_max < ACK_DEADLINE_MIN {
+            return Err(invalid("processing_time_max", format!("must be at least {ACK_DEADLINE_MIN:?}")));
+        }
+        Ok(())
+    }
 }
 
 impl Default for ConsumeOptions {
@@ -115,6 +150,7 @@ impl Default for ConsumeOptions {
             total_max: None,
             key_shard: None,
             processing_time_max: Duration::from_secs(3_600),
+            one_per_key: true,
         }
     }
 }

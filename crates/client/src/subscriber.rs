@@ -17,6 +17,9 @@ use crate::subscriptions::{clamp_wait, wait_to_proto};
 /// Each [`Subscriber::pop`] acknowledges the messages of the previous pop, and [`Subscriber::ack`]
 /// acknowledges them without popping. If the subscriber is dropped before either call, those messages are
 /// delivered again, to any client.
+///
+/// Finish the messages of a pop before the next one. To process messages in other tasks, use a
+/// [`Consumer`](crate::Consumer).
 #[derive(Debug)]
 pub struct Subscriber {
     client: Client,
@@ -148,6 +151,19 @@ impl Subscriber {
         }
         let tokens = self.previous.split_off(count);
         self.client.release(&self.topic, &self.consumer, tokens).await
+    }
+
+    /// Nacks the first `count` messages of the last pop, with an `error` text that may be empty. See
+    /// [`Client::nack_with_error`].
+    ///
+    /// # Errors
+    /// Returns the status of the failed call. The messages are delivered again in any case.
+    pub async fn nack_first(&mut self, count: usize, error: &str) -> Result<(), Status> {
+        let tokens: Vec<Bytes> = self.previous.drain(..count.min(self.previous.len())).collect();
+        if tokens.is_empty() {
+            return Ok(());
+        }
+        self.client.nack_with_error(&self.topic, &self.consumer, tokens, None, error).await
     }
 
     /// Prevents the next pop or ack from acknowledging the messages of the last pop, so that they are delivered

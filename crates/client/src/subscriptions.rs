@@ -1,8 +1,12 @@
 //! Client methods for the unary calls of `PopService`: subscriptions, acknowledgements and reads.
 
+use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use trunkline_api::Status;
+use trunkline_api::convert::duration;
+use trunkline_api::status::invalid;
 use trunkline_api::v1::{
     AckRequest, DeleteSubscriptionRequest, ExtendDeadlineRequest, GetSubscriptionRequest,
     GetSubscriptionResponse, ListSubscriptionsRequest, ListSubscriptionsResponse, NackRequest, ReadRequest,
@@ -10,6 +14,7 @@ use trunkline_api::v1::{
     SubscriptionOptions, UpdateSubscriptionRequest, pop_service,
 };
 use trunkline_rpc::TrafficClass;
+use trunkline_types::limits::{ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, NACK_ERROR_BYTES_MAX, RETRY_DELAY_MAX};
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
 
@@ -17,11 +22,12 @@ use crate::client::{CallParams, Client, IDEMPOTENT};
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(50);
 
 impl Client {
-    /// Creates a subscription, or returns it if it already exists with the same options.
+    /// Creates a subscription, or returns the existing one, unchanged. A program can call this at every start: only the
+    /// options that are set in `options` are compared, so an operator can change the others.
     ///
     /// # Errors
-    /// Returns the status of the failed call: `FAILED_PRECONDITION` if the subscription exists with different
-    /// options.
+    /// Returns the status of the failed call: `OPTIONS_DIFFER` if the subscription exists, and has another value for an
+    /// option that is set.
     pub async fn subscribe(
         &self,
         topic: &str,
@@ -123,9 +129,25 @@ impl Client {
         tokens: Vec<bytes::Bytes>,
         delay: Option<Duration>,
     ) -> Result<(), Status> {
+        self.nack_with_error(topic, consumer, tokens, delay, "").await
+    }
+
+    /// Like [`Client::nack`], with a text that explains the failure. The subscription's status and the dead letters of
+    /// the messages show it. It is truncated to 1,024 bytes.
+    ///
+    /// # Errors
+    /// Fails like [`Client::nack`].
+    pub async fn nack_with_error(
+        &self,
+        topic: &str,
+        consumer: &str,
+        tokens: Vec<bytes::Bytes>,
+        delay: Option<Duration>,
+        error: &str,
+    ) -> Result<(), Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-        let delay = delay.and_then(|delay| delay.try_into().ok());
-        let request = NackRequest { topic, consumer, tokens, delay };
+        let (delay, error) = (delay.map(nack_delay).transpose()?, nack_error(error));
+        let request = NackRequest { topic, consumer, tokens, delay, error };
         self.call_idempotent(pop_service::NACK, &request).await.map(drop)
     }
 
@@ -160,7 +182,8 @@ impl Client {
         by: Option<Duration>,
     ) -> Result<(), Status> {
         let (topic, consumer) = (topic.to_owned(), consumer.to_owned());
-        let deadline = by.and_then(|by| by.try_into().ok());
+        let deadline =
+            by.map(|by| within("deadline", by, ACK_DEADLINE_MIN..=ACK_DEADLINE_MAX)).transpose()?;
         let request = ExtendDeadlineRequest { topic, consumer, tokens, deadline };
         self.call_idempotent(pop_service::EXTEND_DEADLINE, &request).await.map(drop)
     }
@@ -227,6 +250,27 @@ impl Client {
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
         self.call(pop_service::READ, &request, params).await
     }
+}
+
+/// Validates and converts the delay of a nack.
+pub(crate) fn nack_delay(delay: Duration) -> Result<prost_types::Duration, Status> {
+    within("delay", delay, Duration::ZERO..=RETRY_DELAY_MAX)
+}
+
+/// Returns the error text of a nack. A text above the limit is truncated, because the nack must not fail for it.
+pub(crate) fn nack_error(error: impl Display) -> String {
+    let mut text = error.to_string();
+    text.truncate(text.floor_char_boundary(NACK_ERROR_BYTES_MAX));
+    text
+}
+
+fn within(
+    field: &str,
+    time: Duration,
+    allowed: RangeInclusive<Duration>,
+) -> Result<prost_types::Duration, Status> {
+    let time = time.try_into().unwrap_or(prost_types::Duration { seconds: i64::MAX, nanos: 0 });
+    duration::within(time, allowed).map(|_| time).map_err(|problem| invalid(field, problem))
 }
 
 fn missing_subscription() -> Status {

@@ -78,7 +78,7 @@ async fn work(client: &Client, kind: &str, command: &[String]) -> anyhow::Result
             async { run_command(command.to_vec(), message_with_payload(client, TOPIC, &job).await?).await };
         if let Err(error) = outcome.await {
             eprintln!("job {}, attempt {}: {error:#}", job.id(), job.attempt());
-            job.nack();
+            job.nack_with_error(format!("{error:#}"));
         } else if let Err(error) = job.ack().await {
             eprintln!("a job is done, but may run again: {}", error.message());
         }

@@ -41,7 +41,9 @@ async fn main() -> anyhow::Result<()> {
     // ID.
     let topic = client.topic(&from).await?.topic.context("the response contains no topic")?;
     let producer = [PRODUCER_PREFIX, topic.topic_id.to_be_bytes()].concat();
-    let mut sources = client.consume(&from, &name, ConsumeOptions::default());
+    // The output stream keeps the order, so a message need not wait for the ack of the previous one of its key.
+    let options = ConsumeOptions { one_per_key: false, ..ConsumeOptions::default() };
+    let mut sources = client.consume(&from, &name, options);
     // At ORDERED, acknowledged outputs stay ahead of later ones even after a failover to another datacenter.
     let options = StreamOptions { level: AckLevel::Ordered, reopen: true, ..StreamOptions::default() };
     let output = client.push_stream(&to, options);

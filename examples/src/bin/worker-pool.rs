@@ -61,8 +61,7 @@ fn options(topic: &str) -> SubscriptionOptions {
 }
 
 async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Result<()> {
-    // Take one message at a time, so that no worker has the next message of a key before the previous one is
-    // done.
+    // Take one message at a time, so that no message waits for this worker while another one is idle.
     let options = ConsumeOptions { messages_max: 1, ..ConsumeOptions::default() };
     let mut messages = client.consume(&topic, CONSUMER, options);
     while let Some(event) = messages.next().await {
@@ -85,7 +84,7 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
             }
             Err(error) => {
                 eprintln!("message {id}, attempt {}: {error:#}", delivery.attempt());
-                delivery.nack();
+                delivery.nack_with_error(format!("{error:#}"));
             }
         }
     }

@@ -1,30 +1,43 @@
 //! The handle through which an application settles one delivered message.
 
+use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use trunkline_api::v1::{Message, ReceivedMessage};
 use trunkline_api::{Status, status};
 
-use super::command::Command;
+use super::outstanding::{Outcome, Started};
+use super::shared::Shared;
+use crate::subscriptions::{nack_delay, nack_error};
+
+/// The error texts of the nack that dropping a delivery causes.
+const DROPPED: &str = "the application dropped the delivery without an ack or a nack";
+const PANICKED: &str = "the application panicked";
 
 /// A message that was delivered to a consumer. Finish it with [`Delivery::ack`], [`Delivery::nack`] or
 /// [`Delivery::release`]. Dropping it without one of these calls counts as a nack.
-#[derive(Debug)]
 pub struct Delivery {
     received: Box<ReceivedMessage>,
     attempt: u32,
     nacks: u32,
-    /// The delivery token, or `None` once the delivery is settled.
-    token: Option<Bytes>,
-    /// Whether the application has received the delivery. Until then, dropping it releases it instead of
-    /// nacking it.
-    is_started: bool,
-    worker: mpsc::Sender<Command>,
+    /// `None` once the delivery is settled.
+    started: Option<Started>,
+    consumer: Arc<Shared>,
+}
+
+impl fmt::Debug for Delivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Delivery")
+            .field("received", &self.received)
+            .field("attempt", &self.attempt)
+            .finish_non_exhaustive()
+    }
 }
 
 /// A future that resolves when an acknowledgement is committed. The acknowledgement is sent even if the
@@ -33,16 +46,13 @@ pub struct Delivery {
 pub struct Acked(oneshot::Receiver<Result<(), Status>>);
 
 impl Delivery {
-    pub(super) fn new(delivery: trunkline_api::v1::Delivery, worker: mpsc::Sender<Command>) -> Self {
+    pub(super) fn new(
+        delivery: trunkline_api::v1::Delivery,
+        started: Started,
+        consumer: Arc<Shared>,
+    ) -> Self {
         let received = Box::new(delivery.message.unwrap_or_default());
-        let (attempt, nacks, token) = (delivery.attempt, delivery.nacks, Some(delivery.token));
-        Self { received, attempt, nacks, token, is_started: false, worker }
-    }
-
-    /// Marks the delivery as received by the application.
-    pub(super) fn start(mut self) -> Self {
-        self.is_started = true;
-        self
+        Self { received, attempt: delivery.attempt, nacks: delivery.nacks, started: Some(started), consumer }
     }
 
     /// Returns the ID of the message in its topic.
@@ -65,7 +75,7 @@ impl Delivery {
 
     /// Returns the token of this delivery, for [`Fetch::for_delivery`](crate::Fetch::for_delivery).
     pub fn token(&self) -> Bytes {
-        self.token.clone().unwrap_or_default()
+        self.started.as_ref().map(|started| started.token.clone()).unwrap_or_default()
     }
 
     /// Returns the number of this delivery attempt, starting at 1.
@@ -83,58 +93,67 @@ impl Delivery {
     /// Once the acknowledgement is committed, the message is normally not delivered again. The exception is a
     /// failover between pop servers: the old server may still deliver the message until it learns that it has been
     /// replaced.
+    ///
+    /// The future fails if the message has gone to another client, or no server is reachable. The message may then be
+    /// processed again, but the consumer keeps working.
     pub fn ack(mut self) -> Acked {
         let (reply, receiver) = oneshot::channel();
-        if let Some(token) = self.token.take() {
-            self.send_command(Command::Ack { token, reply });
-        }
+        self.settle(Outcome::Ack(reply));
         Acked(receiver)
     }
 
     /// Reports that processing failed. The message is delivered again, to any client, after the subscription's
-    /// retry delay.
-    ///
-    /// The server holds back later messages with the same key in the meantime. It cannot hold back messages that it
-    /// has already delivered, so nack those too if their order matters.
-    pub fn nack(mut self) {
-        self.nack_or_release(None);
+    /// retry delay. Later messages with the same key wait for it.
+    pub fn nack(self) {
+        self.nack_with_error("");
+    }
+
+    /// Like [`Delivery::nack`], with a text that explains the failure. The subscription's status and the message's dead
+    /// letter show it. It is truncated to 1,024 bytes.
+    pub fn nack_with_error(mut self, error: impl fmt::Display) {
+        self.settle(Outcome::Nack { delay: None, error: nack_error(error) });
     }
 
     /// Like [`Delivery::nack`], but uses `delay` instead of the subscription's retry delay.
     ///
     /// The server commits the delay in the background, normally within 200 ms. From then on it also holds across a
     /// failover between pop servers.
-    pub fn nack_after(mut self, delay: Duration) {
-        self.nack_or_release(Some(delay));
+    ///
+    /// # Errors
+    /// `INVALID_ARGUMENT` if `delay` is above one hour. The message is then nacked with the subscription's retry delay.
+    pub fn nack_after(self, delay: Duration) -> Result<(), Status> {
+        self.nack_after_with_error(delay, "")
+    }
+
+    /// Combines [`Delivery::nack_after`] and [`Delivery::nack_with_error`].
+    ///
+    /// # Errors
+    /// Fails like [`Delivery::nack_after`].
+    pub fn nack_after_with_error(mut self, delay: Duration, error: impl fmt::Display) -> Result<(), Status> {
+        let delay = nack_delay(delay);
+        self.settle(Outcome::Nack { delay: delay.as_ref().ok().copied(), error: nack_error(error) });
+        delay.map(drop)
     }
 
     /// Gives the message back to the server unprocessed. It can be delivered again at once. Unlike a nack, this
     /// does not count toward the subscription's limit on delivery attempts.
     pub fn release(mut self) {
-        self.is_started = false;
-        self.nack_or_release(None);
+        self.settle(Outcome::Release);
     }
 
-    fn nack_or_release(&mut self, delay: Option<Duration>) {
-        if let Some(token) = self.token.take() {
-            self.send_command(if self.is_started {
-                Command::Nack { token, delay }
-            } else {
-                Command::Release(token)
-            });
+    fn settle(&mut self, outcome: Outcome) {
+        if let Some(started) = self.started.take() {
+            self.consumer.settle(started, outcome);
         }
-    }
-
-    fn send_command(&self, command: Command) {
-        // The channel has capacity for one command per delivery. If the worker has stopped, the ack deadline
-        // expires instead.
-        let _ = self.worker.try_send(command);
     }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        self.nack_or_release(None);
+        if self.started.is_some() {
+            let error = if std::thread::panicking() { PANICKED } else { DROPPED };
+            self.settle(Outcome::Nack { delay: None, error: error.to_owned() });
+        }
     }
 }
 

@@ -1,226 +1,428 @@
-//! Tracks a consumer's unsettled deliveries, and the acks, nacks and releases that are still to be sent or
-//! confirmed.
+//! The deliveries of a consumer, from their arrival until the application settles them. This module performs no I/O.
+//!
+//! A delivery is first *buffered*, and then *started*, when the application receives it. These rules decide which
+//! deliveries start (see `DeliveryTerms` in the API reference):
+//!
+//! - The lowest ID starts first, unless another message of its key has started and is not settled.
+//! - If a message is not acknowledged, the buffered messages of its key are released. No others can be on their way,
+//!   because the stream has `one_batch_per_key`.
+//! - A message whose TTL has passed is released.
+//! - The whole buffer is released when any of its deliveries may have ended, or has waited for a tenth of its processing
+//!   time. Releasing only some would change the order of the messages. A release uses up no attempt.
+//! - A redelivery of a started or acknowledged message does not start again. Its token replaces the earlier one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
-use trunkline_api::Status;
-use trunkline_api::v1::{ConsumeExtension, ConsumeNack, ConsumeRequest};
-use trunkline_types::limits::TOKENS_MAX;
+use trunkline_api::convert::{duration, timestamp};
+use trunkline_api::status::{from_message, reason, reason_of, retry_after};
+use trunkline_api::v1::{
+    self, ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse, DeliveryTerms, ExpiredRange,
+};
+use trunkline_api::{Code, Status, check};
+use trunkline_types::hash64;
+use trunkline_types::limits::{
+    ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, EXPIRED_RANGES_MAX, TOKENS_MAX,
+};
+
+use super::outcomes::{AckReply, Outcomes, PendingAck};
+use crate::options::ConsumeOptions;
 
 /// The number of renewals per ack deadline period.
 const RENEWALS_PER_DEADLINE: u32 = 3;
+/// A delivery starts only while this fraction of the ack deadline is left, which covers its way from the server and that
+/// of the next renewal.
+const DEADLINE_MARGIN_DIVISOR: u32 = 4;
+/// A delivery may wait in the buffer for this fraction of its processing time.
+const BUFFER_TIME_DIVISOR: u32 = 10;
+/// The delay before a rejected ack is sent again, if the server suggests none.
+const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Reports the result of an ack to the application.
-type AckReply = oneshot::Sender<Result<(), Status>>;
-
-/// A delivery that the application has not settled yet.
+/// Identifies a started delivery.
 #[derive(Debug)]
-struct UnsettledDelivery {
+pub(super) struct Started {
+    id: u64,
+    generation_id: u64,
+    /// The token with which the delivery started.
+    pub(super) token: Bytes,
     bytes: u64,
-    received_at: Instant,
-    /// Whether the server extends its ack deadline no further.
-    is_at_limit: bool,
 }
 
-/// The unsettled deliveries and pending operations of one consumer, keyed by delivery token.
-#[derive(Debug, Default)]
+/// The way in which the application has settled a delivery.
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Ack(AckReply),
+    Nack { delay: Option<prost_types::Duration>, error: String },
+    Release,
+}
+
+/// The next thing to return to the application.
+#[derive(Debug)]
+pub(super) enum Next {
+    Message(Box<v1::Delivery>, Started),
+    Expired(ExpiredRange),
+}
+
+/// The state of a delivery's deadline extensions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Renewal {
+    Idle,
+    /// An extension up to this time is unanswered.
+    Sent(Instant),
+    /// The delivery has ended. The message may come again.
+    Expired,
+    /// The delivery has reached a limit on its processing time. If the message comes again, it starts again.
+    AtLimit,
+    /// The message was acknowledged before its delivery, which therefore never ends.
+    Unnecessary,
+}
+
+/// A buffered or started delivery.
+#[derive(Debug)]
+struct Held {
+    token: Bytes,
+    /// The hash of the message's key, if the key must be processed in order.
+    key: Option<u64>,
+    received_at: Instant,
+    /// The ack deadline that the server has confirmed.
+    ends_at: Instant,
+    renewal: Renewal,
+    /// The token with which the delivery has started, if it has.
+    started_as: Option<Bytes>,
+}
+
+/// The content of a delivery that has not started.
+#[derive(Debug)]
+struct Buffered {
+    delivery: Box<v1::Delivery>,
+    bytes: u64,
+    /// How long the delivery may wait in the buffer.
+    wait_max: Duration,
+    /// The rest of the message's TTL at its arrival.
+    ttl: Option<Duration>,
+}
+
+/// The state of one consumer. See the [module documentation](self).
+#[derive(Debug)]
 pub(super) struct Outstanding {
-    unsettled: BTreeMap<Bytes, UnsettledDelivery>,
-    unsettled_bytes: u64,
-    /// Acks that the server has not confirmed.
-    acks: BTreeMap<Bytes, Option<AckReply>>,
-    /// The tokens in `acks` that have not been sent on the current stream.
-    unsent_acks: BTreeSet<Bytes>,
-    /// The time until which all acks are paused, after the server rejected one with a retryable error.
-    acks_paused_until: Option<Instant>,
-    nacks: Vec<ConsumeNack>,
-    releases: Vec<Bytes>,
+    options: ConsumeOptions,
+    /// The deliveries by message ID. A started one is missing if it belongs to an earlier generation, or has ended at
+    /// the limit on its processing time.
+    held: BTreeMap<u64, Held>,
+    /// The IDs in `held`, by token.
+    ids: BTreeMap<Bytes, u64>,
+    buffer: BTreeMap<u64, Buffered>,
+    /// The keys of the started deliveries in `held`.
+    busy_keys: BTreeSet<u64>,
+    expired: VecDeque<ExpiredRange>,
+    /// The number of started deliveries that are not settled.
+    started: u64,
+    /// The number of deliveries that have ever started.
+    started_total: u64,
+    /// The size of the buffered and started messages.
+    bytes: u64,
+    /// The current limit on buffered and started messages. It shrinks when messages have waited too long in the buffer.
+    window: u64,
+    /// The terms and the ack deadline of the latest deliveries.
+    terms: DeliveryTerms,
+    ack_deadline: Duration,
     renew_at: Option<Instant>,
+    pub(super) outcomes: Outcomes,
 }
 
 impl Outstanding {
-    /// Returns the number of unsettled messages and their total size in bytes.
-    pub(super) fn unsettled_totals(&self) -> (u64, u64) {
-        (self.unsettled.len() as u64, self.unsettled_bytes)
-    }
-
-    /// Returns whether every delivery is settled, every nack and release is sent, and every ack is confirmed.
-    pub(super) fn is_settled(&self) -> bool {
-        self.unsettled.is_empty() && self.acks.is_empty() && self.nacks.is_empty() && self.releases.is_empty()
-    }
-
-    pub(super) fn track(&mut self, token: Bytes, bytes: u64, now: Instant) {
-        self.unsettled_bytes += bytes;
-        self.unsettled.insert(token, UnsettledDelivery { bytes, received_at: now, is_at_limit: false });
-    }
-
-    pub(super) fn ack(&mut self, token: Bytes, reply: Option<AckReply>) {
-        self.untrack(&token);
-        self.unsent_acks.insert(token.clone());
-        self.acks.insert(token, reply);
-    }
-
-    pub(super) fn nack(&mut self, token: Bytes, delay: Option<Duration>) {
-        self.untrack(&token);
-        self.nacks.push(ConsumeNack { token, delay: delay.and_then(|delay| delay.try_into().ok()) });
-    }
-
-    pub(super) fn release(&mut self, token: Bytes) {
-        self.untrack(&token);
-        self.releases.push(token);
-    }
-
-    fn untrack(&mut self, token: &Bytes) {
-        if let Some(delivery) = self.unsettled.remove(token) {
-            self.unsettled_bytes -= delivery.bytes;
+    pub(super) fn new(options: ConsumeOptions) -> Self {
+        Self {
+            options,
+            held: BTreeMap::new(),
+            ids: BTreeMap::new(),
+            buffer: BTreeMap::new(),
+            busy_keys: BTreeSet::new(),
+            expired: VecDeque::new(),
+            started: 0,
+            started_total: 0,
+            bytes: 0,
+            window: options.messages_max.into(),
+            terms: DeliveryTerms::default(),
+            ack_deadline: ACK_DEADLINE_DEFAULT,
+            renew_at: None,
+            outcomes: Outcomes::default(),
         }
     }
 
-    /// Completes an ack that the server has committed.
-    pub(super) fn on_acked(&mut self, token: &Bytes) {
-        self.complete_ack(token, Ok(()));
+    /// Returns whether the application has a delivery that it has not settled.
+    pub(super) fn has_started(&self) -> bool {
+        self.started > 0
     }
 
-    /// Handles an error for `token`. A final error completes its pending ack; any other error queues the ack
-    /// to be sent again. Does nothing if the token has no pending ack.
-    pub(super) fn on_error(&mut self, token: &Bytes, status: Status, is_final: bool) {
-        if is_final {
-            self.complete_ack(token, Err(status));
-        } else if self.acks.contains_key(token) {
-            self.unsent_acks.insert(token.clone());
+    pub(super) fn window(&self) -> u64 {
+        self.window
+    }
+
+    /// Doubles the window, because the application has to wait for a message.
+    pub(super) fn widen(&mut self) {
+        self.window = (2 * self.window).min(self.options.messages_max.into());
+    }
+
+    /// Returns the further messages and bytes that the consumer may hold. The bytes are negative after a message that has
+    /// exceeded the limit.
+    pub(super) fn room(&self) -> (u64, i64) {
+        let buffered = self.buffer.len() as u64;
+        let wanted = self.options.total_max.unwrap_or(u64::MAX).saturating_sub(self.started_total + buffered);
+        let messages = self.window.saturating_sub(self.started + buffered).min(wanted);
+        (messages, self.options.bytes_max.cast_signed() - self.bytes.cast_signed())
+    }
+
+    /// Applies a response that has arrived at `now`.
+    pub(super) fn receive(&mut self, response: ConsumeResponse, now: Instant) {
+        if let Some(deadline) = response.ack_deadline.and_then(duration::to_std) {
+            self.ack_deadline = deadline.clamp(ACK_DEADLINE_MIN, ACK_DEADLINE_MAX);
+            let at = now + self.ack_deadline / RENEWALS_PER_DEADLINE;
+            self.renew_at = Some(self.renew_at().map_or(at, |planned| planned.min(at)));
+        }
+        if let Some(terms) = response.terms {
+            self.adopt(terms);
+        }
+        for delivery in response.deliveries {
+            self.add(delivery, now);
+        }
+        for range in response.expired {
+            // The server reports a range again until it is acknowledged.
+            if self.expired.len() < EXPIRED_RANGES_MAX && !self.expired.contains(&range) {
+                self.expired.push_back(range);
+            }
+        }
+        for token in &response.acked {
+            self.outcomes.complete_ack(token, Ok(()));
+        }
+        for token in &response.extended {
+            self.on_extension_result(token, Renewal::Idle, true);
+        }
+        for error in response.errors {
+            self.on_error(&error.token, from_message(&error.status.unwrap_or_default()), now);
         }
     }
 
-    /// Stops extending the ack deadline of `token`, which has reached the subscription's limit.
-    pub(super) fn stop_renewing(&mut self, token: &Bytes) {
-        if let Some(delivery) = self.unsettled.get_mut(token) {
-            delivery.is_at_limit = true;
+    fn adopt(&mut self, terms: DeliveryTerms) {
+        let is_new_generation = terms.generation_id != self.terms.generation_id;
+        if is_new_generation {
+            self.release_all();
+            (self.held, self.ids, self.busy_keys) = Default::default();
+            self.outcomes.forget_ids();
+        } else if terms.dispatcher_id != self.terms.dispatcher_id {
+            self.release_endable();
+        }
+        self.terms = terms;
+    }
+
+    fn add(&mut self, delivery: v1::Delivery, now: Instant) {
+        let Some(received) = &delivery.message else { return };
+        let (id, token, ends_at) = (received.message_id, delivery.token.clone(), now + self.ack_deadline);
+        if self.outcomes.ack_again(id, &token) {
+            return;
+        }
+        let is_running = |held: &&mut Held| held.started_as.is_some() && held.renewal != Renewal::AtLimit;
+        if let Some(held) = self.held.get_mut(&id).filter(is_running) {
+            self.ids.remove(&std::mem::replace(&mut held.token, token.clone()));
+            self.ids.insert(token, id);
+            (held.ends_at, held.renewal) = (ends_at, Renewal::Idle);
+            return;
+        }
+        self.remove(id);
+        let (terms, message) = (self.terms, received.message.as_ref());
+        let is_ordered = terms.keys_ordered && self.options.one_per_key;
+        let key = message.map(|message| message.key.as_bytes()).filter(|key| is_ordered && !key.is_empty());
+        let (key, bytes) = (key.map(hash64), message.map_or(0, check::size) as u64);
+        let [end_ms, time_ms] =
+            [received.expire_time, terms.time].map(|time| time.as_ref().and_then(timestamp::to_ms));
+        let ttl = end_ms.zip(time_ms).map(|(end_ms, ms)| Duration::from_millis(end_ms.saturating_sub(ms)));
+        let limit = terms.processing_time_max.and_then(duration::to_std).unwrap_or(Duration::MAX);
+        let wait_max = limit.min(self.options.processing_time_max) / BUFFER_TIME_DIVISOR;
+        let renewal = if terms.acknowledged { Renewal::Unnecessary } else { Renewal::Idle };
+        self.ids.insert(token.clone(), id);
+        self.held.insert(id, Held { token, key, received_at: now, ends_at, renewal, started_as: None });
+        self.buffer.insert(id, Buffered { delivery: Box::new(delivery), bytes, wait_max, ttl });
+        self.bytes += bytes;
+    }
+
+    fn on_error(&mut self, token: &Bytes, status: Status, now: Instant) {
+        if reason_of(&status).as_deref() == Some(reason::PROCESSING_TIME_EXCEEDED) {
+            tracing::debug!("a delivery ends at the subscription's processing_time_max");
+            // The token is still valid, so this error must not fail an ack that is in flight.
+            self.on_extension_result(token, Renewal::AtLimit, true);
+        } else if matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) {
+            tracing::debug!(%status, "an operation on a delivery has failed");
+            self.on_extension_result(token, Renewal::Idle, false);
+            self.outcomes.on_retryable_error(token, now + retry_after(&status).unwrap_or(ACK_RETRY_DELAY));
+        } else {
+            let has_ended = self.on_extension_result(token, Renewal::Expired, false);
+            // The cause, such as a seek, has probably ended the buffered deliveries too.
+            if self.outcomes.on_final_error(token, status) || has_ended {
+                self.release_endable();
+            }
         }
     }
 
-    pub(super) fn acks_paused_until(&self) -> Option<Instant> {
-        self.acks_paused_until
+    /// Records the answer to the extension with `token`. Returns false if no such extension was unanswered.
+    fn on_extension_result(&mut self, token: &Bytes, renewal: Renewal, is_extended: bool) -> bool {
+        let Some(held) = self.ids.get(token).and_then(|id| self.held.get_mut(id)) else { return false };
+        let Renewal::Sent(until) = held.renewal else { return false };
+        held.renewal = renewal;
+        if is_extended {
+            held.ends_at = until;
+        }
+        true
     }
 
-    /// Pauses sending acks until the given time. `None` resumes sending.
-    pub(super) fn pause_acks(&mut self, until: Option<Instant>) {
-        self.acks_paused_until = until;
-    }
-
-    fn complete_ack(&mut self, token: &Bytes, result: Result<(), Status>) {
-        self.unsent_acks.remove(token);
-        if let Some(Some(reply)) = self.acks.remove(token) {
-            // The application may have dropped the `Acked` future.
-            let _ = reply.send(result);
+    /// Starts the next delivery that may start, or returns an expired range.
+    pub(super) fn take_next(&mut self, now: Instant) -> Option<Next> {
+        if let Some(range) = self.expired.pop_front() {
+            return Some(Next::Expired(range));
+        }
+        loop {
+            let is_free = |id: &u64| self.held[id].key.is_none_or(|key| !self.busy_keys.contains(&key));
+            let id = self.buffer.keys().copied().find(is_free)?;
+            let (key, waited) = (self.held[&id].key, now.duration_since(self.held[&id].received_at));
+            if self.is_stale(id, now) {
+                self.release_stale();
+            } else if self.buffer[&id].ttl.is_some_and(|ttl| waited >= ttl) {
+                self.release(id);
+                self.release_key(key);
+            } else {
+                let Buffered { delivery, bytes, .. } = self.buffer.remove(&id)?;
+                let token = delivery.token.clone();
+                self.held.get_mut(&id)?.started_as = Some(token.clone());
+                self.busy_keys.extend(key);
+                (self.started, self.started_total) = (self.started + 1, self.started_total + 1);
+                let generation_id = self.terms.generation_id;
+                return Some(Next::Message(delivery, Started { id, generation_id, token, bytes }));
+            }
         }
     }
 
-    /// Prepares for a new stream, on which unconfirmed acks are sent again.
-    pub(super) fn reset_for_new_stream(&mut self) {
-        self.unsent_acks = self.acks.keys().cloned().collect();
-        self.renew_at = None;
-        self.acks_paused_until = None;
+    /// Returns whether the buffered message `id` has too little time left to start. That is also so if the server has
+    /// not confirmed the renewals, for example in a partition.
+    fn is_stale(&self, id: u64, now: Instant) -> bool {
+        let held = &self.held[&id];
+        held.renewal != Renewal::Unnecessary
+            && (now.duration_since(held.received_at) >= self.buffer[&id].wait_max
+                || now + self.ack_deadline / DEADLINE_MARGIN_DIVISOR >= held.ends_at)
     }
 
-    pub(super) fn fail_all(&mut self, status: &Status) {
-        let tokens: Vec<Bytes> = self.acks.keys().cloned().collect();
-        tokens.iter().for_each(|token| self.complete_ack(token, Err(status.clone())));
+    /// Queues the outcome of a started delivery.
+    pub(super) fn settle(&mut self, started: Started, outcome: Outcome) {
+        (self.started, self.bytes) = (self.started - 1, self.bytes - started.bytes);
+        let id = Some(started.id).filter(|_| started.generation_id == self.terms.generation_id);
+        // The job is done after an ack, so that also settles a later delivery of the message.
+        let is_ack = matches!(outcome, Outcome::Ack(_));
+        let is_settled = |held: &Held| is_ack || held.started_as.as_ref() == Some(&started.token);
+        let held = id.filter(|id| self.held.get(id).is_some_and(is_settled)).and_then(|id| self.remove(id));
+        let follows_extension = held.as_ref().is_some_and(|held| matches!(held.renewal, Renewal::Sent(_)));
+        let (token, key) = held.map_or((started.token, None), |held| (held.token, held.key));
+        match outcome {
+            Outcome::Ack(reply) => {
+                self.outcomes.ack(token, PendingAck { id, reply: Some(reply), follows_extension });
+            }
+            Outcome::Nack { delay, error } => self.outcomes.nack(ConsumeNack { token, delay, error }),
+            Outcome::Release => self.outcomes.release(token),
+        }
+        if !is_ack {
+            self.release_key(key);
+        }
     }
 
-    /// Returns a request with as many unsent acks, nacks and releases as one request allows, or `None` if
-    /// there are none.
-    pub(super) fn next_request(&mut self) -> Option<ConsumeRequest> {
-        let limit = if self.acks_paused_until.is_none() { TOKENS_MAX } else { 0 };
-        let acks: Vec<Bytes> = std::iter::from_fn(|| self.unsent_acks.pop_first()).take(limit).collect();
-        let count = self.nacks.len().min(TOKENS_MAX);
-        let nacks: Vec<ConsumeNack> = self.nacks.drain(..count).collect();
-        let count = self.releases.len().min(TOKENS_MAX);
-        let releases: Vec<Bytes> = self.releases.drain(..count).collect();
-        let is_empty = acks.is_empty() && nacks.is_empty() && releases.is_empty();
-        (!is_empty).then(|| ConsumeRequest { acks, nacks, releases, ..ConsumeRequest::default() })
+    /// Releases the whole buffer.
+    pub(super) fn release_all(&mut self) {
+        self.release_where(|_| true);
+    }
+
+    /// Releases the buffered deliveries that can end. The others would be lost.
+    pub(super) fn release_endable(&mut self) {
+        self.release_where(|held| held.renewal != Renewal::Unnecessary);
+    }
+
+    /// Releases the buffer, and shrinks the window, so that the same messages do not keep coming and going.
+    fn release_stale(&mut self) {
+        self.release_endable();
+        self.window = self.window.min(self.started + 1);
+    }
+
+    fn release_key(&mut self, key: Option<u64>) {
+        if key.is_some() {
+            self.release_where(|held| held.key == key);
+        }
+    }
+
+    fn release_where(&mut self, matches: impl Fn(&Held) -> bool) {
+        for id in Vec::from_iter(self.buffer.keys().copied().filter(|id| matches(&self.held[id]))) {
+            self.release(id);
+        }
+    }
+
+    fn release(&mut self, id: u64) {
+        if let Some(held) = self.remove(id) {
+            self.outcomes.release(held.token);
+        }
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Held> {
+        let held = self.held.remove(&id)?;
+        self.ids.remove(&held.token);
+        self.bytes -= self.buffer.remove(&id).map_or(0, |buffered| buffered.bytes);
+        if let Some(key) = held.key.filter(|_| held.started_as.is_some()) {
+            self.busy_keys.remove(&key);
+        }
+        Some(held)
+    }
+
+    /// Prepares for a new stream, on which unanswered operations are sent again.
+    pub(super) fn reset_for_new_stream(&mut self, now: Instant) {
+        for held in self.held.values_mut().filter(|held| matches!(held.renewal, Renewal::Sent(_))) {
+            held.renewal = Renewal::Idle;
+        }
+        self.renew_at = Some(now);
+        self.outcomes.reset_for_new_stream();
     }
 
     /// Returns the time of the next renewal, or `None` if there is nothing to renew.
     pub(super) fn renew_at(&self) -> Option<Instant> {
-        self.renew_at.filter(|_| !self.unsettled.is_empty())
+        self.renew_at.filter(|_| !self.held.is_empty())
     }
 
-    /// Moves the next renewal forward if necessary, so that it happens in time for an ack deadline of
-    /// `deadline`.
-    pub(super) fn renew_within(&mut self, now: Instant, deadline: Duration) {
-        let at = now + deadline / RENEWALS_PER_DEADLINE;
-        self.renew_at = Some(self.renew_at().map_or(at, |planned| planned.min(at)));
-    }
-
-    /// Returns requests that extend every delivery younger than `processing_time_max` by `deadline`.
+    /// Gives up the deliveries that are out of time, and returns the requests that extend the others.
     ///
-    /// The requests state the deadline explicitly, because the subscription's ack deadline may have been
-    /// changed to less than the renewal interval.
-    pub(super) fn renew(
-        &mut self,
-        now: Instant,
-        deadline: Duration,
-        processing_time_max: Duration,
-    ) -> Vec<ConsumeRequest> {
-        self.renew_at = Some(now + deadline / RENEWALS_PER_DEADLINE);
-        let deadline = prost_types::Duration::try_from(deadline).ok();
-        let unsettled = self.unsettled.iter().filter(|(_, unsettled)| {
-            !unsettled.is_at_limit && now.duration_since(unsettled.received_at) < processing_time_max
-        });
-        let extend =
-            |(token, _): (&Bytes, &UnsettledDelivery)| ConsumeExtension { token: token.clone(), deadline };
-        let extensions: Vec<ConsumeExtension> = unsettled.map(extend).collect();
+    /// The requests state the deadline explicitly, because the subscription's ack deadline may have been changed to less
+    /// than the renewal interval.
+    pub(super) fn renew(&mut self, now: Instant) -> Vec<ConsumeRequest> {
+        self.renew_at = Some(now + self.ack_deadline / RENEWALS_PER_DEADLINE);
+        if self.buffer.keys().any(|&id| self.is_stale(id, now)) {
+            self.release_stale();
+        }
+        let deadline = prost_types::Duration::try_from(self.ack_deadline).ok();
+        let (mut extensions, mut ended) = (Vec::new(), Vec::new());
+        for (&id, held) in &mut self.held {
+            let is_at_limit = now.duration_since(held.received_at) >= self.options.processing_time_max;
+            match held.renewal {
+                Renewal::Idle | Renewal::Expired if is_at_limit => held.renewal = Renewal::AtLimit,
+                Renewal::Idle => {
+                    held.renewal = Renewal::Sent(now + self.ack_deadline);
+                    extensions.push(ConsumeExtension { token: held.token.clone(), deadline });
+                }
+                Renewal::AtLimit if now >= held.ends_at => ended.push(id),
+                _ => {}
+            }
+        }
+        for id in ended {
+            tracing::warn!(id, "a message has reached processing_time_max, and is delivered again");
+            let key = self.remove(id).and_then(|held| held.key);
+            self.release_key(key);
+        }
         let request = |extensions: &[ConsumeExtension]| ConsumeRequest {
             extensions: extensions.to_vec(),
             ..ConsumeRequest::default()
         };
         extensions.chunks(TOKENS_MAX).map(request).collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn unconfirmed_acks_are_resent() {
-        let mut outstanding = Outstanding::default();
-        let (now, a, b) = (Instant::now(), Bytes::from_static(b"a"), Bytes::from_static(b"b"));
-        outstanding.track(a.clone(), 10, now);
-        outstanding.track(b.clone(), 20, now);
-        let (reply, mut result) = oneshot::channel();
-        outstanding.ack(a.clone(), Some(reply));
-        assert_eq!(outstanding.unsettled_totals(), (1, 20));
-        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
-        assert_eq!(outstanding.next_request(), None, "the ack is in flight");
-        outstanding.reset_for_new_stream();
-        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
-        outstanding.on_error(&a, Status::resource_exhausted("no room"), false);
-        outstanding.pause_acks(Some(now));
-        assert_eq!(outstanding.next_request(), None, "acks are paused");
-        outstanding.pause_acks(None);
-        assert_eq!(outstanding.next_request().unwrap().acks, std::slice::from_ref(&a));
-        outstanding.on_acked(&a);
-        assert!(matches!(result.try_recv(), Ok(Ok(()))));
-        outstanding.nack(b, Some(Duration::from_secs(1)));
-        assert_eq!(outstanding.next_request().unwrap().nacks.len(), 1);
-        assert!(outstanding.is_settled(), "a nack needs no confirmation");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn renewal_stops_at_processing_limit() {
-        let mut outstanding = Outstanding::default();
-        let (start, deadline, limit) = (Instant::now(), Duration::from_secs(30), Duration::from_secs(25));
-        outstanding.renew_within(start, deadline);
-        outstanding.track(Bytes::from_static(b"a"), 1, start);
-        for (after, renewed) in [(10, 1), (20, 1), (30, 0)] {
-            let now = start + Duration::from_secs(after);
-            assert_eq!(outstanding.renew_at(), Some(now));
-            assert_eq!(outstanding.renew(now, deadline, limit).len(), renewed, "{after}");
-        }
     }
 }

@@ -11,32 +11,22 @@ use trunkline_rpc::{Receiver, Sender, StreamClosed, TrafficClass};
 
 use crate::client::Client;
 
-/// The maximum number of queued requests. Only renewals pile up behind a server that does not read; further
-/// ones are useless and are dropped.
-const QUEUED_MAX: usize = 256;
-
 pub(super) struct ConsumeStream {
     sender: Sender<ConsumeRequest>,
     receiver: Receiver<ConsumeResponse>,
     sending: Option<BoxFuture<'static, Result<(), StreamClosed>>>,
+    /// Only renewals wait here, and a delivery has at most one that is unanswered.
     queued: VecDeque<ConsumeRequest>,
 }
 
 impl ConsumeStream {
-    pub(super) async fn open(
-        client: &Client,
-        endpoint: usize,
-        first: ConsumeRequest,
-        deadline: Instant,
-    ) -> Result<Self, Status> {
+    pub(super) async fn open(client: &Client, endpoint: usize, deadline: Instant) -> Result<Self, Status> {
         let peer = client.inner.peer(endpoint, TrafficClass::Records);
         let opening = client.inner.network.open(&peer, pop_service::CONSUME, client.call_options(None));
         let opened = timeout_at(deadline, opening).await;
         let (sender, receiver) =
             opened.unwrap_or_else(|_| Err(Status::unavailable("timed out opening the stream")))?;
-        let mut stream = Self { sender, receiver, sending: None, queued: VecDeque::new() };
-        stream.send(first);
-        Ok(stream)
+        Ok(Self { sender, receiver, sending: None, queued: VecDeque::new() })
     }
 
     /// Returns whether no request is being sent, so that the next one is sent immediately.
@@ -45,9 +35,7 @@ impl ConsumeStream {
     }
 
     pub(super) fn send(&mut self, request: ConsumeRequest) {
-        if self.queued.len() < QUEUED_MAX {
-            self.queued.push_back(request);
-        }
+        self.queued.push_back(request);
         self.send_next();
     }
 

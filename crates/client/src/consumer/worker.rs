@@ -1,62 +1,49 @@
-//! The background task of a consumer. It keeps a stream open, passes deliveries to the application, and sends
-//! the application's acks and nacks to the server.
+//! The background task of a consumer. It keeps a stream open, grants credit, passes the responses to the consumer's
+//! state, and sends the application's acks and nacks to the server.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until};
-use trunkline_api::status::{from_message, reason, reason_of, retry_after};
-use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, Delivery as Received, Message};
-use trunkline_api::{Code, Status};
-use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, DeliveryOptions};
+use trunkline_api::{Status, check};
 
-use super::command::Command;
-use super::delivery::Delivery;
 use super::outstanding::Outstanding;
+use super::shared::Shared;
 use super::stream::ConsumeStream;
 use crate::client::{Client, IDEMPOTENT};
 use crate::options::ConsumeOptions;
 use crate::retry::{RetryDecision, retry_decision};
 
-/// The capacity of the command channel, which is large enough for one command per unsettled message.
-pub(super) const COMMANDS_MAX: usize = 200_000;
-/// The extra capacity of the event channel for expired ranges.
-pub(super) const EXPIRED_RANGES_MAX: usize = 1_024;
 /// The time to complete pending acks, nacks and releases, once the application has dropped the consumer and
 /// settled all deliveries. A stream that lives longer than this also resets the backoff.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The failure count at which the reconnect backoff stops growing.
 const BACKOFF_STEPS_MAX: u32 = 6;
-/// The delay before a rejected ack is sent again, if the server suggests none.
-const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
-
-/// An event that waits for the application to call `next`.
-#[derive(Debug)]
-pub(super) enum QueuedEvent {
-    Message(Delivery),
-    Expired { from: u64, to: u64, token: Bytes },
-}
 
 /// The state of a consumer's background task.
 pub(super) struct Worker {
     client: Client,
     start: ConsumeStart,
-    options: ConsumeOptions,
-    events: mpsc::Sender<Result<QueuedEvent, Status>>,
-    /// The sender that is cloned into each [`Delivery`].
-    command_tx: mpsc::Sender<Command>,
-    commands: mpsc::Receiver<Command>,
-    outstanding: Outstanding,
-    /// The unused credit of the current stream, in messages and bytes. Bytes go negative if a message exceeds
-    /// the credit.
-    unused_credit: (u64, i64),
-    /// The number of deliveries received on all streams.
-    received_count: u64,
-    /// The ack deadline that the server last reported.
-    ack_deadline: Duration,
-    /// The time at which pending operations are abandoned. See [`Worker::update_close_deadline`].
+    delivery: DeliveryOptions,
+    shared: Arc<Shared>,
+    credit: Credit,
+    /// The time at which pending operations are abandoned. It is set when the consumer is closed and the application has
+    /// settled its last delivery, and spans all later streams.
     close_deadline: Option<Instant>,
+    /// The error that has ended the task.
+    error: Option<Status>,
+    /// Dropped when the task ends.
+    _running: oneshot::Sender<()>,
+}
+
+/// The unused credit of the current stream.
+#[derive(Debug, Default)]
+struct Credit {
+    messages: u64,
+    /// Negative if a message has exceeded the credit.
+    bytes: i64,
 }
 
 impl Worker {
@@ -65,241 +52,199 @@ impl Worker {
         topic: &str,
         consumer: &str,
         options: ConsumeOptions,
-        events: mpsc::Sender<Result<QueuedEvent, Status>>,
-        command_tx: mpsc::Sender<Command>,
-        commands: mpsc::Receiver<Command>,
+        shared: Arc<Shared>,
+        running: oneshot::Sender<()>,
     ) -> Self {
-        let random = || client.inner.process.random();
         let start = ConsumeStart {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
-            client_id: format!("{:016x}", random()),
+            client_id: format!("{:016x}", client.inner.process.random()),
             key_shard: options.key_shard,
             ..ConsumeStart::default()
         };
         Self {
             client,
             start,
-            options,
-            events,
-            command_tx,
-            commands,
-            outstanding: Outstanding::default(),
-            unused_credit: (0, 0),
-            received_count: 0,
-            ack_deadline: ACK_DEADLINE_DEFAULT,
+            delivery: DeliveryOptions { one_batch_per_key: options.one_per_key, ..Default::default() },
+            shared,
+            credit: Credit::default(),
             close_deadline: None,
+            error: None,
+            _running: running,
         }
     }
 
-    /// Runs one stream after another, until the consumer is dropped or an error is final.
     pub(super) async fn run(mut self) {
-        let mut attempts = self.client.new_attempt_counts();
-        let mut failures = 0;
+        self.error = self.run_streams().await.err();
+    }
+
+    /// Runs one stream after another, until the consumer is closed or an error is final.
+    async fn run_streams(&mut self) -> Result<(), Status> {
+        let client = self.client.clone();
+        let (mut attempts, mut failures, mut pause) = (client.new_attempt_counts(), 0, Duration::ZERO);
         loop {
-            let open_deadline = self.client.deadline(Duration::ZERO);
-            let endpoint = self.client.select_endpoint(&attempts, open_deadline).await;
-            let began = Instant::now();
-            let ended = self.run_stream(endpoint, open_deadline).await;
-            let Err(status) = ended else { return };
+            let connect = async {
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
+                let deadline = client.deadline(Duration::ZERO);
+                let endpoint = client.select_endpoint(&attempts, deadline).await;
+                (endpoint, Instant::now(), ConsumeStream::open(&client, endpoint, deadline).await)
+            };
+            let (endpoint, began, opened) = tokio::select! {
+                biased;
+                () = self.finished() => return Ok(()),
+                connected = connect => connected,
+            };
+            let ended = match opened {
+                Ok(stream) => self.run_stream(stream).await,
+                Err(status) => Err(status),
+            };
+            let Err(status) = ended else { return Ok(()) };
+            // The server may give these messages to other clients.
+            self.shared.state().outstanding.release_endable();
             if began.elapsed() > CLOSE_TIMEOUT {
                 // The stream worked for a while, so treat this as a new failure.
-                (attempts, failures) = (self.client.new_attempt_counts(), 0);
+                (attempts, failures) = (client.new_attempt_counts(), 0);
             }
-            match retry_decision(IDEMPOTENT, &status) {
-                RetryDecision::Final => return self.fail(status).await,
-                RetryDecision::FailOver { suspect: true } if self.client.inner.has_no_server() => {
-                    return self.fail(status).await;
-                }
-                RetryDecision::FailOver { suspect } => {
-                    if suspect {
-                        self.client.inner.record_failure(endpoint);
-                    }
-                    attempts[endpoint] += 1;
-                }
-                RetryDecision::CutOff => {
-                    self.client.inner.record_cut_off(endpoint);
-                    attempts[endpoint] += 1;
-                }
-                RetryDecision::TlsFailed => {
-                    self.client.inner.record_failure(endpoint);
-                    attempts[endpoint] += 1;
-                    if self.client.is_misconfigured(&attempts) {
-                        return self.fail(status).await;
-                    }
-                }
-                RetryDecision::After(delay) if self.client.is_lasting_quota(&status, delay) => {
-                    return self.fail(status).await;
-                }
-                RetryDecision::After(delay) => sleep_until(Instant::now() + delay).await,
-            }
+            let Some(delay) = retry_delay(&client, &status, endpoint, &mut attempts) else {
+                return Err(status);
+            };
             failures = (failures + 1).min(BACKOFF_STEPS_MAX);
-            let pause = if failures == 1 { Duration::ZERO } else { self.client.inner.backoff(failures) };
+            pause = delay + if failures == 1 { Duration::ZERO } else { client.inner.backoff(failures) };
             tracing::debug!(%status, ?pause, "consume stream ended, reconnecting");
-            sleep_until(Instant::now() + pause).await;
-            if self.events.is_closed() && self.should_stop_reconnecting() {
-                return;
+        }
+    }
+
+    /// Returns whether the consumer is closed and has nothing left to send. Starts the timeout for that.
+    fn is_finished(&mut self) -> bool {
+        let state = self.shared.state();
+        let is_abandoned = state.is_closed && !state.outstanding.has_started();
+        if is_abandoned && self.close_deadline.is_none() {
+            self.close_deadline = Some(Instant::now() + CLOSE_TIMEOUT);
+        }
+        is_abandoned && state.outstanding.outcomes.is_empty()
+    }
+
+    /// Waits until a closed consumer has nothing left to send, or has run out of time to send it.
+    async fn finished(&mut self) {
+        while !self.is_finished() {
+            tokio::select! {
+                biased;
+                () = sleep_until_or_forever(self.close_deadline) => return,
+                () = self.shared.worker.notified() => {}
             }
         }
     }
 
-    /// Returns whether a dropped consumer has nothing left to send, or has run out of time to send it.
-    fn should_stop_reconnecting(&mut self) -> bool {
-        while let Ok(command) = self.commands.try_recv() {
-            self.handle_command(command);
-        }
-        let close_deadline = self.update_close_deadline();
-        self.outstanding.is_settled() || close_deadline.is_some_and(|deadline| deadline <= Instant::now())
-    }
-
-    /// Returns the time at which the worker gives up, or `None` while the application can still request
-    /// operations. The timeout starts when the consumer is dropped and no delivery is unsettled, and it spans all
-    /// later streams.
-    fn update_close_deadline(&mut self) -> Option<Instant> {
-        let is_abandoned = self.events.is_closed() && self.outstanding.unsettled_totals().0 == 0;
-        is_abandoned.then(|| *self.close_deadline.get_or_insert_with(|| Instant::now() + CLOSE_TIMEOUT))
-    }
-
-    async fn fail(mut self, status: Status) {
-        self.outstanding.fail_all(&status);
-        // The consumer may have been dropped.
-        let _ = self.events.send(Err(status)).await;
-        self.commands.close();
-    }
-
-    /// Runs one stream until it fails. Returns `Ok` once the consumer has been dropped and its pending
+    /// Runs one stream until it fails. Returns `Ok` once the consumer has been closed and its pending
     /// operations have completed or timed out.
-    async fn run_stream(&mut self, endpoint: usize, open_deadline: Instant) -> Result<(), Status> {
-        self.unused_credit = (0, 0);
-        self.outstanding.reset_for_new_stream();
-        let mut first = self.credit_request().unwrap_or_default();
-        first.start = Some(self.start.clone());
-        let mut stream = ConsumeStream::open(&self.client, endpoint, first, open_deadline).await?;
-        let (events, mut is_stopping) = (self.events.clone(), false);
-        self.outstanding.renew_within(Instant::now(), self.ack_deadline);
+    async fn run_stream(&mut self, mut stream: ConsumeStream) -> Result<(), Status> {
+        self.credit = Credit::default();
+        self.shared.state().outstanding.reset_for_new_stream(Instant::now());
+        let (start, delivery, mut is_stopping) = (Some(self.start.clone()), Some(self.delivery), false);
+        stream.send(ConsumeRequest { start, delivery, ..self.next_request(&mut is_stopping) });
         loop {
-            if !is_stopping && self.events.is_closed() {
-                is_stopping = true;
-                // Send `stop` first, so that released messages are not delivered to this stream again.
-                stream.send(ConsumeRequest { stop: true, ..ConsumeRequest::default() });
-            }
             if stream.is_send_idle() {
-                self.outstanding.next_request().into_iter().for_each(|request| stream.send(request));
-                self.credit_request().into_iter().for_each(|request| stream.send(request));
+                let request = self.next_request(&mut is_stopping);
+                if request != ConsumeRequest::default() {
+                    stream.send(request);
+                }
             }
-            if is_stopping && self.outstanding.is_settled() && stream.is_send_idle() {
+            if self.is_finished() && is_stopping && stream.is_send_idle() {
                 stream.close(Instant::now() + CLOSE_TIMEOUT).await;
                 return Ok(());
             }
-            let close_deadline = self.update_close_deadline();
+            let (renew_at, acks_paused_until) = {
+                let state = self.shared.state();
+                (state.outstanding.renew_at(), state.outstanding.outcomes.acks_paused_until())
+            };
             tokio::select! {
                 biased;
-                response = stream.next() => self.handle_response(response?),
-                Some(command) = self.commands.recv() => self.handle_command(command),
-                () = sleep_until_or_forever(self.outstanding.renew_at()) => {
-                    let now = Instant::now();
-                    let renewals = self.outstanding.renew(now, self.ack_deadline, self.options.processing_time_max);
+                () = sleep_until_or_forever(renew_at) => {
+                    let renewals = self.shared.state().outstanding.renew(Instant::now());
                     renewals.into_iter().for_each(|request| stream.send(request));
+                    self.shared.application.notify_one();
                 }
-                () = sleep_until_or_forever(self.outstanding.acks_paused_until()) => self.outstanding.pause_acks(None),
-                () = events.closed(), if !is_stopping => {}
-                () = sleep_until_or_forever(close_deadline) => return Ok(()),
+                () = sleep_until_or_forever(acks_paused_until) => self.shared.state().outstanding.outcomes.resume_acks(),
+                () = sleep_until_or_forever(self.close_deadline) => return Ok(()),
+                response = stream.next() => self.handle_response(response?),
+                () = self.shared.worker.notified() => {}
             }
         }
     }
 
-    /// Returns a request that tops up the credit to the configured limits. Returns `None` if the amount is
-    /// too small to justify a request, or if the consumer has been dropped.
-    fn credit_request(&mut self) -> Option<ConsumeRequest> {
-        if self.events.is_closed() {
-            return None;
+    /// Returns a request with the unsent outcomes, and with credit or `stop`. It may be empty. `is_stopping` is whether
+    /// the stream has sent `stop`.
+    fn next_request(&mut self, is_stopping: &mut bool) -> ConsumeRequest {
+        let mut state = self.shared.state();
+        let mut request = state.outstanding.outcomes.next_request();
+        if state.is_closed {
+            // The server applies `stop` first, so it does not deliver the released messages to this stream again.
+            request.stop = !std::mem::replace(is_stopping, true);
+        } else {
+            self.credit.top_up(&state.outstanding, &mut request);
         }
-        let (unsettled, unsettled_bytes) = self.outstanding.unsettled_totals();
-        let limit = u64::from(self.options.messages_max);
-        let remaining = self
-            .options
-            .total_max
-            .unwrap_or(u64::MAX)
-            .saturating_sub(self.received_count + self.unused_credit.0);
-        let messages = limit.saturating_sub(unsettled + self.unused_credit.0).min(remaining);
-        let bytes =
-            self.options.bytes_max.cast_signed() - unsettled_bytes.cast_signed() - self.unused_credit.1;
-        let should_send = messages * 2 >= limit || (messages > 0 && self.unused_credit.0 == 0);
-        let should_send = should_send || (bytes > 0 && self.unused_credit.1 <= 0);
-        if !should_send || (messages == 0 && bytes <= 0) {
-            return None;
-        }
-        let bytes = bytes.max(0);
-        self.unused_credit = (self.unused_credit.0 + messages, self.unused_credit.1 + bytes);
-        Some(ConsumeRequest {
-            credit_messages: u32::try_from(messages).unwrap_or(u32::MAX),
-            credit_bytes: bytes.unsigned_abs(),
-            ..ConsumeRequest::default()
-        })
+        request
     }
 
     fn handle_response(&mut self, response: ConsumeResponse) {
-        let now = Instant::now();
-        if let Some(deadline) = response.ack_deadline.and_then(|deadline| Duration::try_from(deadline).ok()) {
-            self.ack_deadline = deadline;
-            self.outstanding.renew_within(now, deadline);
+        self.credit.spend(&response);
+        let mut state = self.shared.state();
+        state.outstanding.receive(response, Instant::now());
+        if state.is_closed {
+            state.outstanding.release_all();
         }
-        for received in response.deliveries {
-            let bytes = size(&received);
-            self.unused_credit =
-                (self.unused_credit.0.saturating_sub(1), self.unused_credit.1 - bytes.cast_signed());
-            self.received_count += 1;
-            self.outstanding.track(received.token.clone(), bytes, now);
-            let delivery = Delivery::new(received, self.command_tx.clone());
-            // The channel has capacity for all granted credit. If the consumer was dropped, this drops and
-            // releases the delivery.
-            let _ = self.events.try_send(Ok(QueuedEvent::Message(delivery)));
-        }
-        for range in response.expired {
-            let (from, to, token) = (range.from, range.to, range.token);
-            // If the channel is full, the server reports the range again later.
-            let _ = self.events.try_send(Ok(QueuedEvent::Expired { from, to, token }));
-        }
-        response.acked.iter().for_each(|token| self.outstanding.on_acked(token));
-        for error in response.errors {
-            let status = from_message(&error.status.unwrap_or_default());
-            // The token is still valid, so this error must not fail an ack that is in flight.
-            if reason_of(&status).as_deref() == Some(reason::PROCESSING_TIME_EXCEEDED) {
-                tracing::warn!(
-                    topic = %self.start.topic, consumer = %self.start.consumer,
-                    "a message is about to reach the subscription's processing_time_max, and is then redelivered"
-                );
-                self.outstanding.stop_renewing(&error.token);
-                continue;
-            }
-            let is_final = !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted);
-            if reason_of(&status).as_deref() != Some(reason::DELIVERY_EXPIRED) {
-                tracing::debug!(%status, "the server rejected an operation on a delivery");
-            }
-            if !is_final {
-                self.outstanding.pause_acks(Some(now + retry_after(&status).unwrap_or(ACK_RETRY_DELAY)));
-            }
-            self.outstanding.on_error(&error.token, status, is_final);
-        }
-    }
-
-    fn handle_command(&mut self, command: Command) {
-        match command {
-            Command::Ack { token, reply } => self.outstanding.ack(token, Some(reply)),
-            Command::Nack { token, delay } => self.outstanding.nack(token, delay),
-            Command::Release(token) => self.outstanding.release(token),
-            Command::AckExpiredRange(token) => self.outstanding.ack(token, None),
-        }
+        drop(state);
+        self.shared.application.notify_one();
     }
 }
 
-/// Returns the size of a delivery in bytes, as the server counts it against credit.
-fn size(received: &Received) -> u64 {
-    let size = |message: &Message| {
-        let attributes: usize = message.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
-        (message.payload.len() + message.key.len() + attributes) as u64
-    };
-    received.message.as_ref().and_then(|received| received.message.as_ref()).map_or(0, size)
+/// This also runs if the runtime shuts down.
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.shared.stop(self.error.take());
+    }
+}
+
+impl Credit {
+    /// Adds credit to `request`, up to the room that `outstanding` has, unless the amount is too small to matter.
+    fn top_up(&mut self, outstanding: &Outstanding, request: &mut ConsumeRequest) {
+        let (messages, bytes) = outstanding.room();
+        let (messages, bytes) = (messages.saturating_sub(self.messages), (bytes - self.bytes).max(0));
+        let needs_messages = messages > 0 && (self.messages == 0 || messages * 2 >= outstanding.window());
+        if needs_messages || (bytes > 0 && self.bytes <= 0) {
+            (self.messages, self.bytes) = (self.messages + messages, self.bytes + bytes);
+            request.credit_messages = u32::try_from(messages).unwrap_or(u32::MAX);
+            request.credit_bytes = bytes.unsigned_abs();
+        }
+    }
+
+    fn spend(&mut self, response: &ConsumeResponse) {
+        let deliveries = response.deliveries.iter();
+        let contents = deliveries.filter_map(|delivery| delivery.message.as_ref()?.message.as_ref());
+        self.messages = self.messages.saturating_sub(response.deliveries.len() as u64);
+        self.bytes -= (contents.map(check::size).sum::<usize>() as u64).cast_signed();
+    }
+}
+
+/// Records that a stream at `endpoint` has failed with `status`. Returns the delay that the server has asked for, or
+/// `None` if the error is final.
+fn retry_delay(client: &Client, status: &Status, endpoint: usize, attempts: &mut [u32]) -> Option<Duration> {
+    let decision = retry_decision(IDEMPOTENT, status);
+    match decision {
+        RetryDecision::Final => return None,
+        RetryDecision::FailOver { suspect: true } if client.inner.has_no_server() => return None,
+        RetryDecision::After(delay) => return (!client.is_lasting_quota(status, delay)).then_some(delay),
+        RetryDecision::FailOver { suspect: false } => {}
+        RetryDecision::FailOver { suspect: true } | RetryDecision::TlsFailed => {
+            client.inner.record_failure(endpoint);
+        }
+        RetryDecision::CutOff => client.inner.record_cut_off(endpoint),
+    }
+    attempts[endpoint] += 1;
+    let is_final = decision == RetryDecision::TlsFailed && client.is_misconfigured(attempts);
+    (!is_final).then_some(Duration::ZERO)
 }
 
 /// Sleeps until `when`, or forever if it is `None`.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::timeout;
 use trunkline_api::Code;
-use trunkline_testkit::fakes::FakeSubscription;
+use trunkline_api::convert::timestamp::from_ms;
+use trunkline_testkit::fakes::{FakeSubscription, SubscriptionState};
 
 use super::{Fixture, sleep_ms};
 use crate::{ConsumeOptions, Consumer, Event};
@@ -28,6 +29,20 @@ async fn next(consumer: &mut Consumer) -> crate::Delivery {
     }
 }
 
+/// Returns whether the consumer has nothing to return for half a second.
+async fn is_idle(consumer: &mut Consumer) -> bool {
+    timeout(Duration::from_millis(500), consumer.next()).await.is_err()
+}
+
+/// Pushes messages 1, 2, ... with one character of `keys` each, to a subscription that orders keys.
+fn push_keyed(subscription: &FakeSubscription, keys: &str) {
+    subscription.with(|state| {
+        state.terms.keys_ordered = true;
+        state.keys = (1..).zip(keys.chars().map(String::from)).collect();
+    });
+    subscription.push((1..).take(keys.len()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn settling_messages_replenishes_credit() {
     let fixture = Fixture::new();
@@ -41,7 +56,7 @@ async fn settling_messages_replenishes_credit() {
     assert_eq!(subscription.with(|state| state.waiting.len()), 6, "four messages are prefetched");
     first.ack().await.expect("the ack is committed");
     drop(next(&mut consumer).await);
-    next(&mut consumer).await.nack_after(Duration::from_secs(1));
+    next(&mut consumer).await.nack_after(Duration::from_secs(1)).expect("a valid delay");
     for id in 4..=10 {
         let delivery = next(&mut consumer).await;
         assert_eq!(delivery.id(), id);
@@ -120,7 +135,11 @@ async fn reconnect_resends_unconfirmed_acks() {
     subscription.end_streams();
     acked.await.expect("the ack is resent and confirmed");
     second.ack().await.expect("a delivery from the old stream is still valid");
-    assert_eq!(next(&mut consumer).await.id(), 3);
+    assert_eq!(
+        subscription.with(|state| state.released.clone()),
+        [token(3)],
+        "it may be with another client"
+    );
     subscription.push([4]);
     assert_eq!(next(&mut consumer).await.id(), 4, "with new credit");
     assert_eq!(subscription.with(|state| state.acked.clone()), [token(1), token(2)].into());
@@ -192,4 +211,122 @@ async fn delivery_can_be_acked_long_after_drop() {
     drop(consumer);
     sleep_ms(60_000).await;
     first.ack().await.expect("the close timeout starts only now");
+}
+
+#[tokio::test(start_paused = true)]
+async fn key_waits_for_its_ack_and_is_released_after_a_nack() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    push_keyed(&subscription, "aaabb");
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let (a, b) = (next(&mut consumer).await, next(&mut consumer).await);
+    assert_eq!((a.id(), b.id()), (1, 4));
+    assert!(is_idle(&mut consumer).await, "both keys are busy");
+    a.nack_with_error("é".repeat(600));
+    drop(b.ack());
+    let last = next(&mut consumer).await;
+    assert_eq!(last.id(), 5);
+    assert!(is_idle(&mut consumer).await);
+    let returned = subscription.with(|state| (state.nack_errors.clone(), state.released.clone()));
+    assert_eq!(returned, (vec!["é".repeat(512)], vec![token(2), token(3)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_do_not_wait_on_request() {
+    let fixture = Fixture::new();
+    push_keyed(&subscribe(&fixture), "aa");
+    let options = ConsumeOptions { one_per_key: false, ..ConsumeOptions::default() };
+    let mut consumer = fixture.client.consume("t", "c", options);
+    let both = [next(&mut consumer).await, next(&mut consumer).await];
+    assert_eq!(both.each_ref().map(crate::Delivery::id), [1, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn buffered_message_is_released_after_its_ttl() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    subscription.with(|state| {
+        state.terms.time = Some(from_ms(50_000));
+        state.expire_times = [(2, 52_000), (3, 60_000)].into();
+    });
+    subscription.push(1..=3);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let first = next(&mut consumer).await;
+    sleep_ms(5_000).await;
+    assert_eq!(next(&mut consumer).await.id(), 3);
+    first.ack().await.expect("acked");
+    assert_eq!(subscription.with(|state| state.released.clone()), [token(2)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn buffer_is_released_before_its_deliveries_end() {
+    type Change = fn(&mut SubscriptionState);
+    // Each change, and whether the second message is still safe to process after 5 s.
+    let cases: [(Change, bool); 4] = [
+        (|_| {}, true),
+        (|state| state.silent = true, false),
+        (|state| state.terms.processing_time_max = Duration::from_secs(20).try_into().ok(), false),
+        (|state| (state.silent, state.terms.acknowledged) = (true, true), true),
+    ];
+    for (index, (change, is_safe)) in cases.into_iter().enumerate() {
+        let fixture = Fixture::new();
+        let subscription = subscribe(&fixture);
+        subscription.with(change);
+        subscription.push(1..=2);
+        let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+        let _first = next(&mut consumer).await;
+        sleep_ms(5_000).await;
+        let released = subscription.with(|state| state.released.clone());
+        assert_eq!(released, if is_safe { vec![] } else { vec![token(2)] }, "case {index}");
+        assert_eq!(is_idle(&mut consumer).await, !is_safe, "case {index}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_repeats_no_running_job_but_a_seek_does() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    subscription.push(1..=3);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let (first, second) = (next(&mut consumer).await, next(&mut consumer).await);
+    subscription.with(|state| state.terms.dispatcher_id = 7);
+    subscription.push(1..=2);
+    sleep_ms(100).await;
+    assert!(is_idle(&mut consumer).await, "1 and 2 are running, and 3 may be with another client");
+    first.ack().await.expect("acked");
+    assert_eq!(subscription.with(|state| state.acked.clone()), [Bytes::from_static(&[1, 7])].into());
+    subscription.with(|state| state.terms.generation_id = 1);
+    subscription.push([2]);
+    assert_eq!(next(&mut consumer).await.id(), second.id());
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_arguments_fail_without_a_server() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    let defaults = ConsumeOptions::default();
+    for (name, options, expected) in [
+        ("", defaults, "consumer must not be empty"),
+        ("c", ConsumeOptions { messages_max: 0, ..defaults }, "messages_max is 0, 1 to 100000 are allowed"),
+    ] {
+        let mut consumer = fixture.client.consume("t", name, options);
+        assert_eq!(consumer.next().await.expect("an event").expect_err("invalid").message(), expected);
+        consumer.close().await;
+    }
+    assert_eq!(subscription.with(|state| state.streams), 0);
+    subscription.push([1]);
+    let mut consumer = fixture.client.consume("t", "c", defaults);
+    let error = next(&mut consumer).await.nack_after(Duration::MAX).expect_err("too long");
+    assert_eq!(error.message(), "delay must be 0 s to 1 h");
+    consumer.close().await;
+    assert_eq!(subscription.with(|state| state.nacked.clone()), [token(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_consumer_stops_reconnecting_at_once() {
+    let fixture = Fixture::new();
+    fixture.servers.iter().for_each(|server| server.process.crash());
+    let consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    sleep_ms(30_000).await;
+    timeout(Duration::from_millis(1), consumer.close()).await.expect("there is nothing to send");
 }

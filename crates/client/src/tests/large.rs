@@ -9,7 +9,7 @@ use trunkline_api::status::{disk_full, is_not_stored, not_stored};
 use trunkline_api::v1::{AckLevel, Message};
 use trunkline_api::{Code, Status, status};
 
-use super::Fixture;
+use super::{Fixture, sleep_ms};
 use crate::{PayloadSource, StreamOptions};
 
 fn payload(bytes: usize) -> Bytes {
@@ -111,4 +111,17 @@ async fn fetch_resumes_and_verifies_chunks() {
     fixture.server("sea").set_payload(&large, 0);
     let failed = here.fetch("t", 1).all().await.expect_err("nothing comes");
     assert_eq!(failed.code(), Code::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_fetch_still_resumes() {
+    let fixture = Fixture::new();
+    let large = payload(3_000);
+    fixture.servers.iter().for_each(|server| server.set_payload(&large, 1));
+    let (mut fetch, mut received) = (fixture.client.fetch("t", 1), Vec::new());
+    while let Some(chunk) = fetch.next().await.expect("each failure is retried") {
+        received.extend_from_slice(&chunk);
+        sleep_ms(60_000).await;
+    }
+    assert_eq!(received, large);
 }

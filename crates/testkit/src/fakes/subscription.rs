@@ -6,9 +6,11 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_api::Status;
+use trunkline_api::convert::timestamp::from_ms;
 use trunkline_api::status::{failed_precondition, reason, to_message, unavailable};
 use trunkline_api::v1::{
-    ConsumeError, ConsumeRequest, ConsumeResponse, Delivery, Message, ReceivedMessage, pop_service,
+    ConsumeError, ConsumeRequest, ConsumeResponse, Delivery, DeliveryTerms, Message, ReceivedMessage,
+    pop_service,
 };
 use trunkline_rpc::{Receiver, Responder, Router};
 
@@ -21,11 +23,13 @@ pub struct SubscriptionState {
     pub acked: BTreeSet<Bytes>,
     /// The nacked tokens, in order.
     pub nacked: Vec<Bytes>,
+    /// The error text of each nack, in order.
+    pub nack_errors: Vec<String>,
     /// The released tokens, in order.
     pub released: Vec<Bytes>,
     /// The number of deadline extensions of each token.
     pub extended: BTreeMap<Bytes, u32>,
-    /// Whether acks are recorded but not confirmed.
+    /// Whether acks and extensions are recorded but not confirmed.
     pub silent: bool,
     /// Whether an ack ends its stream with `NOT_SUBSCRIBED`, as if the subscription had been deleted.
     pub rejects_acks: bool,
@@ -33,8 +37,30 @@ pub struct SubscriptionState {
     pub limits_extensions: bool,
     /// The ack deadline in seconds.
     pub ack_deadline: i64,
+    /// The terms of the next deliveries. A `dispatcher_id` above 0 is appended to their tokens.
+    pub terms: DeliveryTerms,
+    /// The keys of messages, by ID.
+    pub keys: BTreeMap<u8, String>,
+    /// The ends of TTLs in Unix milliseconds, by ID.
+    pub expire_times: BTreeMap<u8, u64>,
+    /// The number of streams that have started.
+    pub streams: u32,
     /// The unused credit of the current stream, in messages.
     credit: u32,
+}
+
+impl SubscriptionState {
+    fn deliver_next(&mut self) -> Option<Delivery> {
+        let id = self.waiting.pop_first()?;
+        let mut delivery = delivery(id);
+        if let Ok(dispatcher @ 1..) = u8::try_from(self.terms.dispatcher_id) {
+            delivery.token = vec![id, dispatcher].into();
+        }
+        let received = delivery.message.as_mut()?;
+        received.expire_time = self.expire_times.get(&id).copied().map(from_ms);
+        received.message.as_mut()?.key = self.keys.get(&id).cloned().unwrap_or_default();
+        Some(delivery)
+    }
 }
 
 /// One subscription, which any number of endpoints can serve. A stream of consumer `nobody` fails with
@@ -87,17 +113,18 @@ impl FakeSubscription {
     ) -> Result<(), Status> {
         let mut changed = self.changed.subscribe();
         let ended = changed.borrow_and_update().1;
-        self.with(|state| state.credit = 0);
+        self.with(|state| (state.credit, state.streams) = (0, state.streams + 1));
         loop {
             let deliveries = self.with(|state| {
                 let count = usize::try_from(state.credit).expect("small").min(state.waiting.len());
                 state.credit -= u32::try_from(count).expect("small");
-                (0..count).filter_map(|_| state.waiting.pop_first()).map(delivery).collect::<Vec<_>>()
+                (0..count).filter_map(|_| state.deliver_next()).collect::<Vec<_>>()
             });
             if !deliveries.is_empty() {
-                let seconds = self.with(|state| state.ack_deadline);
+                let (seconds, terms) = self.with(|state| (state.ack_deadline, Some(state.terms)));
                 let ack_deadline = Some(prost_types::Duration { seconds, nanos: 0 });
-                let response = ConsumeResponse { deliveries, ack_deadline, ..ConsumeResponse::default() };
+                let response =
+                    ConsumeResponse { deliveries, ack_deadline, terms, ..ConsumeResponse::default() };
                 responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
             }
             tokio::select! {
@@ -124,9 +151,10 @@ impl FakeSubscription {
         if is_unknown || (!request.acks.is_empty() && self.with(|state| state.rejects_acks)) {
             return Err(failed_precondition(reason::NOT_SUBSCRIBED, "call Subscribe first"));
         }
-        if !request.extensions.is_empty() && self.with(|state| state.limits_extensions) {
+        let mut extended = Vec::from_iter(request.extensions.iter().map(|extension| extension.token.clone()));
+        if !extended.is_empty() && self.with(|state| state.limits_extensions) {
             let status = Some(to_message(&failed_precondition(reason::PROCESSING_TIME_EXCEEDED, "too long")));
-            let tokens = request.extensions.iter().map(|extension| extension.token.clone());
+            let tokens = std::mem::take(&mut extended).into_iter();
             let errors = tokens.map(|token| ConsumeError { token, status: status.clone() }).collect();
             let response = ConsumeResponse { errors, ..ConsumeResponse::default() };
             responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
@@ -139,14 +167,18 @@ impl FakeSubscription {
             }
             state.acked.extend(request.acks);
             state.released.extend(request.releases);
-            state.nacked.extend(request.nacks.into_iter().map(|nack| nack.token));
+            for nack in request.nacks {
+                state.nacked.push(nack.token);
+                state.nack_errors.push(nack.error);
+            }
             for extension in request.extensions {
                 *state.extended.entry(extension.token).or_default() += 1;
             }
             state.silent
         });
-        if !acked.is_empty() && !silent {
-            let response = ConsumeResponse { acked, ..ConsumeResponse::default() };
+        let has_results = !acked.is_empty() || !extended.is_empty();
+        if has_results && !silent {
+            let response = ConsumeResponse { acked, extended, ..ConsumeResponse::default() };
             responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
         }
         Ok(())
