@@ -40,9 +40,12 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: A newer `Pop` with the same client ID replaced this one. A client can have only
     /// one `Pop` in flight.
     pub const REPLACED: &str = "REPLACED";
-    /// `FAILED_PRECONDITION`, `ALREADY_EXISTS`: The subscription or topic already exists with different
-    /// options.
+    /// `FAILED_PRECONDITION`, `ALREADY_EXISTS`: The subscription or topic already exists, and an option that
+    /// the request states has another value.
     pub const OPTIONS_DIFFER: &str = "OPTIONS_DIFFER";
+    /// `UNAVAILABLE`: An ack waits for that of an earlier message with the same key, because its delivery had
+    /// `acks_in_key_order`. Acknowledge that message, and retry.
+    pub const ACK_OUT_OF_ORDER: &str = "ACK_OUT_OF_ORDER";
     /// `FAILED_PRECONDITION`, `UNAVAILABLE`: The call relied on outdated or inconsistent state, such as an
     /// older cluster map. Retry.
     pub const STALE: &str = "STALE";

@@ -71,14 +71,14 @@ pub use diagnosis::{
     StreamCredit,
 };
 pub use effect::{
-    AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens,
+    AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens, Nack,
     Ownership, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
 };
 pub use locality::Locality;
 pub use payload::{Payload, Redrive};
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
-use crate::position::AckSummary;
+use crate::position::{AckSummary, StoredErrors};
 use diagnosis::Activity;
 use messages::MessageState;
 use prefetch::ReadNeed;
@@ -224,6 +224,16 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.dead_letters.uncommitted()
     }
 
+    /// Returns the error texts to commit with the attempt counts of `ids`.
+    pub fn errors_to_commit(&self, ids: impl Iterator<Item = MessageId>) -> StoredErrors {
+        ids.filter_map(|id| self.messages.ledger.error(id).map(|text| (id, &**text))).collect()
+    }
+
+    /// Returns the options that the dispatcher enforces.
+    pub fn policy(&self) -> &Policy {
+        self.messages.ledger.policy()
+    }
+
     /// Returns the approximate memory in bytes that the messages on their way to the dead-letter topic use.
     pub fn dead_letter_bytes(&self) -> u64 {
         self.messages.dead_letters.bytes()
@@ -323,6 +333,10 @@ impl<M: Payload> Dispatcher<M> {
             Event::Disconnected { ref client } | Event::Stopped { ref client } => {
                 self.waiting.cancel(|pop| pop.client == *client);
                 ledger.end_stream(client, matches!(event, Event::Stopped { .. }), now_ms);
+            }
+            Event::Detached { client } => {
+                self.waiting.cancel(|pop| pop.client == client);
+                ledger.detach_stream(&client, now_ms);
             }
             Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
             Event::DeadLettersPushed { moved, failed, retry_ms } => {

@@ -16,6 +16,7 @@ pub mod entry;
 pub mod idle;
 pub mod subscription;
 
+mod errors;
 mod filters;
 mod format;
 mod history;
@@ -34,6 +35,8 @@ use trunkline_types::{ConsumerName, FencingToken, MessageId, TopicId, TopicName}
 
 pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedrives, Seek, Update};
+pub(crate) use errors::ERROR_OVERHEAD_BYTES;
+pub use errors::StoredErrors;
 pub use filters::{FilterChange, FilterHistory, Filters};
 pub use format::DecodeError;
 pub use history::History;
@@ -243,7 +246,7 @@ impl Positions {
             return ApplyResult::TooManyRanges;
         }
         subscription.release(&commit.released);
-        subscription.merge_counts(commit.counts);
+        subscription.merge_counts(commit.counts, &commit.errors);
         subscription.merge_dead_letter_keys(commit.dead_letter_keys);
         subscription.history.redrives.remove(&subscription.acknowledged);
         subscription.revisit();

@@ -227,6 +227,12 @@ crate::named_enum! {
         OutstandingLimitIgnored = "leases: ignore the limit of outstanding messages",
         /// A dispatcher gives a client several messages of a key, although the subscription allows one at a time.
         KeyDeliveryIgnored = "leases: deliver several messages of a key at once",
+        /// A stream receives more messages of a key while it holds some, although it has asked for one batch at a time.
+        KeyBatchesOverlap = "streams: send a second batch of a key",
+        /// An ack takes effect although an earlier message of its batch is delivered again.
+        AckOrderIgnored = "streams: apply the acks of a key in any order",
+        /// A stream that does not read keeps receiving messages, and uses up their attempts.
+        ReceiptsIgnored = "streams: deliver to a stream that does not read",
     }
 }
 
@@ -317,17 +323,11 @@ impl MutantHooks {
             Mutant::SeekTrustsLaggingStore => Some(Arc::new(time::HidesIndexEnd)),
             Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
-            Mutant::LeasesEndWithStream => Some(Arc::new(leases::EditsConsumeRequests(|request| {
-                request.start.iter_mut().for_each(|start| start.keep_deliveries = false);
-            }))),
-            Mutant::OutstandingLimitIgnored => Some(Arc::new(leases::EditsConsumeRequests(|request| {
-                request.delivery.iter_mut().for_each(|options| options.outstanding_messages_max = 0);
-            }))),
             Mutant::KeyDeliveryIgnored => Some(Arc::new(delivery::EditsAcquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
             }))),
-            // The other mutants either need one interceptor per node or change a different port.
-            _ => None,
+            // The other mutants edit `Consume` requests, need one interceptor per node, or change a different port.
+            _ => leases::edits_requests(mutant),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }

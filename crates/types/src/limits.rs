@@ -544,7 +544,7 @@ pub const NACK_ERROR_BYTES_MAX: usize = KIB;
 /// The memory in which a dispatcher keeps the error texts of unacknowledged messages. The oldest are dropped first.
 pub const NACK_ERRORS_BYTES_MAX: usize = 4 * MIB;
 /// Maximum size of the error texts of one subscription in its position group, and in one commit.
-pub const NACK_ERRORS_STORED_BYTES_MAX: usize = 256 * KIB;
+pub const NACK_ERRORS_STORED_BYTES_MAX: usize = 64 * KIB;
 /// The default number of attempts before a message is moved to a dead letter topic.
 pub const DEAD_LETTER_ATTEMPTS_DEFAULT: u32 = 5;
 /// The highest configurable number of attempts before a message is moved to a dead letter topic.

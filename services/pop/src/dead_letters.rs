@@ -25,9 +25,10 @@ use std::time::Duration;
 
 use futures::stream::{self, Stream};
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_delivery::position::AttemptCounts;
+use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
@@ -59,7 +60,7 @@ impl DeadLetterBatch {
     /// Returns the ID and the payload size in bytes of the batch's message, if it has a large payload.
     pub(crate) fn large(&self) -> Option<(MessageId, u64)> {
         let (&id, first) = self.messages.first_key_value()?;
-        Some((id, first.message.received().large.as_ref()?.bytes))
+        Some((id, first.received().large.as_ref()?.bytes))
     }
 }
 
@@ -67,10 +68,18 @@ impl DeadLetterBatch {
 pub(crate) struct DeadLetterMessage {
     /// The committed producer ID and sequence number that deduplicate the push.
     pub(crate) dedup_key: ProducerSeq,
-    pub(crate) counts: AttemptCounts,
-    /// Whether the cause is the message's TTL.
-    pub(crate) ttl_expired: bool,
-    pub(crate) message: CachedMessage,
+    pub(crate) exhausted: ExhaustedMessage<CachedMessage>,
+}
+
+impl DeadLetterMessage {
+    fn received(&self) -> &v1::ReceivedMessage {
+        self.exhausted.message.received()
+    }
+
+    /// Returns the size of the error text, which counts toward the quotas like the message itself.
+    fn error_bytes(&self) -> u64 {
+        self.exhausted.error.as_ref().map_or(0, |text| text.len() as u64)
+    }
 }
 
 /// Pushes the dead letters of all dispatchers on this server.
@@ -133,7 +142,7 @@ impl DeadLetterPublisher {
     /// Waits for the owner's rate quota, and pushes the messages that it admits. Leaves the others in `batch`.
     async fn push_part(&self, batch: &mut DeadLetterBatch, timeout: Duration) -> PushOutcome {
         let quotas = self.access.stream_quotas();
-        let size = |dead: &DeadLetterMessage| copied_bytes(dead.message.received());
+        let size = |dead: &DeadLetterMessage| copied_bytes(dead.received()) + dead.error_bytes();
         quotas.wait(&batch.owner).await;
         quotas.charge(&batch.owner, batch.messages.values().take(1).map(size));
         let excess =
@@ -176,8 +185,8 @@ impl DeadLetterPublisher {
         // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.
         let push_time_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(0);
         let copy = |id: MessageId| {
-            let DeadLetterMessage { dedup_key, counts, ttl_expired, message } = &batch.messages[&id];
-            let body = batch.subscription.dead_letter(message.received(), *counts, *ttl_expired);
+            let DeadLetterMessage { dedup_key, exhausted } = &batch.messages[&id];
+            let body = batch.subscription.dead_letter(exhausted);
             (*dedup_key, with_origin(RecordBody { push_time_ms, ..body }, cluster, topic))
         };
         let topic_id = batch.subscription.key.topic.0;
@@ -204,7 +213,9 @@ impl DeadLetterPublisher {
     ) -> BTreeSet<MessageId> {
         let mut admitted = BTreeSet::new();
         for (&id, dead) in &batch.messages {
-            if let Err(error) = self.access.admit_copies(&batch.to, topic, [dead.message.received()]) {
+            if let Err(error) =
+                self.access.admit_copies(&batch.to, topic, [dead.received()], dead.error_bytes())
+            {
                 outcome.error = error;
                 break;
             }

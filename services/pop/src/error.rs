@@ -68,6 +68,9 @@ pub(crate) enum PopError {
         "topic {0} is not being restored: its restore is complete, or it was created without BeginRestore"
     )]
     NotRestoring(TopicName),
+    /// A Subscribe has stated an option that the existing subscription does not have. Holds the message.
+    #[error("{0}")]
+    OptionsDiffer(String),
     /// A voter or a store is behind. Holds the name of the data.
     #[error("the {0} are not up to date in this datacenter; retry, or use another datacenter")]
     Stale(&'static str),
@@ -165,6 +168,7 @@ impl PopError {
                 DeliveryError::ProcessingTimeExceeded { exceeded, expired }.into()
             }
             AckRejection::Uncommitted => DeliveryError::AckUncommitted.into(),
+            AckRejection::OutOfOrder => DeliveryError::AckOutOfOrder.into(),
             AckRejection::TooManyWaiting => {
                 Self::Overloaded("too many acks are waiting on this subscription")
             }
@@ -206,6 +210,7 @@ impl PopError {
             | Self::NoGlobalName(_)
             | Self::NoSubscription(..) => status::not_found(message),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
+            Self::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
             Self::NotRestoring(_) | Self::TooManyFilters => {
                 status::failed_precondition(reason::REFUSED, message)
             }

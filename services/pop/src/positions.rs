@@ -18,7 +18,7 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
-use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives};
+use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives, StoredErrors};
 use trunkline_types::{ConsumerName, GroupId, IntervalSet, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
@@ -77,6 +77,8 @@ pub(crate) struct CommitData {
     pub(crate) acknowledged: IntervalSet,
     /// The failed deliveries of unacknowledged messages, by message ID. Their delays end at a commit time.
     pub(crate) counts: BTreeMap<MessageId, AttemptCounts>,
+    /// The error texts of messages in `counts`.
+    pub(crate) errors: StoredErrors,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) released: IntervalSet,
     /// The deduplication keys of the messages that are about to be dead-lettered.
@@ -417,6 +419,7 @@ impl PositionClient {
                 nacks: counts.nacks,
                 delay_ms: counts.delay.map_or(0, |delay| delay.length_ms),
                 delay_ends_at_ms: counts.delay.map_or(0, |delay| delay.ends_at_ms),
+                error: progress.errors.get(MessageId(message_id)).to_owned(),
             };
         let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
         let commit = CommitRequest {

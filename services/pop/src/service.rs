@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_api::v1;
-use trunkline_delivery::dispatcher::ClientReport;
+use trunkline_delivery::dispatcher::{ClientReport, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::{PopPeerService, PopService};
@@ -44,6 +44,7 @@ use crate::routing::DispatchRouter;
 use crate::routing::forwarding;
 use crate::subscriptions::administration::{SubscriptionAdmin, numeric_seek_id};
 use crate::subscriptions::options_update::OptionsUpdate;
+use crate::subscriptions::requested_options::RequestedOptions;
 use crate::subscriptions::{ListQuery, SubscriptionHandler, to_public};
 use crate::worker::diagnosis::{DescribeQuery, decode_report, origin_of};
 
@@ -150,12 +151,12 @@ impl PopService for PopServer {
         request: v1::SubscribeRequest,
     ) -> Result<v1::SubscribeResponse, PopError> {
         let (topic, consumer) = (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
-        let options = validate::options(request.options)?;
-        validate::distinct_dead_letter_topic(&topic, &options)?;
+        let options = RequestedOptions::new(request.options.unwrap_or_default(), request.compare_mask)?;
+        validate::distinct_dead_letter_topic(&topic, options.all())?;
         self.access.check(&context.caller, Permission::Consume, &topic)?;
         let deadline = validate::deadline(&context);
         self.subscriptions
-            .subscribe(&context.caller, &topic, &consumer, options.into(), request.require_topic, deadline)
+            .subscribe(&context.caller, &topic, &consumer, &options, request.require_topic, deadline)
             .await
     }
 
@@ -199,10 +200,14 @@ impl PopService for PopServer {
     ) -> Result<v1::NackResponse, PopError> {
         let subscriber = subscriber(&context, &request.topic, &request.consumer, &request.tokens)?;
         let (deadline, delay) = (validate::deadline(&context), validate::delay_ms("delay", request.delay)?);
+        let error = validate::nack_error("error", &request.error)?;
         let nack = |key: &SubscriptionKey| {
             let tokens = validate::tokens("tokens", &request.tokens, key)?;
             let op = if delay.is_some_and(|ms| ms > 0) { AckOp::NackAndCommit } else { AckOp::Nack };
-            Ok(op(tokens.into_iter().map(|token| (token, delay)).collect()))
+            Ok(op(tokens
+                .into_iter()
+                .map(|token| Nack { token, delay_ms: delay, error: error.clone() })
+                .collect()))
         };
         self.deliveries.run_ack_op(&subscriber, deadline, nack).await.map(|_| v1::NackResponse {})
     }
@@ -259,7 +264,7 @@ impl PopService for PopServer {
             let (topic, consumer) =
                 (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
             check(&topic)?;
-            return self.subscriptions.get(&topic, &consumer, request.without_status, deadline).await;
+            return self.subscriptions.get(caller, &topic, &consumer, request.without_status, deadline).await;
         }
         let consumer = validate::consumer(&request.consumer)?;
         // A caller without any grant must not learn which names exist.
@@ -271,7 +276,7 @@ impl PopService for PopServer {
         if request.without_status {
             return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
         }
-        self.subscriptions.get(&topic, &consumer, false, deadline).await
+        self.subscriptions.get(caller, &topic, &consumer, false, deadline).await
     }
 
     async fn list_subscriptions(

@@ -4,6 +4,7 @@ pub(crate) mod administration;
 mod backlog;
 pub(crate) mod lag_scan;
 pub(crate) mod options_update;
+pub(crate) mod requested_options;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -13,13 +14,14 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::status::reason;
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{status, v1};
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
 use trunkline_delivery::position::History;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
-use trunkline_types::access::TopicPrefix;
+use trunkline_types::access::{Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
@@ -36,6 +38,7 @@ use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
 use crate::subscriptions::backlog::{Backlog, age};
 use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
+use crate::subscriptions::requested_options::RequestedOptions;
 use crate::worker::diagnosis::{DescribeQuery, Described};
 
 /// Maximum number of concurrent requests of one listing.
@@ -79,21 +82,45 @@ pub(crate) struct ListQuery<'a> {
 }
 
 impl SubscriptionHandler {
-    /// Creates the subscription, or returns the existing one if it has the same options. Only a creation needs
+    /// Creates the subscription, or returns the existing one if it has the stated options. Only a creation needs
     /// the push permission on the dead-letter topic, and room in the quotas.
-    ///
-    /// The position group decides whether the subscription exists when it applies the creation. A linearizable read
-    /// before that doubles the number of WAN round trips. It is therefore made only if the nearest voter has the
-    /// subscription, or if the call would create a dead-letter topic.
     pub(crate) async fn subscribe(
         &self,
         caller: &Caller,
         name: &TopicName,
         consumer: &ConsumerName,
-        options: StoredOptions,
+        requested: &RequestedOptions,
         require_topic: bool,
         deadline: Instant,
     ) -> Result<v1::SubscribeResponse, PopError> {
+        match self.find_or_create(caller, name, consumer, requested, require_topic, deadline).await {
+            // The position group compares all options, and not only the stated ones.
+            Err(error) if error.is_rpc_with(reason::OPTIONS_DIFFER) => {}
+            result => return result,
+        }
+        let topic = self.topics.find(name, deadline).await?.ok_or(PopError::Contended)?;
+        let key = SubscriptionKey { topic, consumer: consumer.clone() };
+        let existing = self.positions.find_confirmed(&key, deadline).await?.ok_or(PopError::Contended)?;
+        requested.compare(&existing)?;
+        self.record_use(&key, &existing, deadline).await?;
+        Ok(subscribed((existing, false)))
+    }
+
+    /// Like [`Self::subscribe`], but can fail with the position group's `OPTIONS_DIFFER`.
+    ///
+    /// The position group decides whether the subscription exists when it applies the creation. A linearizable read
+    /// before that doubles the number of WAN round trips. It is therefore made only if the nearest voter has the
+    /// subscription, or if the call would create a dead-letter topic.
+    async fn find_or_create(
+        &self,
+        caller: &Caller,
+        name: &TopicName,
+        consumer: &ConsumerName,
+        requested: &RequestedOptions,
+        require_topic: bool,
+        deadline: Instant,
+    ) -> Result<v1::SubscribeResponse, PopError> {
+        let options = StoredOptions::from(requested.all().clone());
         let dead_letter_topic = options.dead_letter_topic();
         let may_push =
             dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check_copy(caller, name, to));
@@ -108,24 +135,23 @@ impl SubscriptionHandler {
         let existing_key = found
             .filter(|(_, is_new)| !is_new)
             .map(|(topic, _)| SubscriptionKey { topic, consumer: consumer.clone() });
-        let mut topic_to_create = match dead_letter_topic {
+        let topic_to_create = match dead_letter_topic {
             Some(to) if may_push.is_ok() && self.topics.find_unconfirmed(&to, deadline).await.is_none() => {
                 Some(to)
             }
             _ => None,
         };
-        let is_same = |existing: &StoredSubscription| existing.options.as_ref() == Some(&options);
+        let is_same = |existing: &StoredSubscription| requested.compare(existing).is_ok();
         if let Some(key) = &existing_key
             && (topic_to_create.is_some()
                 || self.positions.find_nearby(key, deadline).await?.is_some_and(|nearby| is_same(&nearby)))
             // The nearest voter may not have applied a creation or a deletion yet.
             && let Some(existing) = self.positions.find_confirmed(key, deadline).await?
         {
-            if is_same(&existing) && self.record_use(key, &existing, deadline).await? {
+            requested.compare(&existing)?;
+            if self.record_use(key, &existing, deadline).await? {
                 return Ok(subscribed((existing, false)));
             }
-            // The position group rejects the creation, with an error that describes the current options.
-            topic_to_create = topic_to_create.filter(|_| is_same(&existing));
         }
         let prepare = async {
             may_push?;
@@ -184,7 +210,7 @@ impl SubscriptionHandler {
         self.ctx.process.spawn("create-subscription", trace::scope(trace::current(), task));
         let Ok(Ok(created)) = timeout_at(deadline, result).await else {
             let message = "the subscription was not created before the deadline; it may still be created, and a retry is safe";
-            return Err(status::unavailable(status::reason::NO_QUORUM, message).into());
+            return Err(status::unavailable(reason::NO_QUORUM, message).into());
         };
         created
     }
@@ -285,6 +311,7 @@ impl SubscriptionHandler {
 
     pub(crate) async fn get(
         &self,
+        caller: &Caller,
         name: &TopicName,
         consumer: &ConsumerName,
         without_status: bool,
@@ -300,7 +327,13 @@ impl SubscriptionHandler {
             return Ok(v1::GetSubscriptionResponse { subscription: Some(to_public(&stored)), status: None });
         }
         let stored = self.positions.find_latest(&key, deadline).await?.ok_or_else(missing)?;
-        let (subscription, status) = self.status(&key, &stored, true, deadline).await?;
+        let (subscription, mut status) = self.status(&key, &stored, true, deadline).await?;
+        // The error text of a nack may quote the message.
+        if let Some(attempts) = &mut status.oldest_attempts
+            && self.access.check(caller, Permission::Consume, name).is_err()
+        {
+            attempts.error.clear();
+        }
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
     }
 

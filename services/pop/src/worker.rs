@@ -50,7 +50,7 @@ use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
 
-use crate::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
 use crate::positions::ownership::{ownership, policy};
@@ -83,6 +83,8 @@ pub(crate) struct Worker {
     dispatcher: Dispatcher<CachedMessage>,
     /// A reusable buffer for the effects of one step.
     effects: Vec<Effect<CachedMessage>>,
+    /// The commit time against which the current step checks TTLs, in Unix milliseconds.
+    commit_time_ms: Option<u64>,
     /// Tracks where pops come from, to move the dispatcher to their datacenter.
     locality: Locality,
     callers: PendingCalls,
@@ -117,6 +119,7 @@ impl Worker {
             reads: Reads::new(&ownership.skip_rules.filters),
             dispatcher: Dispatcher::new(ownership),
             effects: Vec::new(),
+            commit_time_ms: None,
             locality: Locality::default(),
             commits: Commits::new(),
             dead_letters: DeadLetters::new(&subscription, acquired),
@@ -250,7 +253,6 @@ impl Worker {
             }
             AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => {
                 self.subscription.context.metrics.nacks.inc_by(tokens.len() as u64);
-                let tokens = tokens.into_iter().map(|(token, ms)| (token, ms.map(u64::from))).collect();
                 self.step(Event::Nack { ack, tokens, commit_by_ms });
             }
             AckOp::Extend(tokens) => {
@@ -264,13 +266,17 @@ impl Worker {
                 self.subscription.context.metrics.releases.inc_by(tokens.len() as u64);
                 self.step(Event::ReleaseDeliveries { ack, tokens });
             }
-            AckOp::EndStream { name, is_clean, last_acks } => {
+            AckOp::EndStream { name, end, last_acks } => {
                 self.callers.confirm_ack(ack);
                 if !last_acks.is_empty() {
                     self.step(Event::Ack { ack, tokens: last_acks, deadline_ms });
                 }
                 let client = Client::Stream(name);
-                self.step(if is_clean { Event::Stopped { client } } else { Event::Disconnected { client } });
+                self.step(match end {
+                    StreamEnd::Broken => Event::Disconnected { client },
+                    StreamEnd::Stopped => Event::Stopped { client },
+                    StreamEnd::Detached => Event::Detached { client },
+                });
             }
             AckOp::Throttled(token) => {
                 self.callers.confirm_ack(ack);
@@ -329,7 +335,8 @@ impl Worker {
         // Report cancelled Pops first, so that the event delivers nothing to them.
         let pops = self.callers.take_cancelled();
         let mut events = if pops.is_empty() { vec![event] } else { vec![event, Event::Cancelled { pops }] };
-        self.dispatcher.set_commit_time(self.subscription.commit_time_ms());
+        self.commit_time_ms = self.subscription.commit_time_ms();
+        self.dispatcher.set_commit_time(self.commit_time_ms);
         while let Some(event) = events.pop() {
             let now_ms = self.subscription.now_ms();
             let mut effects = std::mem::take(&mut self.effects);
@@ -363,10 +370,11 @@ impl Worker {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
+                let errors = self.dispatcher.errors_to_commit(counts.keys().copied());
                 self.commits.start(
                     &self.subscription,
                     number,
-                    CommitData { acknowledged, counts, released, dead_letter_keys, holds_messages },
+                    CommitData { acknowledged, counts, errors, released, dead_letter_keys, holds_messages },
                 );
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
@@ -392,10 +400,9 @@ impl Worker {
         deliveries: &[DeliveredMessage<CachedMessage>],
         expired: Vec<ExpiredRangeToken>,
     ) -> Option<Event<CachedMessage>> {
-        if !self
-            .callers
-            .deliver(pop, deliveries, &expired, |options| self.dispatcher.ack_deadline_ms(options))
-        {
+        let terms = self.subscription.terms(self.dispatcher.policy(), self.commit_time_ms);
+        let ack_deadline_ms = |options: &DeliveryOptions| self.dispatcher.ack_deadline_ms(options);
+        if !self.callers.deliver(pop, deliveries, &expired, terms, ack_deadline_ms) {
             let deliveries = deliveries.iter().map(|delivered| delivered.token).collect();
             return Some(Event::Undelivered { deliveries, expired });
         }

@@ -226,7 +226,11 @@ impl Acks {
                     .map(drop)
             }
             Action::Nack => native
-                .call(context, pop_service::NACK, v1::NackRequest { topic, consumer, tokens, delay: None })
+                .call(
+                    context,
+                    pop_service::NACK,
+                    v1::NackRequest { topic, consumer, tokens, ..Default::default() },
+                )
                 .await
                 .map(drop),
             Action::Extend(time) => {

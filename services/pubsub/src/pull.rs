@@ -1,7 +1,8 @@
 //! `Pull` and `StreamingPull`.
 //!
 //! A `StreamingPull` runs on a native `Consume` stream whose deliveries outlive it. The dispatcher enforces the client's
-//! limits on outstanding messages, so an ack through any server makes room.
+//! limits on outstanding messages, so an ack through any server makes room. It also detects a stream that does not read,
+//! because Google's clients extend the ack deadline of each message when they read it.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -106,7 +107,7 @@ impl Puller {
                 consumer: binding.consumer.clone(),
                 max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
                 wait: until.saturating_duration_since(Instant::now()).try_into().ok(),
-                delivery: Some(v1::DeliveryOptions { count_large_payloads: true, ..Default::default() }),
+                delivery: Some(delivery_options()),
                 ..Default::default()
             };
             let error = match native.call_once(context, pop_service::POP, pop).await {
@@ -142,11 +143,10 @@ impl Puller {
                 client_id: first.client_id[..first.client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)]
                     .to_owned(),
                 options: watch::Sender::new(v1::DeliveryOptions {
-                    ack_deadline: None,
                     outstanding_messages_max: first.max_outstanding_messages.try_into().unwrap_or(0),
                     outstanding_bytes_max: first.max_outstanding_bytes.try_into().unwrap_or(0),
-                    count_large_payloads: true,
-                    latest_token_only: false,
+                    confirms_receipt: true,
+                    ..delivery_options()
                 }),
                 responses,
             };
@@ -475,6 +475,12 @@ impl Stream<'_> {
             self.send(encoded).await?;
         }
     }
+}
+
+/// Returns the options that both kinds of pull have. Google's clients go on to the next message of a key after a nack, so
+/// the acks of those messages must not take effect.
+fn delivery_options() -> v1::DeliveryOptions {
+    v1::DeliveryOptions { count_large_payloads: true, acks_in_key_order: true, ..Default::default() }
 }
 
 /// Returns the response that reports the outcomes of `action`.

@@ -97,6 +97,7 @@ impl Subscriptions {
             topic: self.names.topic("topic", &subscription.topic)?,
             options: Some(self.to_options(&subscription)?),
             require_topic: true,
+            compare_mask: None,
         };
         match self.native.call(&context, pop_service::SUBSCRIBE, request).await {
             Ok(response) if response.created => {
@@ -253,7 +254,7 @@ impl Subscriptions {
             delete_after_idle: subscription
                 .expiration_policy
                 .map_or(Some(EXPIRATION_DEFAULT), |policy| policy.ttl),
-            key_delivery: if is_ordered { KeyDelivery::OneAtATime } else { KeyDelivery::Unordered }.into(),
+            key_delivery: if is_ordered { KeyDelivery::InOrder } else { KeyDelivery::Unordered }.into(),
             labels: to_labels(subscription)?,
             ..v1::SubscriptionOptions::default()
         })

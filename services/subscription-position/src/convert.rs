@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_delivery::position::{AttemptCounts, DispatcherNode, Options, RetryDelay, Subscription};
+use trunkline_delivery::position::{
+    AttemptCounts, DispatcherNode, Options, RetryDelay, StoredErrors, Subscription,
+};
 use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, SUBSCRIPTION_OPTIONS_BYTES_MAX,
 };
@@ -67,13 +69,18 @@ pub(crate) fn counts(
     Ok(counts.iter().map(count).collect())
 }
 
-fn encode_counts(counts: &BTreeMap<MessageId, AttemptCounts>) -> Vec<internal::DeliveryCount> {
+pub(crate) fn errors(counts: &[internal::DeliveryCount]) -> StoredErrors {
+    counts.iter().map(|one| (MessageId(one.message_id), one.error.as_str())).collect()
+}
+
+fn encode_counts(Subscription { counts, errors, .. }: &Subscription) -> Vec<internal::DeliveryCount> {
     let encode = |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| internal::DeliveryCount {
         message_id,
         deliveries: counts.deliveries,
         nacks: counts.nacks,
         delay_ms: counts.delay.map_or(0, |delay| delay.length_ms),
         delay_ends_at_ms: counts.delay.map_or(0, |delay| delay.ends_at_ms),
+        error: errors.get(MessageId(message_id)).to_owned(),
     };
     counts.iter().map(encode).collect()
 }
@@ -82,7 +89,7 @@ fn encode_counts(counts: &BTreeMap<MessageId, AttemptCounts>) -> Vec<internal::D
 pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscription {
     let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
     let acknowledged = subscription.acknowledged.iter().map(range).collect();
-    let delivery_counts = encode_counts(&subscription.counts);
+    let delivery_counts = encode_counts(subscription);
     let dead_letter_keys = from_dead_letter_keys(&subscription.dead_letter_keys);
     internal::StoredSubscription {
         delivery_counts,

@@ -359,6 +359,7 @@ impl PositionServer {
             released: convert::ranges(&request.released)?,
             dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
             holds_messages: request.holds_messages,
+            errors: convert::errors(&request.delivery_counts),
         });
         let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
             ApplyResult::Committed => None,

@@ -147,6 +147,7 @@ impl Cluster {
                 nacks: 1,
                 delay_ms: 9,
                 delay_ends_at_ms: 77,
+                error: "no such customer".to_owned(),
             }],
             ..CommitRequest::default()
         }

@@ -99,6 +99,12 @@ pub(crate) const PARTITIONS_ARE_REPORTED: Invariant = Invariant {
     name: "partitions are reported",
     description: "Waiting readers get CUT_OFF within the failure timeout if and only if their datacenter is cut off.",
 };
+/// Checked by [`crate::buffering_clients`].
+pub(crate) const BUFFERING_IS_SAFE: Invariant = Invariant {
+    id: "G17",
+    name: "buffering is safe",
+    description: "On request, a key stays in order after a nack, and a stream that does not read is paused and uses up no attempts.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -155,6 +161,7 @@ pub fn is_violation(finding: &str) -> bool {
         &NOTHING_IS_EARLY,
         &CORRUPTION_IS_REPAIRED,
         &PARTITIONS_ARE_REPORTED,
+        &BUFFERING_IS_SAFE,
         &RESTORE_MATCHES_BACKUP,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))

@@ -24,7 +24,8 @@
 //!
 //! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
 //! [`revoked_owner`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not be read,
-//! [`wrong_clocks`] checks times to the millisecond, and [`cut_off`] needs idle readers.
+//! [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, and [`buffering_clients`] needs a
+//! dispatcher that stays.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -34,6 +35,7 @@ compile_error!(
 );
 
 pub mod bit_rot;
+pub mod buffering_clients;
 pub mod check;
 pub mod cluster;
 pub mod cut_off;

@@ -95,7 +95,7 @@ async fn subscribe(administrator: &Client, owner: &Client) {
     let dead_letter = Some(v1::DeadLetterPolicy { topic: DEAD.to_owned(), attempts: 1, ttl_expired: false });
     let options = Some(v1::SubscriptionOptions { dead_letter, ..Default::default() });
     let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
-    let request = v1::SubscribeRequest { topic, consumer, options, require_topic: true };
+    let request = v1::SubscribeRequest { topic, consumer, options, require_topic: true, compare_mask: None };
     owner.call(pop_service::SUBSCRIBE, &request).await.expect("the owner has both permissions");
 }
 

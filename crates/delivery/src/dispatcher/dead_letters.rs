@@ -63,13 +63,17 @@ impl<M: Payload> DeadLetters<M> {
         if !self.has_room() {
             return ledger.outstanding_mut().postpone(id, key, now_ms + POSTPONE_MS);
         }
-        let bytes = cost(&message) + message.copy_bytes();
+        let error = ledger.error(id).cloned();
+        let bytes =
+            cost(&message) + message.copy_bytes() + error.as_ref().map_or(0, |text| text.len() as u64);
         self.remove(id);
         self.in_flight.insert(id, bytes);
         self.bytes += bytes;
         let ttl_expired = !ledger.is_out_of_attempts(id);
+        let is_left_out = ledger.outstanding().history(id).is_some_and(|history| history.is_left_out);
         let (counts, commit) = ledger.start_dead_lettering(id, key, now_ms);
-        self.uncommitted.push((commit, ExhaustedMessage { id, counts, ttl_expired, message }));
+        self.uncommitted
+            .push((commit, ExhaustedMessage { id, counts, ttl_expired, is_left_out, error, message }));
     }
 
     /// Starts the pushes that have waited for the commit `last_confirmed` or an earlier one.

@@ -9,6 +9,7 @@ mod clients;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use trunkline_types::MessageId;
 
@@ -82,6 +83,8 @@ pub struct MessageAttempts {
     pub client: Option<Client>,
     /// Whether `client` still holds it.
     pub is_held: bool,
+    /// The latest error text of a nack.
+    pub error: Option<Arc<str>>,
 }
 
 /// The reason why [`Diagnosis::oldest`] stays unacknowledged.
@@ -165,6 +168,7 @@ pub(super) fn diagnose<M: Payload>(
         nacks,
         client: history.last.clone(),
         is_held,
+        error: ledger.error(id).cloned(),
     });
     Diagnosis { clients, oldest: id, attempts, stall }
 }

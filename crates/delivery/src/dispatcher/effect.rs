@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use trunkline_types::{FencingToken, Generation, IntervalSet, MessageId};
 
 use super::client::{Client, KeyShard};
 use super::policy::Policy;
-use crate::position::{AttemptCounts, Filters};
+use crate::position::{AttemptCounts, Filters, StoredErrors};
 use crate::token::{DeliveryToken, ExpiredRangeToken, Token, TokenKey};
 
 /// The committed state of a subscription, as a pop server receives it when it becomes that subscription's
@@ -30,6 +31,8 @@ pub struct Ownership {
     pub acknowledged: IntervalSet,
     /// The committed counts of failed attempts, by message ID. Their delays are on the clock of the new dispatcher.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
+    /// The committed error texts of nacks.
+    pub errors: StoredErrors,
     /// The IDs that have a committed deduplication key, and may therefore be in the dead-letter topic.
     pub dead_lettering: BTreeSet<MessageId>,
     /// The subscription's delivery options.
@@ -97,6 +100,31 @@ pub struct DeliveryOptions {
     pub counts_large_payloads: bool,
     /// Whether a redelivery makes the client's own earlier tokens invalid, as it does those of other clients.
     pub latest_token_only: bool,
+    /// Whether a stream receives messages of a key only while it holds none of that key.
+    pub one_batch_per_key: bool,
+    /// Whether an ack takes effect only after those of the earlier messages of its key. Needs `one_batch_per_key`.
+    pub acks_in_key_order: bool,
+    /// Whether a stream uses a token of each response that it reads before the ack deadline. If it does not, it is paused,
+    /// and the attempts do not count.
+    pub confirms_receipt: bool,
+}
+
+/// The report that one delivery has failed.
+#[derive(Clone, Debug)]
+pub struct Nack {
+    /// The token of the delivery.
+    pub token: Token,
+    /// The delay before the redelivery, in milliseconds. `None` uses the subscription's retry policy.
+    pub delay_ms: Option<u64>,
+    /// The client's explanation.
+    pub error: Option<Arc<str>>,
+}
+
+impl Nack {
+    /// Returns a nack without an error text.
+    pub fn new(token: impl Into<Token>, delay_ms: Option<u64>) -> Self {
+        Self { token: token.into(), delay_ms, error: None }
+    }
 }
 
 /// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.
@@ -124,8 +152,8 @@ pub enum Event<M> {
     Nack {
         /// A unique number that the caller of the dispatcher chooses. The response carries it.
         ack: u64,
-        /// Each token with its redelivery delay in milliseconds. `None` uses the subscription's retry policy.
-        tokens: Vec<(Token, Option<u64>)>,
+        /// The failed deliveries.
+        tokens: Vec<Nack>,
         /// If set, the response waits until the delays are committed, at most until this time.
         commit_by_ms: Option<u64>,
     },
@@ -158,6 +186,11 @@ pub enum Event<M> {
     /// A client has shut down cleanly. Its deliveries are released.
     Stopped {
         /// The client.
+        client: Client,
+    },
+    /// A stream has ended, and its client keeps the deliveries that it has read.
+    Detached {
+        /// The stream.
         client: Client,
     },
     /// Waiting Pops were cancelled by their callers.
@@ -274,6 +307,10 @@ pub struct ExhaustedMessage<M> {
     pub counts: AttemptCounts,
     /// Whether the cause is its TTL, and not its attempts.
     pub ttl_expired: bool,
+    /// Whether its last delivery has failed because the client's next Pop did not acknowledge it.
+    pub is_left_out: bool,
+    /// The latest error text of a nack.
+    pub error: Option<Arc<str>>,
     /// The message.
     pub message: M,
 }
@@ -413,6 +450,8 @@ pub enum AckRejection {
     },
     /// The acknowledgement or delay was not committed before the deadline. It may still be committed later.
     Uncommitted,
+    /// An ack waits for that of an earlier message of its key, and may still take effect. The other acks have.
+    OutOfOrder,
     /// Too many acks are already waiting for a commit.
     TooManyWaiting,
     /// This server is no longer the subscription's dispatcher.

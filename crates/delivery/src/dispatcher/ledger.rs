@@ -10,30 +10,37 @@
 //! | `commit_window` | The limit on deliveries that no commit has confirmed. |
 //! | `copies` | Redriven copies that wait for the message that they replace. |
 //! | `outstanding` | Unacknowledged messages, with `held` for those that clients hold, `history` for their attempts, and `keys` and `ready` for their order. |
+//! | `errors` | The error texts of nacks. |
+//! | `receipts` | Detects the streams that do not read. |
 //! | `redelivery` | Decides when a message is redelivered, and which attempts count. |
 //! | `expired_ranges` | IDs that can no longer be delivered. |
 
 mod ack_tracker;
 mod commit_window;
 mod copies;
+mod errors;
 mod expired_ranges;
 mod held;
 mod history;
 mod keys;
 mod outstanding;
 mod ready;
+mod receipts;
 mod redelivery;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 
-use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
+use trunkline_types::limits::{ACK_DEADLINE_MAX, HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
 use trunkline_types::{FencingToken, MessageId};
 
 pub(super) use ack_tracker::WaitingAck;
 pub(super) use history::{Attempt, DeliveryHistory};
 pub(super) use keys::KeyOwner;
-pub(super) use outstanding::{Outstanding, TokenValidity};
+pub(super) use outstanding::{OrderedAck, Outstanding, TokenValidity};
+#[cfg(test)]
+pub(super) use receipts::{GRACE_MS, IDLE_PAUSE_MS, PAUSE_MAX_MS};
 
 use super::client::{Client, Key};
 use super::effect::{DeliveryOptions, Ownership, Pop};
@@ -42,12 +49,16 @@ use crate::position::{AttemptCounts, RetryDelay};
 use crate::token::{DeliveryToken, ExpiredRangeToken, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts};
 use copies::WaitingCopies;
+use errors::NackErrors;
 use expired_ranges::ExpiredRanges;
+use receipts::Receipts;
 use redelivery::Redelivery;
 
 /// The number of times that nacks can change the delay after one delivery. Each change takes a commit, and no quota
 /// counts it.
 const DELAY_CHANGES_MAX: u8 = 8;
+/// The factor by which the ack deadline grows for a message that has been sent to a stream which did not read it.
+const UNREAD_DEADLINE_FACTOR: u64 = 10;
 
 /// Records which messages are acknowledged, outstanding or expired. It has no message bodies.
 #[derive(Debug)]
@@ -57,6 +68,12 @@ pub(super) struct Ledger {
     acks: AckTracker,
     outstanding: Outstanding,
     redelivery: Redelivery,
+    receipts: Receipts,
+    errors: NackErrors,
+    /// Whether any delivery has had [`DeliveryOptions::confirms_receipt`], or [`DeliveryOptions::acks_in_key_order`]. Other
+    /// subscriptions skip the lookups that these need for each ack.
+    has_receipts: bool,
+    has_ordered_acks: bool,
     expired_ranges: ExpiredRanges,
     copies: WaitingCopies,
     /// The waiting copies that the current step has acknowledged.
@@ -79,6 +96,10 @@ impl Ledger {
             acks: AckTracker::new(fencing_token, start_id, ownership.acknowledged),
             outstanding: Outstanding::new(policy.key_delivery, ownership.counts),
             redelivery: Redelivery::default(),
+            receipts: Receipts::default(),
+            errors: NackErrors::new(&ownership.errors),
+            has_receipts: false,
+            has_ordered_acks: false,
             expired_ranges: ExpiredRanges::default(),
             copies: WaitingCopies::default(),
             skipped_copies: Vec::new(),
@@ -178,6 +199,21 @@ impl Ledger {
         self.redelivery.is_suspect(&self.outstanding, id, client)
     }
 
+    /// Returns whether `client` is a stream that must receive nothing, because it does not read.
+    pub(super) fn is_paused(&self, client: &Client, now_ms: u64) -> bool {
+        self.receipts.is_paused(client, now_ms)
+    }
+
+    /// Returns the latest error text of an unacknowledged message.
+    pub(super) fn error(&self, id: MessageId) -> Option<&Arc<str>> {
+        self.errors.get(id)
+    }
+
+    /// Returns whether an ack may have to wait for that of an earlier message.
+    pub(super) fn has_ordered_acks(&self) -> bool {
+        self.has_ordered_acks
+    }
+
     /// Returns whether no client holds anything, no message is delayed, and everything is committed.
     pub(super) fn is_idle(&self) -> bool {
         self.outstanding.is_empty()
@@ -203,6 +239,9 @@ impl Ledger {
 
     /// Runs before every event. Applies the ack deadlines and the delays that are over.
     pub(super) fn begin_step(&mut self, now_ms: u64) {
+        if self.has_receipts {
+            self.receipts.expire(&mut self.outstanding, now_ms);
+        }
         let counts = self.redelivery.expire(&mut self.outstanding, now_ms, &self.policy);
         self.acks.record_counts(counts, now_ms);
         self.acks.expire_window(now_ms);
@@ -221,8 +260,32 @@ impl Ledger {
             self.outstanding.remove(id);
             return Attempt::FIRST;
         }
-        let due_ms = now_ms + self.ack_deadline_ms(&pop.options);
-        self.outstanding.deliver(id, key, pop, now_ms..due_ms)
+        self.has_receipts |= pop.options.confirms_receipt;
+        self.has_ordered_acks |= pop.options.acks_in_key_order;
+        let mut deadline_ms = self.ack_deadline_ms(&pop.options);
+        if pop.options.confirms_receipt
+            && self.outstanding.history(id).is_some_and(|history| history.unread > 0)
+            && self.receipts.has_confirmed(&pop.client)
+        {
+            let limit_ms = self.policy.processing_time_max_ms.min(ACK_DEADLINE_MAX.as_secs() * 1_000);
+            deadline_ms = limit_ms.min(UNREAD_DEADLINE_FACTOR * deadline_ms);
+        }
+        self.outstanding.deliver(id, key, pop, now_ms..now_ms + deadline_ms)
+    }
+
+    /// Records that a client has used `token`, which shows that it has read that delivery.
+    pub(super) fn record_receipt(&mut self, token: &DeliveryToken, now_ms: u64) {
+        if self.has_receipts
+            && token.fencing_token == self.signer.fencing_token
+            && self.signer.verify_delivery(token)
+        {
+            self.receipts.confirm(&self.outstanding, token.id, token.attempt, now_ms);
+        }
+    }
+
+    /// Keeps the error text of a nack of the unacknowledged message `id`.
+    pub(super) fn record_error(&mut self, id: MessageId, text: Arc<str>) {
+        self.errors.insert(id, text);
     }
 
     /// Undoes a delivery whose response could not be sent.
@@ -237,6 +300,7 @@ impl Ledger {
     /// Acknowledges `id` for the client that received `attempt` from `dispatcher`.
     pub(super) fn acknowledge(&mut self, id: MessageId, dispatcher: FencingToken, attempt: u32, now_ms: u64) {
         let since = self.outstanding.remove(id);
+        self.errors.remove(id..id + 1);
         let had_it_last = dispatcher == self.signer.fencing_token && attempt >= since;
         let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
         self.acks.acknowledge_by(id, ClientAttempts { dispatcher, attempts }, now_ms);
@@ -272,6 +336,7 @@ impl Ledger {
             self.outstanding.resume(copy);
         }
         self.outstanding.remove_range(range.clone());
+        self.errors.remove(range.clone());
         self.expired_ranges.acknowledged(&range);
         self.acks.acknowledge(range, now_ms);
     }
@@ -354,6 +419,14 @@ impl Ledger {
         let counts = self.redelivery.disconnect(&mut self.outstanding, client, now_ms, &self.policy);
         self.acks.record_counts(counts, now_ms);
         self.expired_ranges.requeue_all(client);
+        self.detach_stream(client, now_ms);
+    }
+
+    /// Records the end of a Consume stream whose client keeps the deliveries that it has read.
+    pub(super) fn detach_stream(&mut self, client: &Client, now_ms: u64) {
+        if self.has_receipts {
+            self.receipts.end_stream(&mut self.outstanding, client, now_ms);
+        }
     }
 
     /// Starts to dead-letter a message. Returns its failed attempts, and the number of the commit that stores them.
@@ -372,6 +445,7 @@ impl Ledger {
     /// Acknowledges a message that is now in the dead-letter topic. None of its tokens remain valid.
     pub(super) fn finish_dead_lettering(&mut self, id: MessageId, now_ms: u64) {
         self.outstanding.remove(id);
+        self.errors.remove(id..id + 1);
         self.outstanding.resume_postponed();
         let no_client = ClientAttempts { dispatcher: self.signer.fencing_token, attempts: 0..=0 };
         self.acks.acknowledge_by(id, no_client, now_ms);

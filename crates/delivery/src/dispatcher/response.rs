@@ -59,7 +59,7 @@ impl<'a, M: Payload> Response<'a, M> {
         }
     }
 
-    /// Returns an empty response to `pop`, or `None` if its client may hold no further message.
+    /// Returns an empty response to `pop`, or `None` if its client may hold no further message, or does not read.
     fn new(pop: &'a Pop, now_ms: u64, state: &MessageState<M>) -> Option<Self> {
         let (Pop { client, options, .. }, outstanding) = (pop, state.ledger.outstanding());
         let limit = |limit: Option<u64>| limit.filter(|_| state.ledger.policy().batches_by_client(client));
@@ -72,7 +72,7 @@ impl<'a, M: Payload> Response<'a, M> {
             bytes_max = bytes_max.min(room);
         }
         let (owner, deliveries) = (pop.into(), Vec::new());
-        (messages_max > 0).then_some(Self {
+        (messages_max > 0 && !state.ledger.is_paused(client, now_ms)).then_some(Self {
             pop,
             now_ms,
             owner,

@@ -7,8 +7,8 @@ use trunkline_types::MessageId;
 use trunkline_types::limits::THROTTLE_NOTICE_INTERVAL;
 
 use super::client::Client;
-use super::effect::{AckRejection, Effect, ExpiredTokens};
-use super::ledger::{Ledger, TokenValidity, WaitingAck};
+use super::effect::{AckRejection, Effect, ExpiredTokens, Nack};
+use super::ledger::{Ledger, OrderedAck, TokenValidity, WaitingAck};
 use super::messages::MessageState;
 use super::payload::Payload;
 use super::prefetch::Prefetcher;
@@ -54,6 +54,9 @@ impl<'a, M: Payload> Settlement<'a, M> {
     pub(super) fn ack(&mut self, ack: u64, tokens: &[Token], deadline_ms: u64, effects: &mut Vec<Effect<M>>) {
         let mut ids = Vec::with_capacity(tokens.len());
         let expired = invalid_tokens(tokens.iter().map(|token| self.ack_one(token).map(|id| ids.push(id))));
+        if self.ledger.has_ordered_acks() && ids.iter().any(|&id| !self.ledger.acks().is_acknowledged(id)) {
+            return effects.push(Effect::AckRejected { ack, reason: AckRejection::OutOfOrder });
+        }
         self.ledger.acks_mut().respond_when_committed(
             WaitingAck { number: ack, deadline_ms, expired },
             &ids,
@@ -83,12 +86,13 @@ impl<'a, M: Payload> Settlement<'a, M> {
     pub(super) fn nack(
         &mut self,
         ack: u64,
-        tokens: &[(Token, Option<u64>)],
+        tokens: &[Nack],
         commit_by_ms: Option<u64>,
         effects: &mut Vec<Effect<M>>,
     ) {
         let (mut ids, now_ms) = (Vec::new(), self.now_ms);
-        let expired = invalid_tokens(tokens.iter().map(|(token, delay_ms)| {
+        let expired = invalid_tokens(tokens.iter().map(|Nack { token, delay_ms, error }| {
+            self.record_receipt(token);
             let delay = delay_ms.and_then(|delay_ms| RetryDelay::starting(now_ms, delay_ms));
             if let Some(id) = self.returned(token)? {
                 self.ledger.nack(id, *delay_ms, now_ms);
@@ -97,6 +101,9 @@ impl<'a, M: Payload> Settlement<'a, M> {
             }
             if let Token::Delivery(token) = token {
                 ids.push(token.id);
+                if let Some(text) = error {
+                    self.ledger.record_error(token.id, text.clone());
+                }
             }
             Ok(())
         }));
@@ -126,6 +133,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
     pub(super) fn extend(&mut self, ack: u64, tokens: &[(Token, u64)]) -> Effect<M> {
         let (mut deadlines, mut exceeded) = (Vec::new(), Vec::new());
         let expired = invalid_tokens(tokens.iter().enumerate().map(|(index, (token, due_ms))| {
+            self.record_receipt(token);
             let token = match token {
                 Token::ExpiredRange(token) => return self.verify_range(token),
                 Token::Delivery(token) => token,
@@ -175,8 +183,15 @@ impl<'a, M: Payload> Settlement<'a, M> {
         expired.iter().for_each(|token| self.ledger.return_expired_range(token));
     }
 
-    /// Acknowledges one token, and returns its first ID.
+    fn record_receipt(&mut self, token: &Token) {
+        if let Token::Delivery(token) = token {
+            self.ledger.record_receipt(token, self.now_ms);
+        }
+    }
+
+    /// Acknowledges one token, or defers that, and returns its first ID.
     fn ack_one(&mut self, token: &Token) -> Result<MessageId, MessageId> {
+        self.record_receipt(token);
         match token {
             Token::ExpiredRange(token) => {
                 self.verify_range(token)?;
@@ -190,16 +205,34 @@ impl<'a, M: Payload> Settlement<'a, M> {
                 Ok(token.from)
             }
             Token::Delivery(token) => match self.check_token(token) {
-                TokenCheck::Valid { .. } => {
-                    self.ledger.record_progress(token.id);
-                    self.ledger.acknowledge(token.id, token.fencing_token, token.attempt, self.now_ms);
-                    self.prefetcher.remove(token.id);
-                    Ok(token.id)
-                }
+                TokenCheck::Valid { .. } => self.ack_valid(token),
                 TokenCheck::AlreadyAcked => Ok(token.id),
                 TokenCheck::Invalid => Err(token.id),
             },
         }
+    }
+
+    /// Applies a valid ack, and the deferred ones that have waited for it.
+    fn ack_valid(&mut self, token: &DeliveryToken) -> Result<MessageId, MessageId> {
+        self.ledger.record_progress(token.id);
+        let may_wait = self.ledger.has_ordered_acks() && self.is_own(token);
+        let order =
+            if may_wait { self.ledger.outstanding_mut().order_ack(token.id, token.attempt) } else { None };
+        let batch = match order {
+            Some(OrderedAck::Deferred) => return Ok(token.id),
+            Some(OrderedAck::Void) => return Err(token.id),
+            Some(OrderedAck::First(key, response)) => Some((key, response)),
+            None => None,
+        };
+        self.ledger.acknowledge(token.id, token.fencing_token, token.attempt, self.now_ms);
+        self.prefetcher.remove(token.id);
+        while let Some((key, response)) = batch
+            && let Some(id) = self.ledger.outstanding().next_deferred_ack(key, response)
+        {
+            self.ledger.acknowledge(id, token.fencing_token, u32::MAX, self.now_ms);
+            self.prefetcher.remove(id);
+        }
+        Ok(token.id)
     }
 
     /// Validates the token of a nack or release. Returns the ID if the client still holds that message.

@@ -12,6 +12,7 @@ mod modes;
 mod next_pop;
 mod pipelining;
 mod reading;
+mod receipts;
 mod skips;
 mod takeovers;
 mod ttl;
@@ -100,6 +101,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         start_id: MessageId(1),
         acknowledged: acknowledged.iter().cloned().collect(),
         counts: BTreeMap::new(),
+        errors: StoredErrors::default(),
         dead_lettering: BTreeSet::new(),
         policy: Policy::default(),
         skip_rules: SkipRules { consumer: "c".to_owned(), ..SkipRules::default() },

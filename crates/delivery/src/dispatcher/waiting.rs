@@ -21,7 +21,7 @@ pub(super) enum Blocked {
     WindowFull,
     /// The client holds a message that must be delivered alone, or must finish its messages before it receives one.
     Isolation,
-    /// The response is full, or the client holds as much as its [`DeliveryOptions`](super::DeliveryOptions) allow.
+    /// The response is full, the client does not read, or it holds as much as its [`DeliveryOptions`](super::DeliveryOptions) allow.
     ClientFull,
     /// The message with this ID was evicted and must be read again.
     Evicted(MessageId),

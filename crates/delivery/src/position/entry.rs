@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use trunkline_types::{ConsumerName, FencingToken, Generation, IntervalSet, MessageId, TopicId, TopicName};
 
+use super::errors::StoredErrors;
 use super::format::{self, DecodeError};
 use super::history::History;
 use super::options::Options;
@@ -78,6 +79,7 @@ impl Create {
             history: self.history,
             filter_change: None,
             holds_messages: false,
+            errors: StoredErrors::default(),
         }
     }
 }
@@ -126,6 +128,8 @@ pub struct Commit {
     pub dead_letter_keys: DeadLetterDedupKeys,
     /// Whether a client holds a message.
     pub holds_messages: bool,
+    /// The error texts of messages in `counts`.
+    pub errors: StoredErrors,
 }
 
 /// A Raft command that moves a subscription, so that delivery continues at `start_id`. Earlier acknowledgements are

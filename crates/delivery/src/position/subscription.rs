@@ -8,6 +8,7 @@ use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
 };
 
+use super::errors::StoredErrors;
 use super::filters::FilterChange;
 use super::history::History;
 use super::options::Options;
@@ -121,6 +122,8 @@ pub struct Subscription {
     pub filter_change: Option<FilterChange>,
     /// Whether a client held a message at the latest commit.
     pub holds_messages: bool,
+    /// The error texts of messages in `counts`.
+    pub errors: StoredErrors,
 }
 
 /// The acknowledgements of a subscription, in a constant size. Used to compute its lag.
@@ -154,7 +157,7 @@ impl Subscription {
         self.history.seek(&self.acknowledged, self.start_id..end_id.max(self.start_id));
         (self.filter_change, self.holds_messages) = (None, false);
         self.acknowledged = IntervalSet::new();
-        self.counts = BTreeMap::new();
+        (self.counts, self.errors) = (BTreeMap::new(), StoredErrors::default());
         self.dead_letter_keys = DeadLetterDedupKeys::new();
         self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
         self.dispatcher.take()
@@ -219,14 +222,19 @@ impl Subscription {
         }
     }
 
-    /// Merges the newer counts of unacknowledged messages.
-    pub(super) fn merge_counts(&mut self, mut newer: BTreeMap<MessageId, AttemptCounts>) {
+    /// Merges the newer counts and error texts of unacknowledged messages.
+    pub(super) fn merge_counts(
+        &mut self,
+        mut newer: BTreeMap<MessageId, AttemptCounts>,
+        errors: &StoredErrors,
+    ) {
         newer.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
         self.counts.extend(newer);
         // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
         }
+        self.errors.merge(errors, |id| self.counts.contains_key(&id));
     }
 
     /// Adds deduplication keys. A key is kept as long as its message has counts.

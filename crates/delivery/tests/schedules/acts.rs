@@ -1,7 +1,7 @@
 //! The actions of a schedule, their probabilities and their effects.
 
 use proptest::prelude::*;
-use trunkline_delivery::dispatcher::Event;
+use trunkline_delivery::dispatcher::{Event, Nack};
 
 use crate::{ACK_DEADLINE_MS, STREAM, World, client};
 
@@ -113,7 +113,8 @@ impl World {
             Action::Nack { client, server, delay_ms } => {
                 self.numbers += 1;
                 let ack = self.numbers;
-                let tokens = self.tokens(client).into_iter().map(|token| (token, Some(delay_ms))).collect();
+                let tokens =
+                    self.tokens(client).into_iter().map(|token| Nack::new(token, Some(delay_ms))).collect();
                 for token in &self.to_acknowledge[client] {
                     let state = &mut self.servers[server];
                     if state.holds.get(&token.id.0).is_some_and(|held| held.token == *token) {

@@ -34,6 +34,7 @@ impl World {
             start_id: subscription.start_id,
             acknowledged: subscription.acknowledged.clone(),
             counts: subscription.counts.clone(),
+            errors: subscription.errors.clone(),
             dead_lettering: subscription.dead_letter_keys.keys().copied().collect(),
             policy: Policy {
                 ack_mode: self.mode,
@@ -106,6 +107,7 @@ impl World {
                     released,
                     dead_letter_keys: [].into(),
                     holds_messages: false,
+                    errors: Default::default(),
                 };
                 state.commits.push((number, commit));
             }

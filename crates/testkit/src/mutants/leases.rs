@@ -1,9 +1,12 @@
 //! Mutants in global consumer names and in the deliveries of streams.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use trunkline_api::v1::{ConsumeRequest, SubscribeResponse, pop_service};
 use trunkline_api::{Code, Message as _, Status};
 
+use super::Mutant;
 use super::tamper::{Tamper, TamperStream, edit};
 
 /// Treats a global name that another topic has like a repeated `Subscribe`.
@@ -25,9 +28,32 @@ impl Tamper for AcceptsTakenNames {
     }
 }
 
+/// Returns the interceptor of a mutant that ignores one setting of `Consume` streams, or `None` for any other.
+pub(super) fn edits_requests(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
+    let change: fn(&mut ConsumeRequest) = match mutant {
+        Mutant::LeasesEndWithStream => {
+            |request| request.start.iter_mut().for_each(|start| start.keep_deliveries = false)
+        }
+        Mutant::OutstandingLimitIgnored => {
+            |request| request.delivery.iter_mut().for_each(|options| options.outstanding_messages_max = 0)
+        }
+        Mutant::KeyBatchesOverlap => {
+            |request| request.delivery.iter_mut().for_each(|options| options.one_batch_per_key = false)
+        }
+        Mutant::AckOrderIgnored => {
+            |request| request.delivery.iter_mut().for_each(|options| options.acks_in_key_order = false)
+        }
+        Mutant::ReceiptsIgnored => {
+            |request| request.delivery.iter_mut().for_each(|options| options.confirms_receipt = false)
+        }
+        _ => return None,
+    };
+    Some(Arc::new(EditsConsumeRequests(change)))
+}
+
 /// Modifies each request of a `Consume` stream.
 #[derive(Clone, Copy)]
-pub(super) struct EditsConsumeRequests(pub(super) fn(&mut ConsumeRequest));
+struct EditsConsumeRequests(fn(&mut ConsumeRequest));
 
 impl Tamper for EditsConsumeRequests {
     fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {

@@ -122,6 +122,7 @@ impl Restorer {
         let progress = CommitData {
             acknowledged,
             counts: BTreeMap::new(),
+            errors: Default::default(),
             released: IntervalSet::new(),
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,

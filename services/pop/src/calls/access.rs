@@ -175,15 +175,16 @@ impl AccessControl {
     }
 
     /// Checks that the storage quotas of the topic `name`, whose ID is `topic`, have room for copies of `messages`, and
-    /// counts them.
+    /// counts them. Each copy is `added_bytes` larger than its message.
     pub(crate) fn admit_copies<'a>(
         &self,
         name: &TopicName,
         topic: TopicId,
         messages: impl IntoIterator<Item = &'a v1::ReceivedMessage>,
+        added_bytes: u64,
     ) -> Result<(), PopError> {
         let copies = messages.into_iter().map(|received| NewMessage {
-            bytes: response_bytes(received) + received.large.map_or(0, |large| large.bytes),
+            bytes: response_bytes(received) + received.large.map_or(0, |large| large.bytes) + added_bytes,
             is_delayed: false,
         });
         self.storage.admit(name, topic, copies).map_err(|full| {

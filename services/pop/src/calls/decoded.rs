@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use tokio::time::Instant;
-use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard};
+use trunkline_delivery::dispatcher::{Client, ClientReport, DeliveryOptions, KeyShard, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_wire::internal::PausedStream;
 
@@ -45,10 +45,9 @@ pub(crate) enum AckOp {
     Ack(Vec<Token>),
     /// Like [`Self::Ack`], but the reply does not wait for the commit, and reports no invalid tokens.
     AckUnconfirmed(Vec<Token>),
-    /// Nacks each token with a redelivery delay in milliseconds. `None` uses the subscription's retry policy.
-    Nack(Vec<(Token, Option<u32>)>),
+    Nack(Vec<Nack>),
     /// Like [`Self::Nack`], but the reply waits until the delays are committed.
-    NackAndCommit(Vec<(Token, Option<u32>)>),
+    NackAndCommit(Vec<Nack>),
     /// Sets each token's ack deadline to this many milliseconds from now. `None` uses the subscription's ack
     /// deadline.
     Extend(Vec<(Token, Option<u32>)>),
@@ -57,8 +56,7 @@ pub(crate) enum AckOp {
     /// A Consume stream has ended. The reply does not wait for a commit.
     EndStream {
         name: Arc<str>,
-        /// Whether the client sent `stop` first. Its deliveries are then released, instead of counted as failed.
-        is_clean: bool,
+        end: StreamEnd,
         /// Tokens to acknowledge before the stream's other deliveries are redelivered.
         last_acks: Vec<Token>,
     },
@@ -66,6 +64,17 @@ pub(crate) enum AckOp {
     PauseStream(Box<PausedStream>),
     /// The download for this delivery waits for a rate quota.
     Throttled(Token),
+}
+
+/// The effect of a Consume stream's end on its deliveries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    /// They count as failed.
+    Broken,
+    /// They are released, because the client has sent `stop` first.
+    Stopped,
+    /// The client keeps them, because it is expected to reconnect.
+    Detached,
 }
 
 impl AckOp {
@@ -78,9 +87,10 @@ impl AckOp {
             | Self::EndStream { last_acks: tokens, .. } => {
                 tokens.iter_mut().for_each(change);
             }
-            Self::Nack(tokens) | Self::NackAndCommit(tokens) | Self::Extend(tokens) => {
-                tokens.iter_mut().for_each(|(token, _)| change(token))
+            Self::Nack(nacks) | Self::NackAndCommit(nacks) => {
+                nacks.iter_mut().for_each(|nack| change(&mut nack.token));
             }
+            Self::Extend(tokens) => tokens.iter_mut().for_each(|(token, _)| change(token)),
             Self::Throttled(token) => change(token),
             Self::PauseStream(_) => {}
         }

@@ -1,6 +1,7 @@
 //! Validation of client requests. Errors name the field and the limit.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,10 +12,10 @@ use trunkline_delivery::filter::Filter;
 use trunkline_delivery::token::{PrincipalTag, Token, subscription_check};
 use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
-    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX, PAGE_SIZE_MAX,
-    PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX,
-    READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX,
-    TOKENS_MAX,
+    ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX,
+    NACK_ERROR_BYTES_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX, POP_ACK_TOKENS_MAX,
+    POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX,
+    RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
@@ -59,6 +60,9 @@ pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<D
         held_bytes_max: limit(options.outstanding_bytes_max),
         counts_large_payloads: options.count_large_payloads,
         latest_token_only: options.latest_token_only,
+        one_batch_per_key: options.one_batch_per_key || options.acks_in_key_order,
+        acks_in_key_order: options.acks_in_key_order,
+        confirms_receipt: options.confirms_receipt,
     })
 }
 
@@ -94,9 +98,15 @@ pub(crate) fn key_shard(field: &str, value: Option<v1::KeyShard>) -> Result<Opti
 }
 
 /// Validates a nack's delay and returns it in milliseconds.
-pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u32>, PopError> {
+pub(crate) fn delay_ms(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u64>, PopError> {
     let Some(value) = value else { return Ok(None) };
-    within_ms(field, value, Duration::ZERO..=RETRY_DELAY_MAX).map(Some)
+    within_ms(field, value, Duration::ZERO..=RETRY_DELAY_MAX).map(|ms| Some(ms.into()))
+}
+
+/// Validates a nack's error text. Returns `None` if it is empty.
+pub(crate) fn nack_error(field: &str, text: &str) -> Result<Option<Arc<str>>, PopError> {
+    at_most(field, text.len(), NACK_ERROR_BYTES_MAX, "bytes")?;
+    Ok((!text.is_empty()).then(|| text.into()))
 }
 
 /// Validates a new ack deadline and returns it in milliseconds.

@@ -290,7 +290,10 @@ impl<'a> ConsumeStream<'a> {
         result: Result<SourceBatch, PopError>,
     ) -> Result<Option<v1::ConsumeResponse>, PopError> {
         match result {
-            Ok(SourceBatch { response: v1::PopResponse { deliveries, expired, ack_deadline }, next }) => {
+            Ok(SourceBatch {
+                response: v1::PopResponse { deliveries, expired, ack_deadline, terms },
+                next,
+            }) => {
                 self.source.advance(next);
                 let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
                 self.failing_since = None;
@@ -303,6 +306,7 @@ impl<'a> ConsumeStream<'a> {
                     expired,
                     topic_id,
                     ack_deadline,
+                    terms,
                     ..Default::default()
                 }))
             }
@@ -330,7 +334,8 @@ impl Drop for ConsumeStream<'_> {
 }
 
 fn ack_response(results: AckResults) -> v1::ConsumeResponse {
-    v1::ConsumeResponse { acked: results.acked, errors: results.errors, ..v1::ConsumeResponse::default() }
+    let AckResults { acked, extended, errors } = results;
+    v1::ConsumeResponse { acked, extended, errors, ..v1::ConsumeResponse::default() }
 }
 
 /// Waits for the pop in flight and clears the slot. Stays pending while the slot is empty. Cancel safe.

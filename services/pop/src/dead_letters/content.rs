@@ -4,13 +4,15 @@
 //! any publisher can imitate them. Its provenance can only have been written by a pop server.
 
 use trunkline_api::v1::{self, Provenance, ProvenanceKind};
-use trunkline_delivery::position::AttemptCounts;
+use trunkline_delivery::dispatcher::ExhaustedMessage;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::RecordBody;
 
 use crate::positions::SubscriptionKey;
+use crate::stores::memory::CachedMessage;
 
 const REASON: &str = "trunkline-dead-letter-reason";
+const ERROR: &str = "trunkline-dead-letter-error";
 const ATTEMPTS: &str = "trunkline-dead-letter-attempts";
 const TOPIC: &str = "trunkline-dead-letter-topic";
 const MESSAGE_ID: &str = "trunkline-dead-letter-message-id";
@@ -25,28 +27,29 @@ pub(crate) struct FailedSubscription {
 }
 
 impl FailedSubscription {
-    /// Returns the dead letter of a message that has used up its delivery attempts, or with `ttl_expired` its TTL.
-    pub(super) fn dead_letter(
-        &self,
-        failed: &v1::ReceivedMessage,
-        counts: AttemptCounts,
-        ttl_expired: bool,
-    ) -> RecordBody {
+    /// Returns the dead letter of a message that has used up its delivery attempts or its TTL.
+    pub(super) fn dead_letter(&self, exhausted: &ExhaustedMessage<CachedMessage>) -> RecordBody {
+        let (failed, counts) = (exhausted.message.received(), exhausted.counts);
         let mut body = body_of(failed);
         let reason = match counts.nacks {
-            _ if ttl_expired => "ttl",
+            _ if exhausted.ttl_expired => "ttl",
+            0 if exhausted.is_left_out => "next-pop",
             0 => "deadline",
             _ => "nack",
         };
         let added = [
             (REASON, reason.to_owned()),
+            (ERROR, exhausted.error.as_deref().unwrap_or_default().to_owned()),
             (ATTEMPTS, counts.deliveries.to_string()),
             (TOPIC, self.topic.as_str().to_owned()),
             (MESSAGE_ID, failed.message_id.to_string()),
             (CONSUMER, self.key.consumer.as_str().to_owned()),
         ];
+        // Without an error text, the message's own attribute is still removed, because it would pass for that text.
         let replace = |(name, value): (&str, String)| {
-            Some((name.to_owned(), body.attributes.insert(name.to_owned(), value)?))
+            let own = body.attributes.remove_entry(name);
+            body.attributes.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
+            own
         };
         let replaced_attributes = added.into_iter().filter_map(replace).collect();
         let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
@@ -61,8 +64,9 @@ impl FailedSubscription {
     /// attributes name this subscription.
     pub(super) fn parse(&self, mut received: v1::ReceivedMessage) -> Option<v1::DeadLetter> {
         let attributes = &mut received.message.as_mut()?.attributes;
-        let [reason, attempts, topic, message_id, consumer] = [REASON, ATTEMPTS, TOPIC, MESSAGE_ID, CONSUMER]
-            .map(|name| attributes.remove(name).unwrap_or_default());
+        let [reason, error, attempts, topic, message_id, consumer] =
+            [REASON, ERROR, ATTEMPTS, TOPIC, MESSAGE_ID, CONSUMER]
+                .map(|name| attributes.remove(name).unwrap_or_default());
         if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
             return None;
         }
@@ -82,6 +86,7 @@ impl FailedSubscription {
             original_id,
             attempts: attempts.parse().unwrap_or(0),
             reason,
+            error,
             redriven: false,
             unverified: !is_verified,
         })

@@ -296,7 +296,7 @@ impl RedriveHandler {
     ) -> Result<PushOutcome, PopError> {
         let subscription = &target.subscription;
         let messages = batch.values().filter_map(|dead_letter| dead_letter.message.as_ref());
-        self.access.admit_copies(&subscription.topic, subscription.key.topic, messages.clone())?;
+        self.access.admit_copies(&subscription.topic, subscription.key.topic, messages.clone(), 0)?;
         self.access.charge(caller, messages.map(copied_bytes));
         let large = batch.first_key_value().filter(|(_, first)| large_bytes(first).is_some());
         let large = large.map(|(id, _)| MessageAddress { topic_id: source.0, message_id: id.0 });

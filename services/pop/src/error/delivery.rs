@@ -55,6 +55,10 @@ pub(crate) enum DeliveryError {
          retry is safe"
     )]
     AckUncommitted,
+    #[error(
+        "an ack takes effect only after the earlier messages of its key are acknowledged; acknowledge those, and retry"
+    )]
+    AckOutOfOrder,
 }
 
 impl DeliveryError {
@@ -75,6 +79,7 @@ impl DeliveryError {
                 status::failed_precondition(reason::DELIVERY_EXPIRED, message)
             }
             Self::PopUncommitted | Self::AckUncommitted => status::unavailable(reason::NO_QUORUM, message),
+            Self::AckOutOfOrder => status::unavailable(reason::ACK_OUT_OF_ORDER, message),
         }
     }
 }

@@ -20,6 +20,7 @@ pub(crate) fn ownership(
     commit_time_ms: Option<u64>,
 ) -> Result<Ownership, PopError> {
     let counts = subscription.delivery_counts.iter();
+    let errors = counts.clone().map(|count| (MessageId(count.message_id), count.error.as_str())).collect();
     Ok(Ownership {
         check: subscription_check(key.topic, &key.consumer),
         token_key: TokenKey(subscription.token_key_0, subscription.token_key_1),
@@ -38,6 +39,7 @@ pub(crate) fn ownership(
                 )
             })
             .collect(),
+        errors,
         dead_lettering: subscription.dead_letter_keys.iter().map(|key| MessageId(key.message_id)).collect(),
         policy: policy(subscription),
         skip_rules: skip_rules(subscription)?,

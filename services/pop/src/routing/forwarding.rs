@@ -6,7 +6,7 @@ use std::future::Future;
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_api::{Status, retry, v1};
-use trunkline_delivery::dispatcher::Client;
+use trunkline_delivery::dispatcher::{Client, Nack};
 use trunkline_delivery::token::{PrincipalTag, Token};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, trace};
@@ -17,7 +17,8 @@ use trunkline_wire::internal::{
     TimedToken, TimedTokens, describe_dispatch_response, forward_ack_request,
 };
 
-use crate::calls::decoded::{AckCall, AckOp, PopCall};
+use crate::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
+use crate::calls::validate;
 use crate::routing::liveness::LivenessWatch;
 use crate::worker::commands::WorkerHandle;
 use crate::worker::diagnosis::{DescribeQuery, Described, encode_credit, encode_origin};
@@ -165,9 +166,16 @@ fn encode_token(token: &Token) -> Bytes {
 
 /// Encodes an operation for forwarding, except for the `last_acks` of [`AckOp::EndStream`].
 fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
-    let timed = |tokens: &[(Token, Option<u32>)]| TimedTokens {
-        tokens: tokens.iter().map(|(token, ms)| TimedToken { token: encode_token(token), ms: *ms }).collect(),
-        await_commit: matches!(op, AckOp::NackAndCommit(_)),
+    let timed = |tokens| TimedTokens { tokens, await_commit: matches!(op, AckOp::NackAndCommit(_)) };
+    let nack = |nack: &Nack| TimedToken {
+        token: encode_token(&nack.token),
+        ms: nack.delay_ms.map(|ms| u32::try_from(ms).unwrap_or(u32::MAX)),
+        error: nack.error.as_deref().unwrap_or_default().to_owned(),
+    };
+    let extension = |(token, ms): &(Token, Option<u32>)| TimedToken {
+        token: encode_token(token),
+        ms: *ms,
+        error: String::new(),
     };
     match op {
         AckOp::Ack(tokens) | AckOp::AckUnconfirmed(tokens) => {
@@ -177,18 +185,21 @@ fn encode_ack_op(op: &AckOp) -> forward_ack_request::Kind {
                 ..v1::AckRequest::default()
             })
         }
-        AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => forward_ack_request::Kind::Nack(timed(tokens)),
-        AckOp::Extend(tokens) => forward_ack_request::Kind::Extend(timed(tokens)),
+        AckOp::Nack(nacks) | AckOp::NackAndCommit(nacks) => {
+            forward_ack_request::Kind::Nack(timed(nacks.iter().map(nack).collect()))
+        }
+        AckOp::Extend(tokens) => {
+            forward_ack_request::Kind::Extend(timed(tokens.iter().map(extension).collect()))
+        }
         AckOp::Release(tokens) => forward_ack_request::Kind::Release(v1::ReleaseRequest {
             tokens: tokens.iter().map(encode_token).collect(),
             ..v1::ReleaseRequest::default()
         }),
-        AckOp::EndStream { name, is_clean: true, .. } => {
-            forward_ack_request::Kind::StreamStopped(name.to_string())
-        }
-        AckOp::EndStream { name, is_clean: false, .. } => {
-            forward_ack_request::Kind::StreamClosed(name.to_string())
-        }
+        AckOp::EndStream { name, end, .. } => match end {
+            StreamEnd::Broken => forward_ack_request::Kind::StreamClosed(name.to_string()),
+            StreamEnd::Stopped => forward_ack_request::Kind::StreamStopped(name.to_string()),
+            StreamEnd::Detached => forward_ack_request::Kind::StreamDetached(name.to_string()),
+        },
         AckOp::PauseStream(paused) => forward_ack_request::Kind::StreamPaused(PausedStream::clone(paused)),
         AckOp::Throttled(token) => forward_ack_request::Kind::Throttled(encode_token(token)),
     }
@@ -204,9 +215,16 @@ pub(crate) fn decode_ack_op(
         let entries = timed.tokens.iter();
         entries.map(|entry| Ok((token(&entry.token)?, entry.ms))).collect::<Result<Vec<_>, Malformed>>()
     };
+    let nacks = |timed: TimedTokens| {
+        let nack = |entry: &TimedToken| -> Result<Nack, Malformed> {
+            let error = validate::nack_error("error", &entry.error).map_err(|_| Malformed("error"))?;
+            Ok(Nack { token: token(&entry.token)?, delay_ms: entry.ms.map(u64::from), error })
+        };
+        timed.tokens.iter().map(nack).collect::<Result<Vec<_>, _>>()
+    };
     let tokens = |tokens: &[Bytes]| tokens.iter().map(|bytes| token(bytes)).collect::<Result<Vec<_>, _>>();
-    let end_stream = |name: String, is_clean| {
-        tokens(last_acks).map(|last_acks| AckOp::EndStream { name: name.into(), is_clean, last_acks })
+    let end_stream = |name: String, end| {
+        tokens(last_acks).map(|last_acks| AckOp::EndStream { name: name.into(), end, last_acks })
     };
     Ok(match forwarded.ok_or(Malformed("kind"))? {
         forward_ack_request::Kind::Ack(ack) if ack.commit_later => {
@@ -214,13 +232,14 @@ pub(crate) fn decode_ack_op(
         }
         forward_ack_request::Kind::Ack(ack) => AckOp::Ack(tokens(&ack.tokens)?),
         forward_ack_request::Kind::Nack(tokens) if tokens.await_commit => {
-            AckOp::NackAndCommit(timed(tokens)?)
+            AckOp::NackAndCommit(nacks(tokens)?)
         }
-        forward_ack_request::Kind::Nack(tokens) => AckOp::Nack(timed(tokens)?),
+        forward_ack_request::Kind::Nack(tokens) => AckOp::Nack(nacks(tokens)?),
         forward_ack_request::Kind::Extend(tokens) => AckOp::Extend(timed(tokens)?),
         forward_ack_request::Kind::Release(release) => AckOp::Release(tokens(&release.tokens)?),
-        forward_ack_request::Kind::StreamClosed(name) => end_stream(name, false)?,
-        forward_ack_request::Kind::StreamStopped(name) => end_stream(name, true)?,
+        forward_ack_request::Kind::StreamClosed(name) => end_stream(name, StreamEnd::Broken)?,
+        forward_ack_request::Kind::StreamStopped(name) => end_stream(name, StreamEnd::Stopped)?,
+        forward_ack_request::Kind::StreamDetached(name) => end_stream(name, StreamEnd::Detached)?,
         forward_ack_request::Kind::StreamPaused(paused) => AckOp::PauseStream(Box::new(paused)),
         forward_ack_request::Kind::Throttled(bytes) => AckOp::Throttled(token(&bytes[..])?),
     })

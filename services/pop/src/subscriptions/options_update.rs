@@ -11,7 +11,7 @@ use trunkline_types::limits::ACK_DEADLINE_MIN;
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 
-static OPTIONS: LazyLock<MessageDescriptor> = LazyLock::new(|| {
+pub(super) static OPTIONS: LazyLock<MessageDescriptor> = LazyLock::new(|| {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
     pool.get_message_by_name("trunkline.v1.SubscriptionOptions").expect("the public API has this message")
 });
@@ -96,7 +96,7 @@ impl OptionsUpdate {
     }
 }
 
-fn reflect(options: &v1::SubscriptionOptions) -> DynamicMessage {
+pub(super) fn reflect(options: &v1::SubscriptionOptions) -> DynamicMessage {
     let mut message = DynamicMessage::new(OPTIONS.clone());
     message.transcode_from(options).expect("the types have the same descriptor");
     message

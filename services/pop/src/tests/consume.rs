@@ -70,6 +70,24 @@ async fn consume_honors_credit_and_confirms_acks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consume_reports_terms_and_confirms_extensions() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.topics.push("t", 1);
+    let mut consumer = cluster.consume("nyc", start(), 1).await;
+    let mut response = consumer.response().await;
+    while response.deliveries.is_empty() {
+        response = consumer.response().await;
+    }
+    let terms = response.terms.unwrap();
+    assert_eq!((terms.keys_ordered, terms.acknowledged), (true, false));
+    assert_eq!(terms.processing_time_max.unwrap().seconds, 3_600);
+    let extension = v1::ConsumeExtension { token: response.deliveries[0].token.clone(), deadline: None };
+    consumer.send(v1::ConsumeRequest { extensions: vec![extension], ..Default::default() }).await;
+    assert_eq!(consumer.response().await.extended, tokens(&response.deliveries));
+}
+
+#[tokio::test(start_paused = true)]
 async fn consume_honors_byte_credit() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
@@ -131,8 +149,11 @@ async fn consume_rejects_invalid_acks_individually() {
     let mut consumer = cluster.consume("nyc", start(), 4).await;
     let got = tokens(&consumer.deliveries().await);
     let delay = |seconds| Some(prost_types::Duration { seconds, nanos: 0 });
-    let nack =
-        |token: &bytes::Bytes, seconds| v1::ConsumeNack { token: token.clone(), delay: delay(seconds) };
+    let nack = |token: &bytes::Bytes, seconds| v1::ConsumeNack {
+        token: token.clone(),
+        delay: delay(seconds),
+        error: String::new(),
+    };
     let longer = v1::ConsumeExtension { token: got[2].clone(), deadline: delay(100) };
     consumer
         .send(v1::ConsumeRequest {

@@ -47,6 +47,37 @@ async fn exhausted_message_is_dead_lettered() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn error_text_survives_forwarding_and_takeover() {
+    let cluster = TestCluster::new().await;
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    cluster.topics.push("t", 1);
+    let tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
+    let (topic, consumer, error) = ("t".to_owned(), "c".to_owned(), "no such user".to_owned());
+    let nack = v1::NackRequest { topic, consumer, tokens, delay: None, error };
+    cluster.call("sea", pop_service::NACK, &nack, Duration::from_secs(5)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.pops["nyc"].node.process.crash();
+    assert_eq!(modes::attempts(&cluster.pop("sea", "s", Vec::new(), 1, 3_000).await.unwrap()), [(2, 1)]);
+    tokio::time::sleep(Duration::from_millis(2_100)).await;
+    assert_eq!(cluster.pop("sea", "s", Vec::new(), 1, 3_000).await.unwrap(), []);
+    assert_eq!(cluster.topics.bodies("dead")[0].attributes["trunkline-dead-letter-error"], "no such user");
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_the_next_pop_leaves_out_has_its_own_reason() {
+    let cluster = TestCluster::new().await;
+    let options = v1::SubscriptionOptions { ack_mode: v1::AckMode::OnNextPop.into(), ..with_dead_letters() };
+    cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
+    cluster.topics.push("t", 1);
+    for count in [1, 1, 0] {
+        assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), count);
+    }
+    let attributes = cluster.topics.bodies("dead").remove(0).attributes;
+    assert_eq!(attributes["trunkline-dead-letter-reason"], "next-pop");
+    assert!(!attributes.contains_key("trunkline-dead-letter-error"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn dead_letter_keeps_large_payload() {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();

@@ -15,8 +15,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 fn framing_fits_beside_the_content() {
-    // A dead letter has five more attributes. A value of 128 bytes needs a second length byte.
-    let attributes = (0..ATTRIBUTES_MAX + 5).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
+    // A dead letter has six more attributes. A value of 128 bytes needs a second length byte.
+    let attributes = (0..ATTRIBUTES_MAX + 6).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
     let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
     let message = v1::Message { payload, key, attributes, ..Default::default() };
     let content = usize::try_from(crate::stores::memory::content_bytes(&message)).unwrap();

@@ -89,6 +89,7 @@ impl PendingCalls {
         pop: u64,
         deliveries: &[DeliveredMessage<CachedMessage>],
         expired: &[ExpiredRangeToken],
+        terms: v1::DeliveryTerms,
         ack_deadline_ms: impl FnOnce(&DeliveryOptions) -> u64,
     ) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
@@ -105,6 +106,7 @@ impl PendingCalls {
             deliveries: encode_deliveries(deliveries, bind),
             expired: expired.iter().map(encode_range).collect(),
             ack_deadline: Duration::from_millis(ack_deadline_ms(&options)).try_into().ok(),
+            terms: Some(terms),
         };
         reply.send(Reply::Response(response)).is_ok()
     }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use trunkline_api::convert::timestamp;
+use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::{AckMode, KeyDelivery, Policy};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
-use trunkline_types::TopicName;
+use trunkline_types::{TopicName, hash64};
 
 use crate::dead_letters::DeadLetterPublisher;
 use crate::metrics::Metrics;
@@ -61,5 +64,21 @@ impl Dispatched {
     /// Returns a commit time that the topic has certainly reached, in Unix milliseconds.
     pub(super) fn commit_time_ms(&self) -> Option<u64> {
         self.context.topics.client().earliest_commit_time(self.key.topic)
+    }
+
+    /// Returns the terms of the deliveries that the dispatcher makes under `policy` at `commit_time_ms`.
+    pub(super) fn terms(&self, policy: &Policy, commit_time_ms: Option<u64>) -> v1::DeliveryTerms {
+        let OwnerEpoch { instance, generation, token } = self.epoch;
+        let acknowledged = policy.ack_mode == AckMode::Immediate;
+        v1::DeliveryTerms {
+            time: commit_time_ms.map(timestamp::from_ms),
+            processing_time_max: Duration::from_millis(policy.processing_time_max_ms).try_into().ok(),
+            acknowledged,
+            keys_ordered: !acknowledged && policy.key_delivery != KeyDelivery::Unordered,
+            generation_id: hash64(
+                [self.key.topic.0, instance, generation].map(u64::to_le_bytes).as_flattened(),
+            ),
+            dispatcher_id: token,
+        }
     }
 }

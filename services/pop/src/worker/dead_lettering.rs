@@ -122,15 +122,16 @@ impl DeadLetters {
         Dispatched { context, key, topic, epoch, .. }: &Dispatched,
     ) -> Option<Event<CachedMessage>> {
         let (mut small, mut large, mut failed) = (BTreeMap::new(), Vec::new(), Vec::new());
-        for ExhaustedMessage { id, counts, ttl_expired, message } in std::mem::take(&mut self.queued) {
+        for exhausted in std::mem::take(&mut self.queued) {
+            let id = exhausted.id;
             let Some(&dedup_key) = self.keys.get(&id).filter(|_| self.to.is_some()) else {
                 // The options have changed since the message ran out of attempts. The state machine decides again
                 // with the current ones.
                 failed.push(id);
                 continue;
             };
-            let dead = DeadLetterMessage { dedup_key, counts, ttl_expired, message };
-            if dead.message.is_large() {
+            let dead = DeadLetterMessage { dedup_key, exhausted };
+            if dead.exhausted.message.is_large() {
                 large.push(BTreeMap::from([(id, dead)]));
             } else {
                 small.insert(id, dead);

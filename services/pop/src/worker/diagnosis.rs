@@ -85,6 +85,7 @@ impl Wording<'_> {
                 nacks: attempts.nacks,
                 client_id: attempts.client.as_ref().map_or("", client_id).to_owned(),
                 held: attempts.is_held,
+                error: attempts.error.as_deref().filter(|_| with_clients).unwrap_or_default().to_owned(),
             }),
             ..v1::SubscriptionStatus::default()
         }

@@ -15,8 +15,8 @@ use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, check, cut_off, replaced_dispatcher, revoked_owner, run, slow_clients,
-    wrong_clocks,
+    Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_owner, run,
+    slow_clients, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -54,6 +54,7 @@ enum Scenario {
     SlowClients,
     ReplacedDispatcher,
     BitRot,
+    BufferingClients,
     CutOff,
     RevokedOwner,
     WrongClocks,
@@ -93,6 +94,9 @@ impl Scenario {
             | Mutant::SeekStartsEarly
             | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::ScrubEndsEarly => Self::BitRot,
+            Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
+                Self::BufferingClients
+            }
             Mutant::NewVotersGetSomeGroups => case(Case::VotersGrowAndShrink),
             Mutant::GainedBucketHasNoIndex
             | Mutant::LeaverLogsStayOpen
@@ -121,6 +125,7 @@ impl Scenario {
             Self::CutOff => Box::pin(cut_off::explore_with(world, hooks)).await,
             Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
+            Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

@@ -31,7 +31,13 @@ impl Subscription<'_> {
 
     pub(super) async fn create(self, client: &Client, options: SubscriptionOptions) -> Result<(), Status> {
         let (topic, consumer) = self.names();
-        let request = v1::SubscribeRequest { topic, consumer, options: Some(options), require_topic: true };
+        let request = v1::SubscribeRequest {
+            topic,
+            consumer,
+            options: Some(options),
+            require_topic: true,
+            compare_mask: None,
+        };
         client.call_with_timeout(CALL_TIMEOUT, pop_service::SUBSCRIBE, &request).await.map(drop)
     }
 
@@ -68,7 +74,8 @@ impl Subscription<'_> {
             return Ok(());
         }
         let ((topic, consumer), delay) = (self.names(), delay.and_then(|delay| delay.try_into().ok()));
-        let request = v1::NackRequest { topic, consumer, tokens: tokens(deliveries), delay };
+        let request =
+            v1::NackRequest { topic, consumer, tokens: tokens(deliveries), delay, error: String::new() };
         client.call_with_timeout(CALL_TIMEOUT, pop_service::NACK, &request).await.map(drop)
     }
 }

@@ -84,7 +84,11 @@ async fn handle_response(
         match subscriber.random.below(20) {
             0 => {
                 let delay = Duration::from_millis(subscriber.random.below(1_000)).try_into().ok();
-                request.nacks.push(ConsumeNack { token: delivery.token.clone(), delay });
+                request.nacks.push(ConsumeNack {
+                    token: delivery.token.clone(),
+                    delay,
+                    error: String::new(),
+                });
                 nacked.push(delivery);
             }
             1 => {

@@ -283,7 +283,7 @@ impl Subscriber {
             0 if self.plan.mode == Mode::Explicit => {
                 self.release(&deliveries);
                 let delay = Duration::from_millis(self.random.below(1_000)).try_into().ok();
-                let request = NackRequest { topic, consumer, tokens, delay };
+                let request = NackRequest { topic, consumer, tokens, delay, error: "failed".to_owned() };
                 client.call_with_timeout(timeout, pop_service::NACK, &request).await.map(drop)
             }
             1 if self.plan.mode == Mode::Explicit => {

@@ -78,7 +78,7 @@ fn nack_everything(cluster: &Cluster, client: Client) -> TaskGuard {
                 let (topic, consumer) = (TOPIC.to_owned(), CONSUMER.to_owned());
                 // If the nack fails, the messages are delivered again.
                 let _ = client
-                    .call(pop_service::NACK, &NackRequest { topic, consumer, tokens, delay: None })
+                    .call(pop_service::NACK, &NackRequest { topic, consumer, tokens, ..Default::default() })
                     .await;
             }
         }

@@ -2,6 +2,7 @@
 
 mod backup;
 mod bit_rot;
+mod buffering_clients;
 mod cut_off;
 mod dead_letters;
 mod delays;

@@ -78,7 +78,7 @@ impl Activity {
                 record_call(tokens.iter().find_map(|token| recipient(token, outstanding)), true);
             }
             Event::Nack { tokens, .. } => {
-                record_call(tokens.iter().find_map(|(token, _)| recipient(token, outstanding)), true);
+                record_call(tokens.iter().find_map(|nack| recipient(&nack.token, outstanding)), true);
             }
             Event::Extend { tokens, .. } => {
                 record_call(tokens.iter().find_map(|(token, _)| recipient(token, outstanding)), false);

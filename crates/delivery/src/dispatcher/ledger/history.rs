@@ -5,6 +5,9 @@ use crate::dispatcher::client::{Client, Key};
 use crate::dispatcher::effect::Pop;
 use crate::position::AttemptCounts;
 
+/// The number of unread deliveries of one message that do not count as attempts.
+const UNREAD_MAX: u8 = 5;
+
 /// The delivery attempts of one unacknowledged message. Used to validate its tokens, and to decide when to
 /// dead-letter it.
 #[derive(Clone, Debug)]
@@ -40,6 +43,18 @@ pub(crate) struct DeliveryHistory {
     pub(super) delay_changes: u8,
     /// Whether a push to the dead-letter topic has started. From then on no token of the message is valid.
     pub(super) is_dead_lettered: bool,
+    /// Whether the last delivery has failed because the client's next Pop did not acknowledge it.
+    pub(crate) is_left_out: bool,
+    /// The number of the Pop whose response has made the last delivery.
+    pub(super) response: u64,
+    /// Whether the last delivery is unread unless its stream confirms `response`. See the module `receipts`.
+    pub(super) needs_receipt: bool,
+    /// The number of unread deliveries that were excused.
+    pub(super) unread: u8,
+    /// Whether an ack of the last delivery must wait for those of the earlier messages of its key.
+    pub(super) acks_in_key_order: bool,
+    /// Whether such an ack is waiting. No client holds the message then.
+    pub(super) is_ack_deferred: bool,
 }
 
 /// The numbers that describe one delivery.
@@ -76,6 +91,12 @@ impl DeliveryHistory {
             nack_delay_ms: None,
             delay_changes: 0,
             is_dead_lettered: false,
+            is_left_out: false,
+            response: 0,
+            needs_receipt: false,
+            unread: 0,
+            acks_in_key_order: false,
+            is_ack_deferred: false,
         }
     }
 
@@ -121,6 +142,21 @@ impl DeliveryHistory {
         self.clear_owner();
     }
 
+    /// Returns the stream and the response that must confirm the last delivery, if any must.
+    pub(super) fn awaited_receipt(&self) -> Option<(&Client, u64)> {
+        self.last.as_ref().filter(|_| self.needs_receipt).map(|client| (client, self.response))
+    }
+
+    /// Does not count the current attempt, which its client has not read. Returns false if it must count.
+    pub(super) fn excuse_unread(&mut self) -> bool {
+        let is_excused = self.unread < UNREAD_MAX && self.record_failure();
+        if is_excused {
+            self.excuse();
+            (self.released, self.unread) = (self.released + 1, self.unread + 1);
+        }
+        is_excused
+    }
+
     /// Records that the client has given up the message, so it can no longer extend the deadline.
     pub(super) fn clear_owner(&mut self) {
         self.owner = None;
@@ -142,6 +178,9 @@ impl DeliveryHistory {
         if !has_identity || pop.options.latest_token_only || self.last.as_ref() != Some(client) {
             self.since = self.attempt;
         }
+        (self.response, self.is_left_out, self.is_ack_deferred) = (pop.number, false, false);
+        self.needs_receipt = pop.options.confirms_receipt && matches!(client, Client::Stream(_));
+        self.acks_in_key_order = pop.options.acks_in_key_order;
         self.last = Some(client.clone());
         self.owner = Some(pop.into());
         Attempt { number: self.attempt, reported: self.reported_attempts(), nacks: self.counts().nacks }

@@ -12,7 +12,7 @@ use crate::dispatcher::effect::Pop;
 ///
 /// A stream reports which responses it has received (see [`Pop::round`]), so it can hold a key across
 /// responses. Other clients may have lost a response, and later messages must not overtake the lost ones.
-/// Such a client therefore holds a key only within one response.
+/// Such a client therefore holds a key only within one response, and so does a stream that asks for that.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum KeyOwner {
     /// The Consume stream with this ID.
@@ -24,8 +24,8 @@ pub(crate) enum KeyOwner {
 impl From<&Pop> for KeyOwner {
     fn from(pop: &Pop) -> Self {
         match &pop.client {
-            Client::Stream(name) => Self::Stream(name.clone()),
-            Client::Named(..) | Client::TokensOnly | Client::Anonymous(_) => Self::Response(pop.number),
+            Client::Stream(name) if !pop.options.one_batch_per_key => Self::Stream(name.clone()),
+            _ => Self::Response(pop.number),
         }
     }
 }
@@ -120,6 +120,12 @@ impl KeyQueues {
         queue.is_some_and(|queue| {
             [&queue.waiting, &queue.dead_lettering].into_iter().any(|ids| any_below(ids, id))
         })
+    }
+
+    /// Returns whether a client holds the lowest unacknowledged ID of `key`.
+    pub(super) fn is_first_held(&self, key: Option<Key>) -> bool {
+        let held = key.and_then(|key| self.queues.get(&key)?.delivered.first());
+        held.is_some_and(|&id| !self.waits_below(key, id))
     }
 
     /// Returns whether `id` is the lowest unacknowledged ID of its key.

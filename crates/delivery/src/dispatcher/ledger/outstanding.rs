@@ -44,6 +44,18 @@ pub(crate) enum TokenValidity {
     Unknown,
 }
 
+/// The effect of an ack whose client has [`DeliveryOptions::acks_in_key_order`](crate::dispatcher::DeliveryOptions).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OrderedAck {
+    /// It takes effect now, because no earlier message of this key is unacknowledged. Also has the number of the response
+    /// that contained the batch.
+    First(Key, u64),
+    /// It takes effect once the earlier messages of its batch are acknowledged.
+    Deferred,
+    /// It has no effect, because the message is delivered again after an earlier one.
+    Void,
+}
+
 /// The state of each unacknowledged message, indexed by client, by key and by due time.
 #[derive(Debug, Default)]
 pub(crate) struct Outstanding {
@@ -375,6 +387,36 @@ impl Outstanding {
             self.insert_pending(id, history, 0, false);
         }
         requeue_behind_key
+    }
+
+    /// Decides when the ack of `attempt` takes effect. Returns `None` if the order of acks does not matter.
+    ///
+    /// An ack that comes too early releases its message. That makes room for the client, and lets the whole batch be
+    /// delivered again if an earlier message fails.
+    pub(crate) fn order_ack(&mut self, id: MessageId, attempt: u32) -> Option<OrderedAck> {
+        let history = self.history(id).filter(|history| history.acks_in_key_order)?;
+        let key = history.key;
+        if self.keys.is_first(key, id) {
+            return Some(OrderedAck::First(key?, history.response));
+        }
+        if attempt != history.attempt {
+            return Some(OrderedAck::Void);
+        }
+        if let Some(Delivered { mut history, .. }) = self.take_delivered(id) {
+            history.release();
+            self.insert_pending(id, history, 0, false);
+        }
+        let is_deferred = self.keys.is_first_held(key);
+        self.pending.get_mut(&id)?.history.is_ack_deferred = is_deferred;
+        Some(if is_deferred { OrderedAck::Deferred } else { OrderedAck::Void })
+    }
+
+    /// Returns the lowest unacknowledged ID of `key`, if it has a deferred ack from the batch in `response`.
+    pub(crate) fn next_deferred_ack(&self, key: Key, response: u64) -> Option<MessageId> {
+        let id = *self.keys.get(key)?.waiting.first()?;
+        let history = self.history(id)?;
+        let is_due = history.is_ack_deferred && history.response == response;
+        (is_due && self.keys.is_first(Some(key), id)).then_some(id)
     }
 
     /// Makes a delivered message pending, so that it is redelivered after `delay_ms`.

@@ -5,6 +5,7 @@
 //! | nack | [`Redelivery::nack`] | after the nack's delay or the retry delay | yes |
 //! | release, or clean end of a stream | [`Redelivery::release`] | at once | no |
 //! | missed ack deadline | [`Redelivery::expire`] | after the retry delay | yes |
+//! | missed ack deadline of an unread delivery | see `receipts` | at once | no |
 //! | broken stream | [`Redelivery::disconnect`] | after the retry delay | yes |
 //! | next Pop without the token | [`Redelivery::fail_unacknowledged`] | by that Pop | yes |
 //!
@@ -134,6 +135,9 @@ impl Redelivery {
         policy: &Policy,
     ) -> NewCounts {
         let ids: Vec<MessageId> = outstanding.held_by(client).collect();
+        for &id in &ids {
+            outstanding.held_mut(id).expect(HELD).0.is_left_out = true;
+        }
         self.count_failures(outstanding, &ids, policy)
     }
 

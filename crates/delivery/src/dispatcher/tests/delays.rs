@@ -13,7 +13,7 @@ impl Harness {
     /// Starts a nack that waits for its commit, and returns its number.
     fn nack_and_commit(&mut self, token: DeliveryToken, delay_ms: u64) -> u64 {
         self.pops += 1;
-        let (tokens, commit_by_ms) = (vec![(token.into(), Some(delay_ms))], Some(self.now_ms + 9_900));
+        let (tokens, commit_by_ms) = (vec![Nack::new(token, Some(delay_ms))], Some(self.now_ms + 9_900));
         self.step(Event::Nack { ack: self.pops, tokens, commit_by_ms });
         self.pops
     }

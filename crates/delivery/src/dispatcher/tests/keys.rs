@@ -194,3 +194,52 @@ fn unordered_ignores_keys() {
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)]);
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(2, 1), (3, 1)]);
 }
+
+#[test]
+fn one_batch_per_key_sends_nothing_past_a_nack() {
+    let (mut harness, stream) = (with_one_key(KeyDelivery::InOrder), Client::Stream("s".into()));
+    harness.options.one_batch_per_key = true;
+    let batch = tokens(&harness.pop(stream.clone(), &[], 2));
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 9)), []);
+    harness.nack(&[(batch[0], Some(0))]).unwrap();
+    assert_eq!(ids(&harness.pop(stream.clone(), &[], 9)), [], "the stream still holds 2");
+    harness.nack(&[(batch[1], Some(0))]).unwrap();
+    assert_eq!(ids(&harness.pop(stream, &[], 9)), [(1, 2), (2, 2), (3, 1)]);
+}
+
+/// Returns a harness whose stream holds the three messages of one key and has ordered acks, and their tokens.
+fn with_ordered_acks() -> (Harness, Vec<DeliveryToken>) {
+    let mut harness = with_one_key(KeyDelivery::InOrder);
+    (harness.options.one_batch_per_key, harness.options.acks_in_key_order) = (true, true);
+    let batch = tokens(&harness.pop(Client::Stream("s".into()), &[], 9));
+    (harness, batch)
+}
+
+fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {
+    let ack = harness.ack(tokens);
+    harness.commit_all();
+    harness.acked(ack).expect("the commits have succeeded")
+}
+
+#[test]
+fn ordered_ack_waits_for_the_earlier_ones() {
+    let (mut harness, batch) = with_ordered_acks();
+    assert_eq!(ack(&mut harness, &batch[1..]), Err(AckRejection::OutOfOrder));
+    assert_eq!(ids(&harness.pop(named("b"), &[], 9)), []);
+    assert_eq!(ack(&mut harness, &batch[..1]), Ok(()));
+    assert_eq!(harness.dispatcher.position().0, 3);
+    assert_eq!(ack(&mut harness, &batch[1..]), Ok(()), "the retry succeeds");
+}
+
+#[test]
+fn redelivery_repeats_the_later_messages_despite_ordered_acks() {
+    let (mut harness, batch) = with_ordered_acks();
+    assert_eq!(ack(&mut harness, &batch[2..]), Err(AckRejection::OutOfOrder));
+    harness.nack(&[(batch[0], Some(0))]).unwrap();
+    assert!(matches!(ack(&mut harness, &batch[1..2]), Err(AckRejection::Expired(_))));
+    let again = harness.pop(named("b"), &[], 9);
+    assert_eq!(ids(&again), [(1, 2), (2, 2), (3, 2)]);
+    assert_eq!(Vec::from_iter(again.iter().map(|delivery| delivery.attempt)), [2, 1, 1]);
+    assert_eq!(ack(&mut harness, &tokens(&again)[..2]), Ok(()));
+    assert_eq!(harness.dispatcher.position().0, 2, "the first ack of 3 is forgotten");
+}

@@ -14,7 +14,7 @@ fn stream(name: &str) -> Client {
 impl Harness {
     pub(super) fn nack(&mut self, tokens: &[(DeliveryToken, Option<u64>)]) -> Result<(), AckRejection> {
         self.pops += 1;
-        let tokens = tokens.iter().map(|&(token, delay_ms)| (token.into(), delay_ms)).collect();
+        let tokens = tokens.iter().map(|&(token, delay_ms)| Nack::new(token, delay_ms)).collect();
         self.step(Event::Nack { ack: self.pops, tokens, commit_by_ms: None });
         self.acked(self.pops).expect("answered at once")
     }

@@ -28,7 +28,7 @@ fn expired(harness: &Harness) -> u64 {
 }
 
 fn nack(harness: &mut Harness, token: DeliveryToken, delay_ms: u64) {
-    harness.step(Event::Nack { ack: 0, tokens: vec![(token.into(), Some(delay_ms))], commit_by_ms: None });
+    harness.step(Event::Nack { ack: 0, tokens: vec![Nack::new(token, Some(delay_ms))], commit_by_ms: None });
 }
 
 fn ack(harness: &mut Harness, tokens: &[DeliveryToken]) -> Result<(), AckRejection> {

@@ -18,6 +18,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::status::to_message;
 use trunkline_api::{Status, v1};
+use trunkline_delivery::dispatcher::Nack;
 use trunkline_delivery::token::{self, Token};
 use trunkline_ports::Batching;
 use trunkline_types::limits::TOKENS_MAX;
@@ -32,15 +33,18 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of batches in flight before the stream stops reading requests. With one batch per tick of 16 ms, this
 /// covers a commit of 500 ms.
 const BATCHES_MAX: usize = 32;
+/// The size of the error texts in flight at which the stream stops reading requests.
+const ERROR_BYTES_MAX: usize = 1 << 20;
 
-type AckFuture = BoxFuture<'static, AckResults>;
+/// Resolves with the results of a batch, and the size of its error texts.
+type AckFuture = BoxFuture<'static, (AckResults, usize)>;
 
 /// The per-token results of one batch.
 #[derive(Debug, Default)]
 pub(super) struct AckResults {
-    /// The tokens whose acknowledgement succeeded. Successful nacks, releases and extensions are not
-    /// reported.
+    /// The tokens whose acknowledgement succeeded. Successful nacks and releases are not reported.
     pub(super) acked: Vec<Bytes>,
+    pub(super) extended: Vec<Bytes>,
     pub(super) errors: Vec<v1::ConsumeError>,
 }
 
@@ -51,10 +55,12 @@ pub(super) struct PendingAcks {
     subscriber: Option<Arc<Subscriber>>,
     batching: Batching,
     /// The acks that wait for `next_batch_at`. At most [`TOKENS_MAX`].
-    queued: TokenBatch,
+    queued: TokenBatch<Token>,
     /// The first tick after the start of the last batch of acks.
     next_batch_at: Instant,
     in_flight: FuturesUnordered<AckFuture>,
+    /// The size of the error texts in `in_flight`.
+    error_bytes: usize,
 }
 
 impl PendingAcks {
@@ -63,8 +69,16 @@ impl PendingAcks {
         subscriber: Option<Arc<Subscriber>>,
         batching: Batching,
     ) -> Self {
-        let (queued, in_flight) = (TokenBatch::default(), FuturesUnordered::new());
-        Self { deliveries, subscriber, batching, queued, next_batch_at: Instant::now(), in_flight }
+        let (queued, in_flight) = (TokenBatch::empty(), FuturesUnordered::new());
+        Self {
+            deliveries,
+            subscriber,
+            batching,
+            queued,
+            next_batch_at: Instant::now(),
+            in_flight,
+            error_bytes: 0,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -73,7 +87,7 @@ impl PendingAcks {
 
     /// Returns whether the stream may read another request.
     pub(super) fn has_capacity(&self) -> bool {
-        self.in_flight.len() < BATCHES_MAX
+        self.in_flight.len() < BATCHES_MAX && self.error_bytes < ERROR_BYTES_MAX
     }
 
     /// Starts or queues the operations in `request`.
@@ -86,16 +100,23 @@ impl PendingAcks {
         if self.subscriber.is_none() {
             return Err(invalid("acks", "have no meaning without a consumer"));
         }
-        let acks = TokenBatch::new("acks", request.acks.into_iter().map(|token| (token, Ok(None))))?;
-        let nacks = request.nacks.into_iter();
-        let nacks = nacks.map(|nack| (nack.token, validate::delay_ms("nacks.delay", nack.delay)));
-        let nacks = TokenBatch::new("nacks", nacks)?;
-        let releases = request.releases.into_iter().map(|token| (token, Ok(None)));
-        let releases = TokenBatch::new("releases", releases)?;
+        let acks = request.acks.into_iter().map(|token| (token, Ok(())));
+        let acks = TokenBatch::new("acks", acks, |token, ()| token)?;
+        let nacks = request.nacks.into_iter().map(|v1::ConsumeNack { token, delay, error }| {
+            let delay_ms = validate::delay_ms("nacks.delay", delay);
+            (
+                token,
+                delay_ms.and_then(|ms| validate::nack_error("nacks.error", &error).map(|text| (ms, text))),
+            )
+        });
+        let nacks =
+            TokenBatch::new("nacks", nacks, |token, (delay_ms, error)| Nack { token, delay_ms, error })?;
+        let releases = request.releases.into_iter().map(|token| (token, Ok(())));
+        let releases = TokenBatch::new("releases", releases, |token, ()| token)?;
         let extensions = request.extensions.into_iter().map(|extension| {
             (extension.token, validate::extension_ms("extensions.deadline", extension.deadline))
         });
-        let extensions = TokenBatch::new("extensions", extensions)?;
+        let extensions = TokenBatch::new("extensions", extensions, |token, ms| (token, ms))?;
 
         if self.queued.len() + acks.len() > TOKENS_MAX {
             self.start_queued();
@@ -105,9 +126,9 @@ impl PendingAcks {
         if !only_acks || self.queued.len() == TOKENS_MAX || self.next_batch_at <= Instant::now() {
             self.start_queued();
         }
-        self.start(nacks, AckOp::Nack, false);
-        self.start(releases, |tokens| AckOp::Release(without_durations(tokens)), false);
-        self.start(extensions, AckOp::Extend, false);
+        self.start(nacks, AckOp::Nack);
+        self.start(releases, AckOp::Release);
+        self.start(extensions, AckOp::Extend);
         Ok(())
     }
 
@@ -117,7 +138,10 @@ impl PendingAcks {
             let due = self.next_batch_at;
             tokio::select! {
                 biased;
-                Some(results) = self.in_flight.next() => return results,
+                Some((results, error_bytes)) = self.in_flight.next() => {
+                    self.error_bytes -= error_bytes;
+                    return results;
+                }
                 () = async { sleep_until(due).await }, if !self.queued.is_empty() => self.start_queued(),
                 else => std::future::pending::<()>().await,
             }
@@ -127,62 +151,65 @@ impl PendingAcks {
     fn start_queued(&mut self) {
         if !self.queued.is_empty() {
             self.next_batch_at = self.batching.next_tick(Instant::now());
-            let acks = std::mem::take(&mut self.queued);
-            self.start(acks, |tokens| AckOp::Ack(without_durations(tokens)), true);
+            let acks = std::mem::replace(&mut self.queued, TokenBatch::empty());
+            self.start(acks, AckOp::Ack);
         }
     }
 
-    fn start(&mut self, batch: TokenBatch, make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp, is_ack: bool) {
-        if let Some(subscriber) = self.subscriber.as_ref().filter(|_| !batch.is_empty()) {
-            self.in_flight.push(apply_batch(
-                self.deliveries.clone(),
-                subscriber.clone(),
-                batch,
-                make_op,
-                is_ack,
-            ));
-        }
+    fn start<T>(&mut self, batch: TokenBatch<T>, make_op: fn(Vec<T>) -> AckOp) {
+        let Some(subscriber) = self.subscriber.clone().filter(|_| !batch.is_empty()) else { return };
+        let (deliveries, TokenBatch { bytes, entries, errors }) = (self.deliveries.clone(), batch);
+        let op = make_op(entries);
+        let error_bytes: usize = match &op {
+            AckOp::Nack(nacks) => nacks.iter().filter_map(|nack| nack.error.as_deref()).map(str::len).sum(),
+            _ => 0,
+        };
+        self.error_bytes += error_bytes;
+        self.in_flight.push(Box::pin(async move {
+            (apply_batch(&deliveries, &subscriber, op, bytes, errors).await, error_bytes)
+        }));
     }
 
     /// Removes the acks that wait for the next tick, and returns their tokens.
     pub(super) fn take_queued(&mut self) -> Vec<Token> {
-        without_durations(std::mem::take(&mut self.queued).tokens)
+        std::mem::replace(&mut self.queued, TokenBatch::empty()).entries
     }
 }
 
-fn without_durations(tokens: Vec<(Token, Option<u32>)>) -> Vec<Token> {
-    tokens.into_iter().map(|(token, _)| token).collect()
-}
-
-/// The tokens of one kind of operation, decoded.
-#[derive(Default)]
-struct TokenBatch {
-    /// The valid tokens as the client sent them, in the same order as `tokens`.
+/// The entries of one kind of operation, decoded. `T` is a token with the arguments of that operation.
+struct TokenBatch<T> {
+    /// The tokens of `entries` as the client sent them, in the same order.
     bytes: Vec<Bytes>,
-    /// The valid tokens, each with its optional duration in milliseconds.
-    tokens: Vec<(Token, Option<u32>)>,
-    /// One error per invalid token.
+    /// The valid entries.
+    entries: Vec<T>,
+    /// One error per invalid entry.
     errors: Vec<v1::ConsumeError>,
 }
 
-impl TokenBatch {
-    fn new(
+impl<T> TokenBatch<T> {
+    fn empty() -> Self {
+        Self { bytes: Vec::new(), entries: Vec::new(), errors: Vec::new() }
+    }
+
+    /// Decodes the tokens of `entries`. Each comes with its validated arguments, and `join` combines the two.
+    fn new<A>(
         field: &str,
-        entries: impl ExactSizeIterator<Item = (Bytes, Result<Option<u32>, PopError>)>,
+        entries: impl ExactSizeIterator<Item = (Bytes, Result<A, PopError>)>,
+        join: impl Fn(Token, A) -> T,
     ) -> Result<Self, PopError> {
         validate::at_most(field, entries.len(), TOKENS_MAX, "tokens")?;
         let mut batch = Self {
             bytes: Vec::with_capacity(entries.len()),
-            tokens: Vec::with_capacity(entries.len()),
+            entries: Vec::with_capacity(entries.len()),
             errors: Vec::new(),
         };
-        for (index, (bytes, ms)) in entries.enumerate() {
+        for (index, (bytes, arguments)) in entries.enumerate() {
             let decoded = Token::decode(&bytes)
                 .map_err(|problem| invalid(format!("{field}[{index}]"), problem.to_string()));
-            match decoded.and_then(|token| ms.map(|ms| (token, ms))) {
-                Ok(token) => {
+            match decoded.and_then(|token| arguments.map(|arguments| join(token, arguments))) {
+                Ok(entry) => {
                     batch.bytes.push(bytes);
-                    batch.tokens.push(token);
+                    batch.entries.push(entry);
                 }
                 Err(error) => batch.errors.push(token_error(bytes, &error.to_status())),
             }
@@ -200,40 +227,38 @@ impl TokenBatch {
 
     fn append(&mut self, other: Self) {
         self.bytes.extend(other.bytes);
-        self.tokens.extend(other.tokens);
+        self.entries.extend(other.entries);
         self.errors.extend(other.errors);
     }
 }
 
-/// Sends the valid tokens to the dispatcher, and maps its response to per-token results.
-fn apply_batch(
-    deliveries: Arc<DeliveryHandler>,
-    subscriber: Arc<Subscriber>,
-    batch: TokenBatch,
-    make_op: fn(Vec<(Token, Option<u32>)>) -> AckOp,
-    is_ack: bool,
-) -> AckFuture {
-    Box::pin(async move {
-        let TokenBatch { bytes, tokens, mut errors } = batch;
-        let outcome = if tokens.is_empty() {
-            Ok(v1::AckResponse {})
-        } else {
-            deliveries
-                .run_ack_op(&subscriber, Instant::now() + ACK_TIMEOUT, |_| Ok(make_op(tokens.clone())))
-                .await
-        };
-        let rejections =
-            outcome.err().map(|error| by_token(error.to_status(), bytes.len())).unwrap_or_default();
-        let mut acked = Vec::with_capacity(if is_ack { bytes.len() } else { 0 });
-        for (index, token) in bytes.into_iter().enumerate() {
-            match rejections.iter().find(|(_, indexes)| indexes.binary_search(&index).is_ok()) {
-                Some((error, _)) => errors.push(token_error(token, error)),
-                _ if is_ack => acked.push(token),
-                _ => {}
-            }
+/// Sends `op` to the dispatcher, and maps its response to a result for each of its `tokens`. `errors` has the entries that
+/// were invalid.
+async fn apply_batch(
+    deliveries: &DeliveryHandler,
+    subscriber: &Subscriber,
+    op: AckOp,
+    tokens: Vec<Bytes>,
+    mut errors: Vec<v1::ConsumeError>,
+) -> AckResults {
+    let outcome = if tokens.is_empty() {
+        Ok(v1::AckResponse {})
+    } else {
+        deliveries.run_ack_op(subscriber, Instant::now() + ACK_TIMEOUT, |_| Ok(op.clone())).await
+    };
+    let rejections = outcome.err().map(|error| by_token(error.to_status(), tokens.len())).unwrap_or_default();
+    let mut succeeded = Vec::with_capacity(tokens.len());
+    for (index, token) in tokens.into_iter().enumerate() {
+        match rejections.iter().find(|(_, indexes)| indexes.binary_search(&index).is_ok()) {
+            Some((error, _)) => errors.push(token_error(token, error)),
+            None => succeeded.push(token),
         }
-        AckResults { acked, errors }
-    })
+    }
+    match op {
+        AckOp::Ack(_) => AckResults { acked: succeeded, errors, ..AckResults::default() },
+        AckOp::Extend(_) => AckResults { extended: succeeded, errors, ..AckResults::default() },
+        _ => AckResults { errors, ..AckResults::default() },
+    }
 }
 
 /// Returns the error for one token. An oversized token is truncated to keep the response small.

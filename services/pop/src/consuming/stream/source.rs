@@ -13,7 +13,7 @@ use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
 
-use crate::calls::decoded::AckOp;
+use crate::calls::decoded::{AckOp, StreamEnd};
 use crate::calls::validate;
 use crate::consuming::{DeliveryHandler, Subscriber, is_full};
 use crate::error::{PopError, invalid};
@@ -91,8 +91,7 @@ impl MessageSource {
             deliveries: deliveries.clone(),
             subscriber: subscriber.clone(),
             name,
-            keep_deliveries: start.keep_deliveries,
-            release_deliveries: false,
+            end: if start.keep_deliveries { StreamEnd::Detached } else { StreamEnd::Broken },
             last_acks: Vec::new(),
         };
         let origin = origin_of(caller, &deliveries.datacenter.0);
@@ -110,14 +109,14 @@ impl MessageSource {
     /// Keeps the deliveries outstanding when the stream ends, because the client is expected to reconnect.
     pub(super) fn keep_deliveries(&mut self) {
         if let Self::Subscription { close_guard, .. } = self {
-            close_guard.keep_deliveries = true;
+            close_guard.end = StreamEnd::Detached;
         }
     }
 
     /// Releases the stream's deliveries when it ends, instead of counting them as failed.
     pub(super) fn release_at_end(&mut self) {
         if let Self::Subscription { close_guard, .. } = self {
-            (close_guard.keep_deliveries, close_guard.release_deliveries) = (false, true);
+            close_guard.end = StreamEnd::Stopped;
         }
     }
 
@@ -214,7 +213,7 @@ async fn read(
     }
     let delivery = |message| v1::Delivery { message: Some(message), ..v1::Delivery::default() };
     let deliveries = read.messages.into_iter().map(delivery).collect();
-    let response = v1::PopResponse { deliveries, expired: read.expired, ack_deadline: None };
+    let response = v1::PopResponse { deliveries, expired: read.expired, ..Default::default() };
     Ok(SourceBatch { response, next: Some((read.topic_id, MessageId(read.next))) })
 }
 
@@ -233,23 +232,20 @@ pub(super) struct CloseGuard {
     subscriber: Arc<Subscriber>,
     /// The stream's unique name, which is its client ID at the dispatcher.
     name: Arc<str>,
-    /// If set, the dispatcher is not notified, because the client is expected to reconnect.
-    keep_deliveries: bool,
-    /// If set, the deliveries are released without penalty, because the client has shut down cleanly.
-    release_deliveries: bool,
+    end: StreamEnd,
     /// The acks that were still queued when the stream ended.
     pub(super) last_acks: Vec<Token>,
 }
 
 impl Drop for CloseGuard {
     fn drop(&mut self) {
-        if self.keep_deliveries || self.deliveries.shutdown.is_draining() {
+        if self.deliveries.shutdown.is_draining() {
             return;
         }
         let (deliveries, subscriber) = (self.deliveries.clone(), self.subscriber.clone());
         let op = AckOp::EndStream {
             name: self.name.clone(),
-            is_clean: self.release_deliveries,
+            end: self.end,
             last_acks: std::mem::take(&mut self.last_acks),
         };
         self.deliveries.process.spawn("consume-left", async move {
