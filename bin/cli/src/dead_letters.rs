@@ -17,7 +17,7 @@ const LIST_EXAMPLES: &str = "Examples:
   trunkline dead-letters list jobs workers --hide-redriven --max 20
   trunkline dead-letters list jobs workers --json
 
-The table shortens keys and payloads. The JSON output has them in full, and the attributes.";
+The table shortens error texts, keys and payloads. The JSON output has them in full, and the attributes.";
 
 const REDRIVE_EXAMPLES: &str = "Examples:
   trunkline dead-letters redrive jobs workers --all
@@ -96,6 +96,8 @@ struct ListLine<'a> {
     original_id: u64,
     attempts: u32,
     reason: &'a str,
+    /// The latest error text of a nack.
+    error: Option<&'a str>,
     state: &'static str,
 }
 
@@ -135,16 +137,17 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
             let Some(received) = &dead_letter.message else { continue };
             let (original_id, attempts, state) =
                 (dead_letter.original_id, dead_letter.attempts, state(dead_letter));
+            let error = Some(dead_letter.error.as_str()).filter(|text| !text.is_empty());
             if args.connection.json {
                 let (message, reason) =
                     (messages::Line::new(&page.dead_letter_topic, received), &dead_letter.reason);
-                output::json(context, &ListLine { message, original_id, attempts, reason, state })?;
+                output::json(context, &ListLine { message, original_id, attempts, reason, error, state })?;
             } else {
                 table.add_row([
                     received.message_id.to_string(),
                     original_id.to_string(),
                     attempts.to_string(),
-                    preview(&output::escape(&dead_letter.reason)),
+                    cause(&dead_letter.reason, error),
                     messages::time(received.push_time.as_ref()),
                     state.to_owned(),
                     preview(&output::escape(&messages::content(received).key)),
@@ -227,6 +230,12 @@ fn failure(status: Status) -> Failure {
         return Failure::Usage(status.message().replacen("dead_letter_topic", "--dead-letter-topic", 1));
     }
     status.into()
+}
+
+/// Returns the table cell for a reason and an error text.
+fn cause(reason: &str, error: Option<&str>) -> String {
+    let reason = preview(&output::escape(reason));
+    error.map_or_else(|| reason.clone(), |text| format!("{reason}: {}", preview(&output::escape(text))))
 }
 
 fn state(dead_letter: &DeadLetter) -> &'static str {

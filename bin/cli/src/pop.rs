@@ -22,6 +22,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline pop films archive --output film.mkv
   # the message is redelivered after the ack deadline
   trunkline pop orders billing --no-ack
+  # the attempt fails, and a dead letter shows the text
+  trunkline pop orders billing --nack --error 'unknown customer'
 
 After Ctrl-C or SIGTERM, it acknowledges the printed messages and releases the others. Without --json or --raw,
 a binary payload is printed in Base64.
@@ -46,6 +48,12 @@ pub struct Args {
     /// messages
     #[arg(long)]
     no_ack: bool,
+    /// Nack the messages instead of acknowledging them. Each uses up an attempt. Pops only once
+    #[arg(long, conflicts_with = "no_ack")]
+    nack: bool,
+    /// Why the messages have failed. Truncated to 1,024 bytes
+    #[arg(long, value_name = "TEXT", requires = "nack")]
+    error: Option<String>,
     /// Write the payload of a single message to this file
     #[arg(long, value_name = "FILE", conflicts_with = "max")]
     output: Option<PathBuf>,
@@ -83,7 +91,13 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         let _ = subscriber.release_after(progress.printed).await;
     }
     if !args.no_ack && progress.printed > 0 {
-        let mut acking = std::pin::pin!(subscriber.ack_first(progress.printed));
+        let mut acking = std::pin::pin!(async {
+            if args.nack {
+                subscriber.nack_first(progress.printed, args.error.as_deref().unwrap_or_default()).await
+            } else {
+                subscriber.ack_first(progress.printed).await
+            }
+        });
         let acked = tokio::select! {
             biased;
             acked = &mut acking => acked,
@@ -130,7 +144,8 @@ async fn pop(
         progress.popped += response.deliveries.len() as u64;
         progress.printed = 0;
         print(args, client, context, &response, &mut progress.printed).await?;
-        let is_last = if is_empty { progress.popped > 0 || Instant::now() >= until } else { args.no_ack };
+        let is_last =
+            if is_empty { progress.popped > 0 || Instant::now() >= until } else { args.no_ack || args.nack };
         if is_last {
             break;
         }

@@ -14,8 +14,18 @@ def test_subscribe_is_idempotent_and_has_defaults(client):
     assert (options.ack_deadline.seconds, options.ack_mode, options.dead_letter.attempts) == (30, ACK_MODE_ON_NEXT_POP, 5)
     assert client.GetTopic().topic.name == client.topic
     assert client.Subscribe(options=options).subscription == created
-    with fails("FAILED_PRECONDITION", "OPTIONS_DIFFER"):
-        client.Subscribe()
+
+
+def test_subscribe_compares_only_stated_options(client):
+    at_start = {"ack_mode": ACK_MODE_EXPLICIT, "dead_letter": {"topic": "dead"}}
+    client.Subscribe(options=at_start)
+    client.UpdateSubscription(options={"ack_deadline": seconds(9)}, update_mask={"paths": ["ack_deadline"]})
+    wait_until(lambda: client.Subscribe(options=at_start).subscription.options.ack_deadline.seconds == 9)
+    assert not client.Subscribe().created
+    for stated in [{"options": {"ack_deadline": seconds(30)}}, {"compare_mask": {"paths": ["ack_deadline"]}}]:
+        with fails("FAILED_PRECONDITION", "OPTIONS_DIFFER") as raised:
+            client.Subscribe(**stated)
+        assert "ack_deadline is 9 s" in raised.value.message and "subscriptions update" in raised.value.message
 
 
 @pytest.mark.parametrize(

@@ -32,12 +32,55 @@ def test_ordering_survives_nacks(pubsub):
         if int(message.data) % 4 == 0 and message.message_id not in nacked:
             nacked.add(message.message_id)
             return message.nack()
-        processed[message.ordering_key].append(message.data)
+        # A redelivery repeats the later messages of its key, so only the last run of each message is in order.
+        earlier = processed[message.ordering_key]
+        processed[message.ordering_key] = [content for content in earlier if content != message.data] + [message.data]
         message.ack()
 
     with pubsub.subscribed(subscription, callback):
-        wait_until(lambda: sum(map(len, processed.values())) >= 30)
-    assert processed == dict.fromkeys("abc", numbered(10)) and len(nacked) == 9
+        wait_until(lambda: processed == dict.fromkeys("abc", numbered(10)))
+    assert len(nacked) == 9
+
+
+def test_ordered_pull_returns_a_batch_per_key(pubsub):
+    topic, subscription = pubsub.pair(enable_message_ordering=True)
+    pubsub.publish(topic, *[{"data": content, "ordering_key": "k"} for content in numbered(5)])
+    batch = []
+
+    def has_whole_batch():
+        if batch:
+            pubsub.modack(subscription, batch, 0)
+        batch[:] = pubsub.poll(subscription)
+        return data(batch) == numbered(5)
+
+    wait_until(has_whole_batch)
+    pubsub.ack(subscription, batch[:1] + batch[2:])
+    assert pubsub.poll(subscription) == []
+    pubsub.modack(subscription, batch[1:2], 0)
+    assert data(pubsub.pull(subscription, 4)) == numbered(5)[1:]
+
+
+def test_stream_that_does_not_read_gets_no_more_and_uses_no_attempts(pubsub):
+    topic, subscription = pubsub.pair(dead_letter_policy={"dead_letter_topic": pubsub.topic()})
+    pubsub.publish(topic, b"first")
+    with pubsub.stream(subscription, stream_ack_deadline_seconds=1) as stream:
+        # The client confirms what it reads by extending its deadline. This one does not.
+        unconfirmed = stream.take(1)
+        [again] = pubsub.pull(subscription)
+        pubsub.publish(topic, b"second")
+        assert again.delivery_attempt == 1 and stream.is_idle()
+        pubsub.modack(subscription, unconfirmed, 10)
+        assert data(stream.take(1)) == [b"second"]
+
+
+def test_ended_stream_returns_what_its_client_has_not_read(pubsub):
+    topic, subscription = pubsub.pair(enable_exactly_once_delivery=True)
+    pubsub.publish(topic, b"read")
+    with pubsub.stream(subscription) as stream:
+        pubsub.modack(subscription, stream.take(1), 600)
+        pubsub.publish(topic, b"unread")
+        stream.take(1)
+    assert data(pubsub.pull(subscription)) == [b"unread"]
 
 
 def test_keys_do_not_wait_without_ordering(pubsub):
@@ -88,14 +131,18 @@ def test_stream_ack_deadline_can_change(pubsub):
     topic, subscription = pubsub.pair()
     pubsub.publish(topic, b"m")
     with pubsub.stream(subscription, stream_ack_deadline_seconds=1) as stream:
-        stream.take(2)
+        last = stream.take(1)
+        pubsub.pull(subscription)
         stream.send(stream_ack_deadline_seconds=600)
 
-        def is_quiet():
-            stream.unread.clear()
-            return all(stream.is_idle() for _ in range(6))
+        def keeps_a_message():
+            # Even a late ack shows that the stream reads.
+            pubsub.ack(subscription, last)
+            pubsub.publish(topic, b"m")
+            last[:] = stream.take(1)
+            return all(stream.is_idle() and not pubsub.poll(subscription) for _ in range(5))
 
-        wait_until(is_quiet)
+        wait_until(keeps_a_message)
 
 
 def test_keepalive_is_answered_with_the_properties(pubsub):

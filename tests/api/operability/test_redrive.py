@@ -201,3 +201,24 @@ def test_cli_lists_pages_and_redrives(shared, nyc):
     assert run("redrive", "--all").stdout == "returned 2 dead letters to c; 1 had already been redriven\n"
     assert [one.message.provenance.original_id for one in nyc.pop(3)] == [2, 1, 3]
     assert shared.cli("tail", nyc.topic, "--from", "6", "--max", "1").stdout.endswith("third  (message 3 redriven to c)\n")
+
+
+def test_error_text_of_a_nack_reaches_the_dead_letter(shared, nyc):
+    names, text = (nyc.topic, "c", "--dc", "nyc"), "no \x1b[2J customer"
+    nyc.subscribe(dead_letter={"topic": f"{nyc.topic}.dead", "attempts": 2})
+    nyc.push(b"job")
+    shared.cli("pop", *names, "--wait", "20s", "--nack", "--error", text)
+    assert nyc.GetSubscription().status.oldest_attempts.error == text
+    assert "no \\x1b[2J customer" in shared.cli("subscriptions", "describe", *names).stdout
+
+    last = tokens(nyc.pop())
+    with fails("INVALID_ARGUMENT", field="error"):
+        nyc.Nack(tokens=last, error="x" * 1025)
+    nyc.Nack(tokens=last)
+    [letter] = wait_until(lambda: nyc.poll() == [] and listed(nyc))
+    assert (letter.reason, letter.error) == ("nack", text)
+    assert "nack: no \\x1b[2J customer" in shared.cli("dead-letters", "list", *names).stdout
+    assert json.loads(shared.cli("dead-letters", "list", *names, "--json").stdout)["error"] == text
+
+    nyc.RedriveDeadLetters(ids=ids_of([letter]))
+    assert nyc.pop()[0].message.message.attributes == {}

@@ -62,6 +62,8 @@ struct Attempts {
     nacks: u32,
     client_id: String,
     held: bool,
+    /// The latest error text of a nack. Only `describe` receives it.
+    error: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -133,6 +135,7 @@ impl Detail {
                 nacks: oldest.nacks,
                 client_id: oldest.client_id,
                 held: oldest.held,
+                error: Some(oldest.error).filter(|text| !text.is_empty()),
             }),
             processing_time_max_seconds: None,
             delete_after_idle_seconds: None,
@@ -170,6 +173,8 @@ impl Detail {
             None => rows.push(("stall", "none".to_owned())),
         }
         rows.extend(self.dead_letters_blocked.clone().map(|text| ("dead letters blocked", text)));
+        let error = self.oldest_attempts.as_ref().and_then(|oldest| oldest.error.clone());
+        rows.extend(error.map(|text| ("last error", text)));
         let recent = |count: u64| {
             or_dash(
                 self.dispatcher_age_seconds.map(|seconds| format!("{count} in the last {}", whole(seconds))),
@@ -206,7 +211,7 @@ impl Detail {
 
     fn oldest(&self) -> Option<String> {
         let id = self.oldest_unacknowledged?;
-        let Some(Attempts { attempts, nacks, client_id, held }) = &self.oldest_attempts else {
+        let Some(Attempts { attempts, nacks, client_id, held, .. }) = &self.oldest_attempts else {
             return Some(id.to_string());
         };
         let client = match (client_id.as_str(), held) {

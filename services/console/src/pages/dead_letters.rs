@@ -167,12 +167,16 @@ fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
     let cause = match letter.reason.as_str() {
         "nack" => "nacked",
         "ttl" => "past its TTL",
+        "next-pop" => "left out of the next pop's acks",
         _ => "not acknowledged in time",
     };
     html! {
         td.nowrap { a href=(urls::message(dead_letter_topic, received.message_id)) { (letter.original_id) } }
         td.nowrap.muted { (format::time(received.push_time)) }
-        td.nowrap { (cause) ", " (format::plural(letter.attempts.into(), "attempt")) }
+        td {
+            span.nowrap { (cause) ", " (format::plural(letter.attempts.into(), "attempt")) }
+            @if !letter.error.is_empty() { div.name.muted { (letter.error) } }
+        }
         (payload::cells(received))
         td.number {
             @if letter.unverified {

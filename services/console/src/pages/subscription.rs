@@ -138,6 +138,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
                 }
                 @if let Some(attempts) = &status.oldest_attempts {
                     ", " (format::plural(attempts.attempts.into(), "attempt")) ", " (format::plural(attempts.nacks.into(), "nack"))
+                    @if !attempts.error.is_empty() { div.muted { "Last error: " (attempts.error) } }
                 }
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }

@@ -426,3 +426,18 @@ async fn client_ids_are_scoped_by_principal() {
         assert_eq!((again, position), if client.is_empty() { (vec![], 1) } else { (vec![1], 0) });
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn error_text_of_a_nack_needs_the_consume_permission() {
+    let mut cluster = shared_subscription(v1::AckMode::Explicit).await;
+    cluster.set_policy(&policy(&[("alice", Consume, "t"), ("bob", Manage, "t")]));
+    cluster.topics.push("t", 1);
+    let tokens = tokens(&cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap());
+    let (topic, consumer, error) = ("t".to_owned(), "c".to_owned(), "secret".to_owned());
+    let request = v1::NackRequest { topic, consumer, tokens, delay: None, error };
+    cluster.call("nyc", pop_service::NACK, &request, TIMEOUT).await.unwrap();
+    for (name, expected) in [("alice", "secret"), ("bob", "")] {
+        cluster.act_as(principal(name));
+        assert_eq!(cluster.describe("nyc").await.unwrap().1.oldest_attempts.unwrap().error, expected);
+    }
+}
