@@ -96,3 +96,8 @@ pub mod status {
     pub use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
     pub use trunkline_channel::{is_connect_failure, is_tls_failure};
 }
+
+/// Compiles the example of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/rust.md")]
+struct Guide;

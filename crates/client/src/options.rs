@@ -99,7 +99,7 @@ pub struct ConsumeOptions {
     /// The maximum total size in bytes of the messages that are not yet acked, nacked or released. One message may
     /// exceed it. From 1 byte to 1 GiB; defaults to 8 MiB.
     pub bytes_max: u64,
-    /// The number of deliveries that the consumer returns in total. It prefetches no more than that. Redeliveries count.
+    /// The number of deliveries that the consumer returns in total. This also limits prefetching. Redeliveries count.
     /// `None`, the default, means no limit.
     pub total_max: Option<u64>,
     /// If set, only messages with keys in this key shard are delivered.

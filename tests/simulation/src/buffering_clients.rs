@@ -32,7 +32,7 @@ const SILENCE: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NO_FAULTS: &str = "there are no faults";
 
-/// What a client does with the rest of a batch after a nack.
+/// The way in which a client treats the rest of a batch after a nack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AfterNack {
     /// Releases it, as Trunkline's clients do.
