@@ -70,9 +70,16 @@ impl RequestedOptions {
                 name if IMMUTABLE.contains(&name) => "or use another consumer name".to_owned(),
                 _ => format!("or change it with `trunkline subscriptions update {topic} {consumer}`"),
             };
+            let difference = match name.as_str() {
+                // A URL can contain a secret, and errors are audited.
+                "webhook" | "webhook.url" | "webhook.audience" => {
+                    "differs from that of the request".to_owned()
+                }
+                _ => format!("is {current}, but the request has {requested}"),
+            };
             return Err(PopError::OptionsDiffer(format!(
-                "consumer {consumer} is already subscribed to topic {topic}, and its option {name} is {current}, but \
-                 the request has {requested}. Omit the option to use the subscription as it is, {remedy}"
+                "consumer {consumer} is already subscribed to topic {topic}, and its option {name} {difference}. Omit \
+                 the option to use the subscription as it is, {remedy}"
             )));
         }
         Ok(())
