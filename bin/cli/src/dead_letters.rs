@@ -20,7 +20,7 @@ const LIST_EXAMPLES: &str = "Examples:
   trunkline dead-letters list jobs workers --hide-redriven --max 20
   trunkline dead-letters list jobs workers --json
 
-The table shortens keys and payloads. The JSON output has them in full, and the attributes.";
+The table shortens error texts, keys and payloads. The JSON output has them in full, and the attributes.";
 
 const REDRIVE_EXAMPLES: &str = "Examples:
   trunkline dead-letters redrive jobs workers --all
@@ -99,6 +99,8 @@ struct ListLine<'a> {
     original_id: u64,
     attempts: u32,
     reason: &'a str,
+    /// The latest error text of a nack.
+    error: Option<&'a str>,
     state: &'static str,
     /// On the last line that `--max` allows, the value for `--page-token` if there may be more.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,7 +113,7 @@ impl ListLine<'_> {
             self.message.message_id.to_string(),
             self.original_id.to_string(),
             self.attempts.to_string(),
-            preview(&output::escape(self.reason)),
+            cause(self.reason, self.error),
             self.message.push_time.clone(),
             self.state.to_owned(),
             preview(&output::escape(self.message.key)),
@@ -177,6 +179,7 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
                 original_id: dead_letter.original_id,
                 attempts: dead_letter.attempts,
                 reason: &dead_letter.reason,
+                error: Some(dead_letter.error.as_str()).filter(|text| !text.is_empty()),
                 state: state(dead_letter),
                 next_page_token: Some(page.next_page_token.as_str())
                     .filter(|token| remaining == 0 && !token.is_empty()),
@@ -246,6 +249,12 @@ fn failure(status: Status) -> Failure {
         return Failure::Usage(status.message().replacen("dead_letter_topic", "--dead-letter-topic", 1));
     }
     status.into()
+}
+
+/// Returns the table cell for a reason and an error text.
+fn cause(reason: &str, error: Option<&str>) -> String {
+    let reason = preview(&output::escape(reason));
+    error.map_or_else(|| reason.clone(), |text| format!("{reason}: {}", preview(&output::escape(text))))
 }
 
 fn state(dead_letter: &DeadLetter) -> &'static str {

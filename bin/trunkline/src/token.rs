@@ -66,7 +66,12 @@ impl Token {
             Command::Create { subject, ttl, google_key_file, endpoints } => {
                 if google_key_file {
                     let address = &endpoints.iter().next().expect("a list of endpoints is not empty").address;
-                    let file = directory.create_key_file(&subject, trunkline_pubsub::DEFAULT_PROJECT, address, ttl)?;
+                    let file = directory.create_key_file(
+                        &subject,
+                        trunkline_pubsub::DEFAULT_PROJECT,
+                        address,
+                        ttl,
+                    )?;
                     let file: Value = serde_json::from_str(&file)?;
                     return Ok(out.print(&file, |file, out| writeln!(out, "{file:#}"))?);
                 }

@@ -62,7 +62,7 @@ impl SubscriptionStatus {
     pub fn rank(&self) -> (Condition, u8, bool) {
         // The first kinds never end without an operator, and the last ones often do.
         let kind = match self.stall.as_ref().map(|stall| stall.reason()) {
-            Some(StallReason::DeadLetterFailing) => 0,
+            Some(StallReason::DeadLetterFailing | StallReason::WebhookBlocked) => 0,
             Some(StallReason::PoisonMessage) => 1,
             Some(StallReason::StuckConsumer) => 2,
             Some(StallReason::BlockedKey) => 4,

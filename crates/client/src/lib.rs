@@ -4,7 +4,7 @@
 //! # Example
 //!
 //! This program pushes a message and consumes it. Start a local cluster with `trunkline dev` to run it. It needs
-//! only this crate and `tokio`.
+//! only this crate and `tokio`; `docs/guides/rust.md` in the repository shows the dependencies and a job queue.
 //!
 //! ```no_run
 //! use trunkline_client::api::{AckLevel, Message, SubscriptionOptions};
@@ -41,7 +41,8 @@
 //! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
-//! - [`Consumer`] streams a subscription, extends ack deadlines and reconnects automatically.
+//! - [`Consumer`] streams a subscription, extends ack deadlines, keeps keys in order across tasks and reconnects
+//!   automatically.
 //! - A subscription whose options have an [`api::Webhook`] needs no consumer: the server sends its messages to a URL.
 //! - [`Search`] finds messages by key, attribute and text, without a subscription.
 //! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
@@ -103,3 +104,8 @@ pub mod status {
     pub use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
     pub use trunkline_channel::{is_connect_failure, is_tls_failure};
 }
+
+/// Compiles the example of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/rust.md")]
+struct Guide;

@@ -3,7 +3,7 @@
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value, json};
 use tonic_types::StatusExt as _;
-use trunkline_api::status::invalid;
+use trunkline_api::status::{code_name, invalid};
 use trunkline_api::{Code, Status};
 use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
@@ -56,29 +56,24 @@ pub fn describe_error(error: &Status, code: u16) -> Value {
         let (reason, domain, metadata) = (info.reason, info.domain, info.metadata);
         json!({"@type": "type.googleapis.com/google.rpc.ErrorInfo", "reason": reason, "domain": domain, "metadata": metadata})
     });
-    let (name, _) = describe_code(error.code());
+    let name = code_name(error.code());
     json!({"code": code, "message": error.message(), "status": name, "details": Vec::from_iter(details)})
 }
 
-/// Returns the name of a gRPC code, and the HTTP status code for it.
-pub fn describe_code(code: Code) -> (&'static str, u16) {
+/// Returns the HTTP status code for a gRPC code.
+pub fn http_status(code: Code) -> u16 {
     match code {
-        Code::Ok => ("OK", 200),
-        Code::Cancelled => ("CANCELLED", 499),
-        Code::Unknown => ("UNKNOWN", 500),
-        Code::InvalidArgument => ("INVALID_ARGUMENT", 400),
-        Code::DeadlineExceeded => ("DEADLINE_EXCEEDED", 504),
-        Code::NotFound => ("NOT_FOUND", 404),
-        Code::AlreadyExists => ("ALREADY_EXISTS", 409),
-        Code::PermissionDenied => ("PERMISSION_DENIED", 403),
-        Code::ResourceExhausted => ("RESOURCE_EXHAUSTED", 429),
-        Code::FailedPrecondition => ("FAILED_PRECONDITION", 400),
-        Code::Aborted => ("ABORTED", 409),
-        Code::OutOfRange => ("OUT_OF_RANGE", 400),
-        Code::Unimplemented => ("UNIMPLEMENTED", 501),
-        Code::Internal => ("INTERNAL", 500),
-        Code::Unavailable => ("UNAVAILABLE", 503),
-        Code::DataLoss => ("DATA_LOSS", 500),
-        Code::Unauthenticated => ("UNAUTHENTICATED", 401),
+        Code::Ok => 200,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => 400,
+        Code::Unauthenticated => 401,
+        Code::PermissionDenied => 403,
+        Code::NotFound => 404,
+        Code::AlreadyExists | Code::Aborted => 409,
+        Code::ResourceExhausted => 429,
+        Code::Cancelled => 499,
+        Code::Unknown | Code::Internal | Code::DataLoss => 500,
+        Code::Unimplemented => 501,
+        Code::Unavailable => 503,
+        Code::DeadlineExceeded => 504,
     }
 }

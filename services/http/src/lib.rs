@@ -31,7 +31,6 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use trunkline_api::v1::push_service;
 use trunkline_api::{Code, Status, status};
-use trunkline_rest::describe_code;
 use trunkline_rpc::http_api::{
     HttpApi, HttpBackend, HttpCall, HttpRequestBody, HttpResponse, HttpRoute, Outcome,
 };
@@ -66,7 +65,7 @@ impl Gateway {
 
     fn count(&self, route: &Route, code: Code, count: u64) {
         self.calls
-            .get_or_create(&[("operation", route.operation), ("code", describe_code(code).0)])
+            .get_or_create(&[("operation", route.operation), ("code", status::code_name(code))])
             .inc_by(count);
     }
 

@@ -117,7 +117,7 @@ pub async fn start(
     let access = AccessControl::new(ctx.clone(), superusers, metrics.quota_rejections.clone());
     let peers = PeerSelector::new(ctx.clone());
     let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
-    let context = worker_context(&peers, &access, webhooks, &options, &shutdown, &metrics, registry);
+    let context = worker_context(&peers, &access, webhooks.clone(), &options, &shutdown, &metrics, registry);
     let WorkerContext { topics, positions, stores, .. } = context.clone();
     let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
@@ -130,7 +130,7 @@ pub async fn start(
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
-    let scanner = LagScanner::new(ctx.clone(), positions.clone(), topics.clone());
+    let scanner = LagScanner::new(ctx.clone(), positions.clone(), topics.clone(), webhooks);
     let subscriptions = SubscriptionHandler {
         lag_scans: LagScans::start(scanner, &options, shutdown.clone(), registry),
         ctx: ctx.clone(),

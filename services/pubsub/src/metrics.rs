@@ -6,8 +6,8 @@ use futures::FutureExt as _;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
+use trunkline_api::status::code_name;
 use trunkline_api::{Code, Status};
-use trunkline_rest::describe_code;
 use trunkline_rpc::{Handler, Router};
 
 /// Counts the calls of one method.
@@ -19,7 +19,7 @@ struct MethodCalls {
 
 impl MethodCalls {
     fn add(&self, code: Code, count: u64) {
-        self.calls.get_or_create(&[("method", self.method), ("code", describe_code(code).0)]).inc_by(count);
+        self.calls.get_or_create(&[("method", self.method), ("code", code_name(code))]).inc_by(count);
     }
 
     fn record<T>(self) -> impl FnOnce(&Result<T, Status>) {

@@ -11,7 +11,7 @@ use trunkline_api::pubsub::iam::iam_policy;
 use trunkline_api::pubsub::{self, publisher, schema_service, subscriber};
 use trunkline_api::status::{self, invalid};
 use trunkline_api::{Message as _, Status};
-use trunkline_rest::{decode, describe_code, describe_error, parse_body};
+use trunkline_rest::{decode, describe_error, http_status, parse_body};
 use trunkline_rpc::{RestTarget, Transcoder};
 
 /// The HTTP method, the URL after `/v1/projects/PROJECT/`, the gRPC method, and the request field that gets the resource
@@ -165,7 +165,7 @@ impl Transcoder for Rest {
     }
 
     fn error(&self, error: &Status) -> (u16, Bytes) {
-        let (_, code) = describe_code(error.code());
+        let code = http_status(error.code());
         (code, json!({"error": describe_error(error, code)}).to_string().into())
     }
 }

@@ -103,6 +103,7 @@ impl Subscriptions {
             topic: self.names.topic("topic", &subscription.topic)?,
             options: Some(self.to_options(&subscription)?),
             require_topic: true,
+            compare_mask: None,
         };
         match self.native.call(&context, pop_service::SUBSCRIBE, request).await {
             Ok(response) if response.created => {
@@ -286,7 +287,7 @@ impl Subscriptions {
             delete_after_idle: subscription
                 .expiration_policy
                 .map_or(Some(EXPIRATION_DEFAULT), |policy| policy.ttl),
-            key_delivery: if is_ordered { KeyDelivery::OneAtATime } else { KeyDelivery::Unordered }.into(),
+            key_delivery: if is_ordered { KeyDelivery::InOrder } else { KeyDelivery::Unordered }.into(),
             labels: to_labels(subscription)?,
             webhook: push::to_webhook(subscription)?,
             ..v1::SubscriptionOptions::default()

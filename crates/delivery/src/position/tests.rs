@@ -70,6 +70,7 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         released: IntervalSet::new(),
         dead_letter_keys: DeadLetterDedupKeys::new(),
         holds_messages: false,
+        errors: StoredErrors::default(),
     })
 }
 
@@ -277,6 +278,8 @@ fn largest_commit_fits_in_a_raft_entry() {
     commit.counts = (0..DELIVERY_COUNTS_MAX).map(|n| (MessageId(id(n) + 1), counts)).collect();
     let key = ProducerSeq { producer: ProducerId([7; 16]), sequence: u64::MAX };
     commit.dead_letter_keys = (0..DEAD_LETTERS_AT_ONCE).map(|n| (MessageId(id(n) + 1), key)).collect();
+    let text = "x".repeat(1_024);
+    commit.errors = commit.counts.keys().map(|&id| (id, text.as_str())).collect();
     let bytes = Entry::Commit(commit).encode().len();
     assert!(bytes < 2 << 20, "{bytes} bytes");
 }
@@ -291,7 +294,7 @@ fn encoding_is_stable_and_versioned() {
             create("c", At::MessageId(5), 5),
             "080085801c066f72646572730163040a0218050000050708000000000000000000",
         ),
-        (Entry::Commit(delayed), "080285801c016309000101050601060201010302000000"),
+        (Entry::Commit(delayed), "080285801c01630900010105060106020101030200000000"),
         (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "080785801c01630903"),
         (
             acquire(3, 1),
@@ -312,7 +315,7 @@ fn encoding_is_stable_and_versioned() {
         concat!(
             "080185801c066f7264657273016309040a020a0000000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000",
-            "000000000000000000000000"
+            "00000000000000000000000000"
         )
     );
 }

@@ -22,17 +22,19 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
+use trunkline_api::v1::{Stall, StallReason};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::collector;
 use trunkline_types::{GroupId, MessageId, TopicId};
-use trunkline_wire::internal::TopicQuery;
+use trunkline_wire::internal::{StoredSubscription, TopicQuery};
 
 use crate::error::PopError;
 use crate::options::Options;
 use crate::positions::{ListFilter, PositionClient, position};
 use crate::subscriptions::backlog::{Backlog, age};
+use crate::webhooks::Webhooks;
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
@@ -115,13 +117,19 @@ pub(crate) struct LagScanner {
     ctx: NodeContext,
     positions: Arc<PositionClient>,
     topics: Arc<TopicResolver>,
+    webhooks: Arc<Webhooks>,
     /// The commit times of the oldest unacknowledged messages of the last scan, in Unix milliseconds.
     commit_times: BTreeMap<(TopicId, MessageId), u64>,
 }
 
 impl LagScanner {
-    pub(crate) fn new(ctx: NodeContext, positions: Arc<PositionClient>, topics: Arc<TopicResolver>) -> Self {
-        Self { ctx, positions, topics, commit_times: BTreeMap::new() }
+    pub(crate) fn new(
+        ctx: NodeContext,
+        positions: Arc<PositionClient>,
+        topics: Arc<TopicResolver>,
+        webhooks: Arc<Webhooks>,
+    ) -> Self {
+        Self { ctx, positions, topics, webhooks, commit_times: BTreeMap::new() }
     }
 
     async fn scan(&mut self) -> LagSnapshot {
@@ -144,6 +152,7 @@ impl LagScanner {
         // The positions of a voter that is cut off stand still, so its subscriptions would seem to fall behind.
         let is_current = !listed.is_stale;
         let lags = listed.subscriptions.into_iter().map(|stored| SubscriptionLag {
+            webhook_stall: self.webhook_stall(&stored),
             position: MessageId(position(&stored)),
             ack_summary: stored.ack_summary.unwrap_or_default(),
             topic_id: TopicId(stored.topic_id),
@@ -154,6 +163,12 @@ impl LagScanner {
             ..SubscriptionLag::default()
         });
         Some(lags.collect())
+    }
+
+    fn webhook_stall(&self, stored: &StoredSubscription) -> Option<StallReason> {
+        let undispatched = Stall { reason: StallReason::NoConsumer.into(), ..Stall::default() };
+        let reason = self.webhooks.correct_stall(stored, Some(undispatched))?.reason();
+        (reason != StallReason::NoConsumer).then_some(reason)
     }
 
     /// Sets the backlog of each subscription, and removes those of deleted topics.

@@ -52,6 +52,12 @@ pub(super) async fn find_stalls(dispatch: &DispatchRouter, lags: &[SubscriptionL
             reasons[index] = StallReason::try_from(reason).unwrap_or_default();
         }
     }
+    for (reason, lag) in reasons.iter_mut().zip(lags) {
+        // A blocked webhook is a stall even without a backlog.
+        if *reason == StallReason::NoConsumer || lag.webhook_stall == Some(StallReason::WebhookBlocked) {
+            *reason = lag.webhook_stall.unwrap_or(*reason);
+        }
+    }
     reasons
 }
 

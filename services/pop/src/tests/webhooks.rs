@@ -76,7 +76,10 @@ fn total(cluster: &TestCluster, metric: &str) -> u64 {
 async fn request_has_the_message_and_a_token_for_its_subscription() {
     let filter = "attributes:traceparent".to_owned();
     let cluster = subscribed(hook(), v1::SubscriptionOptions { filter, ..defaults() }).await;
-    let attributes = [("traceparent", "00-1-2-01"), ("Authorization", "a&b")];
+    let attributes = [
+        ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
+        ("Authorization", "a&b"),
+    ];
     let attributes = attributes.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     let body =
         RecordBody { payload: "hello".into(), key: "a\r\nb".to_owned(), attributes, ..RecordBody::default() };
@@ -92,9 +95,12 @@ async fn request_has_the_message_and_a_token_for_its_subscription() {
     assert_eq!(call.headers["authorization"], format!("Bearer {URL} t/c -"));
     for (name, value) in [
         ("host", HOST),
-        ("traceparent", "00-1-2-01"),
+        ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
         ("trunkline-key", "a%0D%0Ab"),
-        ("trunkline-attributes", "Authorization=a%26b&traceparent=00-1-2-01"),
+        (
+            "trunkline-attributes",
+            "Authorization=a%26b&traceparent=00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+        ),
     ] {
         assert_eq!(call.headers[name], value);
     }

@@ -8,11 +8,10 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use trunkline_api::trace::{TRACEPARENT, TRACESTATE};
 use trunkline_api::v1;
 use trunkline_ports::webhooks::{Framing, Headers, HttpRequest};
 
-/// The attributes that have a message's trace context (W3C Trace Context). They become headers in every format.
-const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 /// The ASCII characters of a key that are percent-encoded.
 const KEY_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
@@ -53,9 +52,10 @@ pub(super) fn build(
     payload: Chunks,
 ) -> HttpRequest {
     let message = received.message.as_ref();
-    for name in TRACE_CONTEXT {
-        if let Some(value) = message.and_then(|message| message.attributes.get(name)) {
-            headers.insert(name.to_owned(), value.clone());
+    if let Some(context) = message.and_then(v1::Message::trace_context) {
+        headers.insert(TRACEPARENT.to_owned(), context.traceparent());
+        if !context.state.is_empty() {
+            headers.insert(TRACESTATE.to_owned(), context.state);
         }
     }
     let inline_bytes = message.map_or(0, |message| message.payload.len() as u64);

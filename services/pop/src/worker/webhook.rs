@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 use trunkline_api::convert::duration::to_std;
 use trunkline_api::v1::{self, StallReason};
-use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport};
+use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack};
 use trunkline_delivery::token::Token;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::{Caller, Reservation};
@@ -346,8 +346,7 @@ impl Sender {
 
 /// Returns the nack of a delivery whose request has failed. The retry policy decides its delay.
 fn nack(token: Token, failure: &Failure) -> AckOp {
-    tracing::debug!(%failure, "a webhook's request failed");
-    AckOp::Nack(vec![(token, None)])
+    AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
 }
 
 fn decode(token: &[u8]) -> Token {

@@ -21,6 +21,8 @@ pub(crate) struct SubscriptionLag {
     pub(crate) consumer: String,
     /// The address of the last dispatcher, which may have released the subscription since. `None` if there was none.
     pub(crate) dispatcher_address: Option<String>,
+    /// For a subscription with a webhook, the reason that replaces `NoConsumer`.
+    pub(crate) webhook_stall: Option<StallReason>,
     /// The committed position.
     pub(crate) position: MessageId,
     pub(crate) ack_summary: AckSummary,
