@@ -1,9 +1,10 @@
 //! Derives Raft's timeouts from the longest round trip in the cluster map.
 //!
-//! openraft uses the heartbeat interval as the deadline of a heartbeat, so the interval must exceed the round
-//! trip. The leader lease equals the maximum election timeout. It must exceed the interval plus a round trip,
-//! or it would expire between two heartbeats. It must also exceed two intervals: a heartbeat that waits for that of a
-//! read can let the lease lapse for a moment, and openraft 0.10.0-alpha.37 skips a heartbeat that is due then.
+//! openraft uses the heartbeat interval as the deadline of a heartbeat, and ignores a later response. A group whose
+//! responses are all that late keeps no leader, so the interval must exceed the round trip by enough for a busy machine.
+//!
+//! The leader lease equals the maximum election timeout. It must exceed two intervals: one until the next heartbeat is
+//! sent, and one for its response. openraft 0.10.0-alpha.37 skips a heartbeat that is due while the lease has lapsed.
 
 use std::time::Duration;
 
@@ -12,9 +13,11 @@ use crate::raft::{Config, SnapshotPolicy};
 
 /// Minimum heartbeat interval. Heartbeats are much of an idle cluster's traffic.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
-/// Extra delay of a response, beyond the round trip, that the lease tolerates. Batching never delays a heartbeat or
+/// Delay of a heartbeat's response, beyond the round trip, that a group tolerates. Batching never delays a heartbeat or
 /// its response, so the batch interval does not matter here.
-const SLACK: Duration = Duration::from_millis(26);
+const RESPONSE_DELAY: Duration = Duration::from_millis(125);
+/// The time by which the lease exceeds two heartbeat intervals.
+const LEASE_MARGIN: Duration = Duration::from_millis(30);
 /// openraft requires the minimum election timeout to exceed the heartbeat interval. A small margin is enough,
 /// because the timeout starts only after the lease.
 const ELECTION_MARGIN: Duration = Duration::from_millis(5);
@@ -36,9 +39,8 @@ pub(crate) struct Timing {
 impl Timing {
     /// Computes the timing for `round_trip`, the longest round trip between any two voters.
     pub(crate) fn new(round_trip: Duration, options: &Options) -> Self {
-        let heartbeat = heartbeat_for(round_trip);
-        // The lease tolerates a heartbeat that is a quarter of the interval late.
-        let election_max = options.election_timeout.max(heartbeat * 5 / 4 + round_trip + SLACK);
+        let heartbeat = HEARTBEAT_MIN.max(round_trip + RESPONSE_DELAY).max(heartbeat_needed(round_trip));
+        let election_max = options.election_timeout.max(2 * heartbeat + LEASE_MARGIN);
         Self {
             heartbeat,
             election_min: (heartbeat + ELECTION_MARGIN).max(election_max / 2),
@@ -49,7 +51,7 @@ impl Timing {
 
     /// Returns whether the heartbeat interval is long enough for `round_trip`.
     pub(crate) fn supports(&self, round_trip: Duration) -> bool {
-        self.heartbeat >= heartbeat_for(round_trip)
+        self.heartbeat >= heartbeat_needed(round_trip)
     }
 
     /// Returns how long a follower's leader must be silent before the follower needs openraft's election timer.
@@ -87,8 +89,9 @@ impl Timing {
     }
 }
 
-fn heartbeat_for(round_trip: Duration) -> Duration {
-    HEARTBEAT_MIN.max(round_trip * 13 / 10)
+/// Returns the shortest heartbeat interval that works on machines that are not busy.
+fn heartbeat_needed(round_trip: Duration) -> Duration {
+    round_trip * 13 / 10
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -111,7 +114,7 @@ mod tests {
         for round_trip in (0..2_000).map(Duration::from_millis) {
             let timing = Timing::new(round_trip, &Options::default());
             let started_after = timing.leader_overdue() + timing.heartbeat;
-            assert!(started_after + SLACK < timing.election_max + timing.election_min, "{timing:?}");
+            assert!(started_after + LEASE_MARGIN < timing.election_max + timing.election_min, "{timing:?}");
             assert!(2 * timing.heartbeat < timing.election_max, "{timing:?}");
             // A voter that has no leader waits only for the election timeout.
             assert!(timing.heartbeat < timing.election_min, "{timing:?}");
@@ -126,7 +129,7 @@ mod tests {
 
     #[test]
     fn timing_scales_with_round_trip() {
-        let table = [(0, 200, 215, 430), (150, 200, 215, 430), (160, 208, 223, 446), (300, 390, 406, 813)];
+        let table = [(0, 200, 215, 430), (72, 200, 215, 430), (150, 275, 290, 580), (500, 650, 665, 1_330)];
         for (round_trip, heartbeat, min, max) in table {
             let timing = Timing::new(Duration::from_millis(round_trip), &Options::default());
             let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);

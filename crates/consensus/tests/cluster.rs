@@ -83,10 +83,17 @@ async fn pipelined_commit_takes_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failover_takes_under_one_second() {
+async fn failover_takes_about_one_second() {
+    for (round_trip, at_most) in [(72, 1_000), (150, 1_200)] {
+        let worst = slowest_failover(round_trip).await;
+        assert!(worst < Duration::from_millis(at_most), "at {round_trip} ms: {worst:?}");
+    }
+}
+
+async fn slowest_failover(round_trip: u32) -> Duration {
     let mut worst = Duration::ZERO;
     for round in 0..5 {
-        let mut cluster = Cluster::new(three_datacenters().round_trips(150), no_balancing());
+        let mut cluster = Cluster::new(three_datacenters().round_trips(round_trip), no_balancing());
         let mut voters = cluster.start_all().await;
         tokio::time::sleep(Duration::from_millis(1_000 + 37 * round)).await;
         let leader_index = leader(&voters).await;
@@ -100,7 +107,21 @@ async fn failover_takes_under_one_second() {
         assert!(next > last);
         converge(&[&voters[0], &voters[1]], next).await;
     }
-    assert!(worst < Duration::from_secs(1), "{worst:?}");
+    worst
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_group_keeps_its_leader_while_responses_are_late() {
+    for round_trip in [72, 150, 300] {
+        let mut cluster = Cluster::new(three_datacenters().round_trips(round_trip), no_balancing());
+        let voters = cluster.start_all().await;
+        let voter = &voters[leader(&voters).await];
+        propose(voter, 0).await;
+        let term = voter.group.leadership().borrow().term;
+        cluster.network.slow_one_way(&Side::Others, &Side::node(&voter.name), Duration::from_millis(115));
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        assert_eq!(voter.group.leadership().borrow().term, term, "at {round_trip} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]
