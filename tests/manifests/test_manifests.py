@@ -220,7 +220,7 @@ class Plan(unittest.TestCase):
     def test_push_pods_have_all_local_voters_as_seeds(self):
         mci = render("mci")
         voters = ["mci-message-id-1", "mci-message-id-2", "mci-message-id-3", "nyc-message-id-1", "sea-message-id-1"]
-        seeds = mci.config(*workload(mci, "push")[1:])["cluster"]["seeds"]
+        seeds = mci.config(*workload(mci, "push", "mci")[1:])["cluster"]["seeds"]
         self.assertCountEqual(seeds, [f"{voter}:7104" for voter in voters])
 
     def test_small_and_large_loads_render(self):
@@ -301,9 +301,9 @@ class Secrets(unittest.TestCase):
             self.assertEqual(secrets["ca"]["tls.crt"], signing.strip())
 
 
-def workload(datacenter, name):
+def workload(datacenter, name, prefix="nyc"):
     """Returns a workload of the datacenter, its pod and its container."""
-    return next(found for found in datacenter.workloads() if rules.named(found[0]) == f"nyc-{name}")
+    return next(found for found in datacenter.workloads() if rules.named(found[0]) == f"{prefix}-{name}")
 
 
 def without(datacenter, kind, name):

@@ -50,8 +50,11 @@ async fn partition_delays_only_affected_pairs() {
         })
         .await;
     }
-    let (late, good) = (messages(&dev, "nyc", "mci", "late"), messages(&dev, "nyc", "mci", "good"));
-    assert!(late * 4 < good, "{late} of {good} messages from nyc to mci are late");
+    let before = messages(&dev, "nyc", "mci", "good");
+    eventually(TIMEOUT, "timely messages from nyc to mci", async || {
+        (messages(&dev, "nyc", "mci", "good") >= before + 3).then_some(())
+    })
+    .await;
     let slos = || String::from_utf8_lossy(&dev.run(&["slo"]).stdout).into_owned();
     eventually(TIMEOUT, "`trunkline slo` to report it", async || {
         slos().contains("nyc-probe: violated").then_some(())

@@ -16,6 +16,8 @@ use trunkline_types::ClusterMap;
 const TOPICS: u32 = 8;
 /// Interval between the pushes of one publisher. Each topic has one publisher per datacenter.
 const PUSH_INTERVAL: Duration = Duration::from_millis(97);
+/// Time for every group's leadership to move to its preferred voter.
+const BALANCING: Duration = Duration::from_secs(4);
 /// Time for every session to move to the nearest voter.
 const WARM_UP: Duration = Duration::from_secs(3);
 const MEASURED: Duration = Duration::from_secs(5);
@@ -83,6 +85,7 @@ async fn read(client: Client, topic: String, start: Instant, latencies: Latencie
 
 async fn measure(world: &World, map: &ClusterMap) -> Latencies {
     let cluster = Cluster::start(world, map).await;
+    sleep(BALANCING).await;
     let clients = cluster.clients_everywhere();
     let (start, latencies) = (Instant::now(), Latencies::default());
     let process = cluster.clients().process();
