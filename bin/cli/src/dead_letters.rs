@@ -206,8 +206,8 @@ async fn redrive(args: RedriveArgs, context: &mut Context) -> Result<(), Failure
     if !line.unverified.is_empty() {
         context.note(&format!(
             "not redriven, because unverified: {}. These dead letters belong to an earlier topic or subscription with \
-             the same name, date from before a restore, were pushed by a client, or are too old to rule out an earlier \
-             redrive. Add --force to redrive them",
+             the same name, date from before a restore, were pushed by a client, are too old to rule out an earlier \
+             redrive, or have a copy that may not have been processed. Add --force to redrive them",
             name_ids(&line.unverified)
         ));
     }

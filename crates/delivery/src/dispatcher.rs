@@ -235,6 +235,11 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.dead_letters.set_bytes_max(bytes_max);
     }
 
+    /// Returns the value of [`Commit::expired_end`](crate::position::Commit::expired_end) for a commit that starts now.
+    pub fn expired_end(&self) -> MessageId {
+        self.messages.ledger.expired_end()
+    }
+
     /// Returns the number of messages that clients hold and have not acknowledged.
     pub fn outstanding(&self) -> usize {
         self.messages.ledger.outstanding().len()

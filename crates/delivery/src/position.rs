@@ -62,7 +62,7 @@ pub struct Positions {
     global_names: BTreeMap<ConsumerName, TopicId>,
     /// The subscriptions that are deleted when they are idle.
     with_idle_limit: BTreeSet<SubscriptionKey>,
-    /// The unacknowledged redrives of deleted subscriptions. The next subscription with the same name inherits them.
+    /// The redrives of deleted subscriptions. The next subscription with the same name inherits them.
     orphaned: BTreeMap<SubscriptionKey, Redrives>,
     subscriptions_max: usize,
 }
@@ -245,7 +245,7 @@ impl Positions {
         subscription.release(&commit.released);
         subscription.merge_counts(commit.counts);
         subscription.merge_dead_letter_keys(commit.dead_letter_keys);
-        subscription.history.redrives.remove(&subscription.acknowledged);
+        subscription.history.acknowledge(&subscription.acknowledged, commit.expired_end);
         subscription.revisit();
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
@@ -311,7 +311,7 @@ impl Positions {
         if let Some(subscription) = self.subscriptions.get_mut(&key) {
             subscription.history.record_redrives(copies, first_redrives);
             subscription.history.redrives.remove(&replaced);
-            subscription.history.redrives.remove(&subscription.acknowledged);
+            subscription.history.acknowledge(&subscription.acknowledged, MessageId(0));
             subscription.record_activity();
         } else {
             copies.add(self.orphaned.remove(&key).unwrap_or_default());
@@ -327,7 +327,8 @@ impl Positions {
         if redrives.is_empty() {
             return;
         }
-        let others = self.orphaned_of(key.0);
+        let mut others = self.orphaned_of(key.0);
+        others.sort_by_key(|other| self.orphaned[other].has_unacknowledged());
         if others.len() >= DELETED_WITH_REDRIVES_MAX {
             self.orphaned.remove(&others[0]);
         }

@@ -535,7 +535,7 @@ pub const DELIVERY_COUNTS_MAX: usize = 50_000;
 pub const HISTORY_RANGES_MAX: usize = 5_000;
 /// Maximum number of earlier filters that one subscription remembers.
 pub const EARLIER_FILTERS_MAX: usize = 8;
-/// Maximum number of deleted subscriptions of one topic whose unacknowledged redrives a position group remembers.
+/// Maximum number of deleted subscriptions of one topic whose redrives a position group remembers.
 pub const DELETED_WITH_REDRIVES_MAX: usize = 16;
 /// Maximum redelivery delay of a nacked message.
 pub const RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);

@@ -79,6 +79,8 @@ pub(crate) struct CommitData {
     pub(crate) counts: BTreeMap<MessageId, AttemptCounts>,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) released: IntervalSet,
+    /// The ID after the highest one that the dispatcher has acknowledged as expired or lost, or 0.
+    pub(crate) expired_end: MessageId,
     /// The deduplication keys of the messages that are about to be dead-lettered.
     pub(crate) dead_letter_keys: DeadLetterDedupKeys,
     /// Whether a client holds a message.
@@ -428,6 +430,7 @@ impl PositionClient {
             acknowledged: progress.acknowledged.iter().map(range).collect(),
             delivery_counts: progress.counts.iter().map(count).collect(),
             released: progress.released.iter().map(range).collect(),
+            expired_end: progress.expired_end.0,
             dead_letter_keys: from_dead_letter_keys(&progress.dead_letter_keys),
             holds_messages: progress.holds_messages,
         };

@@ -363,10 +363,18 @@ impl Worker {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
+                let expired_end = self.dispatcher.expired_end();
                 self.commits.start(
                     &self.subscription,
                     number,
-                    CommitData { acknowledged, counts, released, dead_letter_keys, holds_messages },
+                    CommitData {
+                        acknowledged,
+                        counts,
+                        released,
+                        expired_end,
+                        dead_letter_keys,
+                        holds_messages,
+                    },
                 );
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),

@@ -357,6 +357,7 @@ impl PositionServer {
             acknowledged: convert::ranges(&request.acknowledged)?,
             counts: convert::counts(&request.delivery_counts)?,
             released: convert::ranges(&request.released)?,
+            expired_end: MessageId(request.expired_end),
             dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
             holds_messages: request.holds_messages,
         });

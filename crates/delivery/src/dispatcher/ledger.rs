@@ -63,6 +63,8 @@ pub(super) struct Ledger {
     skipped_copies: Vec<MessageId>,
     /// The first ID that retention has not removed, as far as the stores have reported.
     earliest: MessageId,
+    /// The ID after the highest one that this dispatcher has acknowledged as expired or lost, or 0.
+    expired_end: MessageId,
     /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
     finished_below: MessageId,
     /// [`DeliveryHistory::delay_changes`] for the deliveries that earlier dispatchers have left unacknowledged.
@@ -83,6 +85,7 @@ impl Ledger {
             copies: WaitingCopies::default(),
             skipped_copies: Vec::new(),
             earliest: MessageId(0),
+            expired_end: MessageId(0),
             finished_below: start_id,
             inherited_delay_changes: BTreeMap::new(),
         }
@@ -414,9 +417,19 @@ impl Ledger {
     pub(super) fn deliver_expired_ranges(&mut self, client: &Client, now_ms: u64) -> Vec<ExpiredRangeToken> {
         let ranges = self.expired_ranges.take(client, now_ms + self.policy.ack_deadline_ms);
         if self.is_immediate() {
-            ranges.iter().for_each(|range| self.acknowledge_range(range.clone(), now_ms));
+            ranges.iter().for_each(|range| self.acknowledge_expired(range.clone(), now_ms));
         }
         ranges.into_iter().map(|range| self.signer.expired_range(range)).collect()
+    }
+
+    /// Acknowledges a range that was reported as expired.
+    pub(super) fn acknowledge_expired(&mut self, range: Range<MessageId>, now_ms: u64) {
+        self.expired_end = self.expired_end.max(range.end);
+        self.acknowledge_range(range, now_ms);
+    }
+
+    pub(super) fn expired_end(&self) -> MessageId {
+        self.expired_end
     }
 
     /// Makes an expired range that a client has returned available again.

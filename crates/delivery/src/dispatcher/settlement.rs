@@ -75,7 +75,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
             self.prefetcher.remove(id);
         }
         for range in self.ledger.expired_ranges().held_by(client) {
-            self.ledger.acknowledge_range(range, self.now_ms);
+            self.ledger.acknowledge_expired(range, self.now_ms);
         }
     }
 
@@ -186,7 +186,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
                 {
                     return Err(token.from);
                 }
-                self.ledger.acknowledge_range(token.range(), self.now_ms);
+                self.ledger.acknowledge_expired(token.range(), self.now_ms);
                 Ok(token.from)
             }
             Token::Delivery(token) => match self.check_token(token) {

@@ -134,7 +134,7 @@ impl Skips {
             return false;
         }
         // An earlier dispatcher may have skipped a message with a TTL, whatever this one's estimate of the time is.
-        (is_selected || was_delivered) && end_ms.is_none()
+        (is_selected || was_delivered) && end_ms.is_none() && previous >= ledger.expired_end()
     }
 
     /// Counts a copy that was acknowledged together with the message that it replaces.

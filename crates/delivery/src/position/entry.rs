@@ -121,6 +121,8 @@ pub struct Commit {
     /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them, and
     /// these were never delivered. Empty except in a dispatcher's last commit.
     pub released: IntervalSet,
+    /// The ID after the highest one that the dispatcher has acknowledged as expired or lost, or 0.
+    pub expired_end: MessageId,
     /// The producer ID and sequence number with which each message that has used up its attempts will be pushed to
     /// the dead-letter topic.
     pub dead_letter_keys: DeadLetterDedupKeys,

@@ -52,14 +52,14 @@ impl FilterHistory {
     }
 
     /// Records that `new` replaces the filter `current` from the ID `from` on. Merges that into `pending`, and returns
-    /// `true`, unless every message keeps its filter.
+    /// the ID below which it has forgotten the filter, or 0. Returns `None` if every message keeps its filter.
     pub(super) fn change(
         &mut self,
         current: &str,
         new: &str,
         from: MessageId,
         pending: &mut Option<FilterChange>,
-    ) -> bool {
+    ) -> Option<MessageId> {
         let before = self.spans(current);
         let (mut earlier, mut start) = (Spans::new(), MessageId::FIRST);
         for (until, filter) in &before {
@@ -69,14 +69,15 @@ impl FilterHistory {
             start = *until;
         }
         earlier.pop_if(|(_, filter)| filter.as_str() == new);
+        let forgotten_end = earlier.iter().nth_back(EARLIER_FILTERS_MAX).map_or(MessageId(0), |span| span.0);
         keep_newest(&mut earlier);
         if current == new && earlier == self.earlier {
-            return false;
+            return None;
         }
         self.earlier = earlier;
         let pending = pending.get_or_insert(FilterChange { from, dispatched: before });
         pending.from = pending.from.min(from);
-        true
+        Some(forgotten_end)
     }
 
     /// Takes the IDs that `change` concerns out of `acknowledged`, and records them as revisited.

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::v1::SubscriptionHistory;
-use trunkline_types::{IntervalSet, MessageId, TopicName};
+use trunkline_types::{IntervalSet, MessageId, ProducerSeq, TopicName};
 
 use super::filters::FilterHistory;
 use super::ids::{decode_range, decode_set, encode_range, encode_set, extend_bounded};
@@ -22,7 +22,7 @@ pub struct History {
     pub finished: IntervalSet,
     /// The earlier filters.
     pub filters: FilterHistory,
-    /// The redriven copies that the subscription has not acknowledged.
+    /// The redriven copies.
     pub redrives: Redrives,
     /// The number of dead letters that have not been redriven. It includes expired ones, and can be too high.
     waiting_dead_letters: u64,
@@ -30,6 +30,8 @@ pub struct History {
     dead_letter_topic: Option<TopicName>,
     /// The highest ID of a recorded copy. Used to recognize a repeated record.
     last_redriven_id: MessageId,
+    /// The ID after the highest one that was acknowledged as expired or lost, or 0.
+    pub expired_end: MessageId,
 }
 
 impl History {
@@ -52,6 +54,28 @@ impl History {
         self.replayed = replayed;
     }
 
+    /// Records which copies are in `acknowledged`. The IDs below `expired_end` may have expired instead of being processed.
+    pub(super) fn acknowledge(&mut self, acknowledged: &IntervalSet, expired_end: MessageId) {
+        self.expired_end = self.expired_end.max(expired_end);
+        self.remove_from_replay(expired_end);
+        self.redrives.acknowledge(acknowledged, self.expired_end);
+    }
+
+    /// Removes the IDs below `end` from [`Self::replayed`], so that their copies are delivered.
+    pub(super) fn remove_from_replay(&mut self, end: MessageId) {
+        self.replayed.start = self.replayed.start.max(end.min(self.replayed.end));
+    }
+
+    /// Returns whether it is unknown if the copy of the redriven dead letter `key` is processed: the copy may have
+    /// expired, or it has no record and may have been skipped. `failed_id` is any ID below that of the copy.
+    pub fn is_uncertain(&self, key: ProducerSeq, failed_id: MessageId, start_id: MessageId) -> bool {
+        let lowest = failed_id.saturating_add(1);
+        match self.redrives.find(key) {
+            Some((copy, is_acknowledged)) => !is_acknowledged && copy < self.expired_end,
+            None => lowest < self.expired_end || !self.finished.contains_range(lowest.0..start_id.0),
+        }
+    }
+
     /// Records that `count` further messages move to the dead-letter topic `to`.
     pub(super) fn record_dead_letters(&mut self, count: u64, to: Option<TopicName>) {
         self.waiting_dead_letters = self.waiting_dead_letters.saturating_add(count);
@@ -59,19 +83,21 @@ impl History {
     }
 
     /// Records redriven copies. `first_redrives` of them belong to dead letters that count as waiting. Idempotent.
-    pub(super) fn record_redrives(&mut self, mut copies: Redrives, first_redrives: u64) {
+    pub(super) fn record_redrives(&mut self, copies: Redrives, first_redrives: u64) {
         if let Some(last_id) = copies.last_id().filter(|id| *id > self.last_redriven_id) {
             self.last_redriven_id = last_id;
             self.waiting_dead_letters = self.waiting_dead_letters.saturating_sub(first_redrives);
         }
-        // A client may have been faster than this record.
-        copies.remove(&self.finished);
         self.redrives.add(copies);
+        // A client may have been faster than this record.
+        self.redrives.acknowledge(&self.finished, self.expired_end);
     }
 
     /// Returns the dead-letter topic, if it has received messages that have not been redriven and acknowledged.
     pub fn topic_with_waiting_dead_letters(&self) -> Option<&TopicName> {
-        self.dead_letter_topic.as_ref().filter(|_| self.waiting_dead_letters > 0 || !self.redrives.is_empty())
+        self.dead_letter_topic
+            .as_ref()
+            .filter(|_| self.waiting_dead_letters > 0 || self.redrives.has_unacknowledged())
     }
 
     /// Returns the protobuf form, which pop servers and backups use.
@@ -86,6 +112,7 @@ impl History {
             waiting_dead_letters: self.waiting_dead_letters,
             dead_letter_topic: self.dead_letter_topic.clone().map(String::from).unwrap_or_default(),
             last_redriven_id: self.last_redriven_id.0,
+            expired_end: self.expired_end.0,
         }
     }
 
@@ -103,6 +130,7 @@ impl History {
             waiting_dead_letters: message.waiting_dead_letters,
             dead_letter_topic: topic.transpose().ok()?,
             last_redriven_id: MessageId(message.last_redriven_id),
+            expired_end: MessageId(message.expired_end),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The redriven messages that a subscription has not acknowledged.
+//! The messages that were redriven to a subscription, and whether it has acknowledged them.
 //!
 //! A redrive appends a *copy* of a dead letter to the topic. If a seek or a new subscription starts after the copy, the
 //! message is never processed. This record shows which dead letters that concerns, so that they can be redriven again.
@@ -25,6 +25,7 @@ pub struct Redrives {
 struct Run {
     ids: Range<u64>,
     first_key: ProducerSeq,
+    is_acknowledged: bool,
 }
 
 impl Run {
@@ -39,14 +40,14 @@ impl Redrives {
     /// Creates the record of `copies`, each an ID and the key of its dead letter.
     pub fn new(mut copies: Vec<(MessageId, ProducerSeq)>) -> Self {
         copies.sort_unstable();
-        let mut runs: Vec<Run> = Vec::new();
-        for (MessageId(id), key) in copies {
-            match runs.last_mut() {
-                Some(last) if last.ids.end == id && last.key_at(id) == key => last.ids.end += 1,
-                _ => runs.push(Run { ids: id..id.saturating_add(1), first_key: key }),
-            }
-        }
-        Self { runs }
+        let run = |(MessageId(id), first_key)| Run {
+            ids: id..id.saturating_add(1),
+            first_key,
+            is_acknowledged: false,
+        };
+        let mut redrives = Self { runs: copies.into_iter().map(run).collect() };
+        redrives.join_runs();
+        redrives
     }
 
     /// Returns whether there is no copy.
@@ -54,17 +55,27 @@ impl Redrives {
         self.runs.is_empty()
     }
 
+    pub(super) fn has_unacknowledged(&self) -> bool {
+        self.runs.iter().any(|run| !run.is_acknowledged)
+    }
+
     /// Returns the ID of the latest copy of the dead letter with `key`.
     pub fn copy_of(&self, key: ProducerSeq) -> Option<MessageId> {
+        self.find(key).map(|(id, _)| id)
+    }
+
+    /// Like [`Self::copy_of`], and also returns whether that copy is acknowledged.
+    pub(super) fn find(&self, key: ProducerSeq) -> Option<(MessageId, bool)> {
         self.runs.iter().rev().filter(|run| run.first_key.producer == key.producer).find_map(|run| {
             let id = run.ids.start.checked_add(key.sequence.checked_sub(run.first_key.sequence)?)?;
-            run.ids.contains(&id).then_some(MessageId(id))
+            run.ids.contains(&id).then_some((MessageId(id), run.is_acknowledged))
         })
     }
 
-    /// Returns the copies with an ID below `end`.
+    /// Returns the unacknowledged copies with an ID below `end`.
     #[must_use]
     pub fn below(mut self, end: MessageId) -> Self {
+        self.runs.retain(|run| !run.is_acknowledged);
         self.remove(&IntervalSet::from_iter(std::iter::once(end.0..u64::MAX)));
         self
     }
@@ -79,14 +90,40 @@ impl Redrives {
         self.remove(&other.runs.iter().map(|run| run.ids.clone()).collect());
         self.runs.extend(other.runs);
         self.runs.sort_by_key(|run| run.ids.start);
+        self.join_runs();
         self.forget_oldest();
+    }
+
+    /// Marks the copies in `ids` as acknowledged, except those below `from`.
+    pub(super) fn acknowledge(&mut self, ids: &IntervalSet, from: MessageId) {
+        let mut marked =
+            Self { runs: self.runs.iter().filter(|run| !run.is_acknowledged).cloned().collect() };
+        let others =
+            marked.runs.iter().flat_map(|run| ids.gaps(run.ids.clone()).chain(std::iter::once(0..from.0)));
+        let others: IntervalSet = others.collect();
+        marked.remove(&others);
+        if !marked.is_empty() {
+            marked.runs.iter_mut().for_each(|run| run.is_acknowledged = true);
+            self.add(marked);
+        }
+    }
+
+    fn join_runs(&mut self) {
+        self.runs.dedup_by(|next, last| {
+            let continues = last.ids.end == next.ids.start && last.key_at(next.ids.start) == next.first_key;
+            let joins = continues && last.is_acknowledged == next.is_acknowledged;
+            if joins {
+                last.ids.end = next.ids.end;
+            }
+            joins
+        });
     }
 
     /// Removes the copies with the IDs in `ids`.
     pub(super) fn remove(&mut self, ids: &IntervalSet) {
         for run in std::mem::take(&mut self.runs) {
             let rest = ids.gaps(run.ids.clone());
-            self.runs.extend(rest.map(|part| Run { first_key: run.key_at(part.start), ids: part }));
+            self.runs.extend(rest.map(|part| Run { first_key: run.key_at(part.start), ids: part, ..run }));
         }
         self.forget_oldest();
     }
@@ -102,6 +139,7 @@ impl Redrives {
             ids: Some(encode_range(run.ids.clone())),
             producer_id: run.first_key.producer.0.to_vec().into(),
             producer_sequence: run.first_key.sequence,
+            acknowledged: run.is_acknowledged,
         };
         self.runs.iter().map(encode).collect()
     }
@@ -114,7 +152,11 @@ impl Redrives {
         let decode = |message: &RedrivenMessages| {
             let producer = ProducerId(<[u8; 16]>::try_from(&message.producer_id[..]).ok()?);
             let first_key = ProducerSeq { producer, sequence: message.producer_sequence };
-            Some(Run { ids: decode_range(message.ids.as_ref()?)?, first_key })
+            Some(Run {
+                ids: decode_range(message.ids.as_ref()?)?,
+                first_key,
+                is_acknowledged: message.acknowledged,
+            })
         };
         Some(Self { runs: messages.iter().map(decode).collect::<Option<_>>()? })
     }

@@ -201,12 +201,14 @@ impl Subscription {
     /// store `new` in the options.
     pub(super) fn change_filter(&mut self, new: &str, from: MessageId) -> bool {
         let current = &self.options.values.filter;
-        let is_changed = self.history.filters.change(current, new, from, &mut self.filter_change);
+        let forgotten_end = self.history.filters.change(current, new, from, &mut self.filter_change);
+        let is_changed = forgotten_end.is_some();
+        // Only its own filter shows whether an acknowledged message was delivered.
+        self.history.remove_from_replay(forgotten_end.unwrap_or_default());
         if is_changed && from < self.start_id {
             // After a restore, the replay begins below `start_id`. Those IDs cannot be revisited, so their new filter
             // does not show whether they were delivered.
-            let replayed = &mut self.history.replayed;
-            replayed.start = self.start_id.min(replayed.end);
+            self.history.remove_from_replay(self.start_id);
         }
         self.revisit();
         is_changed

@@ -68,6 +68,7 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         acknowledged: ranges.iter().cloned().collect(),
         counts: BTreeMap::new(),
         released: IntervalSet::new(),
+        expired_end: MessageId(0),
         dead_letter_keys: DeadLetterDedupKeys::new(),
         holds_messages: false,
     })
@@ -289,20 +290,20 @@ fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
         (
             create("c", At::MessageId(5), 5),
-            "070085801c066f72646572730163040a02180500050708000000000000000000",
+            "080085801c066f72646572730163040a0218050005070800000000000000000000",
         ),
-        (Entry::Commit(delayed), "070285801c016309000101050601060201010302000000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "070785801c01630903"),
+        (Entry::Commit(delayed), "080285801c01630900010105060106020101030200000000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "080785801c01630903"),
         (
             acquire(3, 1),
-            "070185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "080185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (administration::seek(9, 3, 77, 300), "070385801c016309034dac02ac02"),
+        (administration::seek(9, 3, 77, 300), "080385801c016309034dac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "070485801c016309040a020a0000040a0212000000",
+            "080485801c016309040a020a0000040a0212000000",
         ),
-        (administration::delete(9), "070585801c016309"),
+        (administration::delete(9), "080585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -310,9 +311,9 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "070185801c066f7264657273016309040a020a00000005000110303030303030303030303030303030",
+            "080185801c066f7264657273016309040a020a00000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000",
-            "000000000000000000000000"
+            "00000000000000000000000000"
         )
     );
 }
@@ -322,7 +323,7 @@ fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[7, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[8, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }

@@ -104,6 +104,7 @@ impl World {
                     acknowledged,
                     counts,
                     released,
+                    expired_end: Default::default(),
                     dead_letter_keys: [].into(),
                     holds_messages: false,
                 };

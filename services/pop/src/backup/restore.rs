@@ -123,6 +123,7 @@ impl Restorer {
             acknowledged,
             counts: BTreeMap::new(),
             released: IntervalSet::new(),
+            expired_end: MessageId(0),
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,
         };

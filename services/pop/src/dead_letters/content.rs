@@ -95,23 +95,25 @@ impl FailedSubscription {
         skipped: Option<MessageId>,
         restore: Option<v1::TopicRestore>,
     ) -> RecordBody {
-        // A restored topic has issued the IDs above its last restored one again, for other messages.
-        let is_in_topic = |failed: &Provenance| {
-            failed.topic_id == self.key.topic.0
-                || restore.is_some_and(|restore| {
-                    failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
-                })
-        };
         let mut provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
         let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
         if let Some(skipped) = skipped {
             provenance.previous_id = skipped.0;
-        } else if let Some(failed) = failed.filter(|failed| is_in_topic(failed)) {
+        } else if let Some(failed) = failed.filter(|failed| self.is_in_topic(failed, restore)) {
             provenance.previous_id = failed.previous_id;
             provenance.previous_expire_time = failed.previous_expire_time;
         }
         let body = dead_letter.message.as_ref().map(body_of).unwrap_or_default();
         RecordBody { provenance: Some(Box::new(provenance)), ..body }
+    }
+
+    /// Returns whether the subscription's topic has issued the `previous_id` of a dead letter.
+    pub(super) fn is_in_topic(&self, failed: &Provenance, restore: Option<v1::TopicRestore>) -> bool {
+        // A restored topic has issued the IDs above its last restored one again, for other messages.
+        failed.topic_id == self.key.topic.0
+            || restore.is_some_and(|restore| {
+                failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
+            })
     }
 
     fn provenance(&self, kind: ProvenanceKind, original_id: u64) -> Provenance {

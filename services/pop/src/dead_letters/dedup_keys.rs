@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use trunkline_api::v1;
 use trunkline_types::limits::PRODUCER_RANGES_MAX;
-use trunkline_types::{ClusterId, MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{ClusterId, MessageId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
 use trunkline_wire::internal::RecordBody;
 
 /// The number of keys per producer ID. An allocated key may never be pushed, which leaves a gap. Even if
@@ -44,6 +44,15 @@ pub(super) fn repeated_redrive_key(skipped: MessageId) -> ProducerSeq {
     let prefix = u128::from(u32::from_be_bytes(*b"\0rdr")) << 104;
     let producer = prefix | u128::from(skipped.0 / KEYS_PER_PRODUCER);
     ProducerSeq { producer: ProducerId(producer.to_be_bytes()), sequence: skipped.0 % KEYS_PER_PRODUCER + 1 }
+}
+
+/// Returns the key of the copy that replaces a copy with an unknown ID. `first` is the key of the first redrive.
+///
+/// The subscription reads no ID below `passed_end`. That bound changes if it misses the new copy too, and so does the key.
+pub(super) fn forced_redrive_key(first: ProducerSeq, passed_end: MessageId) -> ProducerSeq {
+    let prefix = u128::from(u32::from_be_bytes(*b"rdr\x01")) << 96;
+    let hash = hash64(&[&first.producer.0[..], &passed_end.0.to_be_bytes()[..]].concat());
+    ProducerSeq { producer: ProducerId((prefix | u128::from(hash)).to_be_bytes()), ..first }
 }
 
 /// The last deduplication key that was allocated for each dead letter topic.

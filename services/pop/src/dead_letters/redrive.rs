@@ -7,8 +7,9 @@
 //! both rejects a second copy and knows which dead letters have been redriven
 //! (docs/internals/adr/0018-a-redrive-is-a-copy-that-others-skip.md).
 //!
-//! The position group records the IDs of the copies until they are acknowledged. If the subscription starts after such a
+//! The position group records the IDs of the copies. If the subscription starts after an unacknowledged
 //! copy, it has *skipped* it. The dead letter can then be redriven again, with a key that follows from that copy's ID.
+//! If the outcome of a copy is [uncertain](History::is_uncertain), that needs `force`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 use trunkline_api::{status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_delivery::position::Redrives;
+use trunkline_delivery::position::{History, Redrives};
 use trunkline_rpc::declaration::dead_letter_target;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
@@ -34,7 +35,7 @@ use trunkline_wire::convert::{duration, timestamp};
 use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse};
 
 use super::content::FailedSubscription;
-use super::dedup_keys::{redrive_key, repeated_redrive_key};
+use super::dedup_keys::{forced_redrive_key, redrive_key, repeated_redrive_key};
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
@@ -66,8 +67,12 @@ struct Target {
     subscription: FailedSubscription,
     /// The topic that holds its dead letters.
     source: TopicName,
-    /// The redriven copies that it has skipped.
+    history: History,
+    start_id: MessageId,
+    /// The redriven copies that it has skipped, or that may have expired.
     skipped: Redrives,
+    /// Set from [`Scan::uncertain`].
+    uncertain: BTreeSet<MessageId>,
     /// The restore that has created its topic. Set from [`Scan::restore`].
     restore: Option<v1::TopicRestore>,
 }
@@ -77,6 +82,8 @@ struct Scan {
     topic: TopicId,
     /// The subscription's dead letters among the messages that were read, by their ID in the dead letter topic.
     dead_letters: BTreeMap<MessageId, v1::DeadLetter>,
+    /// Those of them that have been redriven with an uncertain outcome.
+    uncertain: BTreeSet<MessageId>,
     /// The first ID that was not read.
     next: u64,
     /// The highest ID that can be read.
@@ -184,7 +191,7 @@ impl RedriveHandler {
             }
         }
         if !batch.is_empty() {
-            let target = Target { restore: scan.restore, ..target };
+            let target = Target { restore: scan.restore, uncertain: scan.uncertain, ..target };
             let outcome = self.push_detached(caller, target, scan.topic, batch, deadline).await?;
             response.redriven.extend(outcome.copies.keys().map(|id| id.0));
             let duplicates = outcome.moved.iter().filter(|id| !outcome.copies.contains_key(*id));
@@ -211,11 +218,15 @@ impl RedriveHandler {
         let source = source.or_else(|| dead_letter_topic(&stored)).ok_or_else(|| {
             invalid("dead_letter_topic", "must be set, because the subscription has no dead-letter policy")
         })?;
-        let skipped = history(&stored)?.redrives.below(MessageId(stored.start_id));
+        let (history, start_id) = (history(&stored)?, MessageId(stored.start_id));
+        let skipped = history.redrives.clone().below(start_id.max(history.expired_end));
         Ok(Target {
             subscription: FailedSubscription { topic, key, instance: stored.instance },
             source,
+            history,
+            start_id,
             skipped,
+            uncertain: BTreeSet::new(),
             restore: None,
         })
     }
@@ -224,13 +235,13 @@ impl RedriveHandler {
     async fn scan(
         &self,
         caller: &Caller,
-        Target { subscription, source, skipped, .. }: &Target,
+        Target { subscription, source, history, start_id, skipped, .. }: &Target,
         read: v1::ReadRequest,
         deadline: Instant,
     ) -> Result<Scan, PopError> {
         let read = v1::ReadRequest { topic: source.as_str().to_owned(), ..read };
         let response = self.reader.read_as(&self.access, caller, read, deadline).await?;
-        let topic = TopicId(response.topic_id);
+        let (topic, mut uncertain) = (TopicId(response.topic_id), BTreeSet::new());
         let (mut dead_letters, mut producers) =
             (BTreeMap::new(), BTreeMap::<_, OrderFindTopicResponse>::new());
         for received in response.messages {
@@ -254,11 +265,20 @@ impl RedriveHandler {
             }
             let age = Duration::from_millis(found.commit_time_ms.saturating_sub(written_ms));
             dead_letter.unverified |= !dead_letter.redriven && age >= remembered_for(found);
+            let restore = found.topic.as_ref().and_then(|topic| topic.restore().copied());
+            let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
+            let failed = failed.filter(|failed| subscription.is_in_topic(failed, restore));
+            let failed_id = MessageId(failed.map_or(0, |failed| failed.previous_id));
+            if dead_letter.redriven && history.is_uncertain(key, failed_id, *start_id) {
+                (dead_letter.redriven, dead_letter.unverified) = (false, true);
+                uncertain.insert(id);
+            }
             dead_letter.redriven &= skipped.copy_of(key).is_none();
             dead_letters.insert(id, dead_letter);
         }
         let restore = producers.values().find_map(|found| found.topic.as_ref()?.restore().copied());
-        Ok(Scan { topic, dead_letters, next: response.next, watermark: response.watermark, restore })
+        let (next, watermark) = (response.next, response.watermark);
+        Ok(Scan { topic, dead_letters, uncertain, next, watermark, restore })
     }
 
     /// Runs [`Self::push`] in a task of its own, so that the IDs of the copies are recorded even if the call is cancelled.
@@ -302,9 +322,14 @@ impl RedriveHandler {
         let large = large.map(|(id, _)| MessageAddress { topic_id: source.0, message_id: id.0 });
         let first_key = |id: MessageId| redrive_key(source, &batch[&id]);
         let skipped_copy = |id: MessageId| target.skipped.copy_of(first_key(id));
+        let passed_end = target.start_id.max(target.history.expired_end);
         let copy = |id: MessageId| {
             let skipped = skipped_copy(id);
-            let key = skipped.map_or(first_key(id), repeated_redrive_key);
+            let key = match skipped {
+                Some(copy) => repeated_redrive_key(copy),
+                None if target.uncertain.contains(&id) => forced_redrive_key(first_key(id), passed_end),
+                None => first_key(id),
+            };
             (key, subscription.redriven(&batch[&id], skipped, target.restore))
         };
         let (topic, principal) = (subscription.key.topic, caller.principal_tag());

@@ -5,7 +5,7 @@ use trunkline_types::limits::UNACKNOWLEDGED_MAX;
 use super::modes::{nack, options};
 use super::*;
 
-async fn pop(cluster: &TestCluster, max_messages: u32, seconds: i64) -> v1::PopResponse {
+pub(super) async fn pop(cluster: &TestCluster, max_messages: u32, seconds: i64) -> v1::PopResponse {
     let request = v1::PopRequest {
         topic: "t".to_owned(),
         consumer: "c".to_owned(),

@@ -215,3 +215,48 @@ async fn replaced_subscription_processes_each_redriven_message_once() {
         assert_eq!(drain(&cluster, "nyc").await, forced);
     }
 }
+
+async fn assert_is_redriven_once_with_force(cluster: &TestCluster) {
+    assert_eq!(redrive(cluster, &[1], false).await.unverified, [1]);
+    assert_eq!(redrive(cluster, &[1], true).await.redriven, [1]);
+    assert_eq!(drain(cluster, "nyc").await, [1]);
+    assert_eq!(redrive(cluster, &[1], true).await.already_redriven, [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unrecorded_copy_that_a_seek_skips_can_be_forced() {
+    let (cluster, _) = with_one_dead_letter().await;
+    // The position group loses its quorum while the append hangs, so the copy gets no record.
+    cluster.set_append_behavior(&AppendBehavior::Hang);
+    tokio::time::timeout(Duration::from_millis(500), redrive(&cluster, &[1], false)).await.unwrap_err();
+    cluster.set_quorum(false);
+    cluster.set_append_behavior(&AppendBehavior::Normal);
+    tokio::time::sleep(3 * TIMEOUT).await;
+    cluster.set_quorum(true);
+    assert_eq!(redrive(&cluster, &[1], true).await.already_redriven, [1]);
+    cluster.seek("nyc", LATEST, "").await.unwrap();
+    assert_is_redriven_once_with_force(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn expired_copy_can_be_forced() {
+    let (cluster, _) = with_one_dead_letter().await;
+    redrive(&cluster, &[1], false).await;
+    cluster.topics.trim("t", 3);
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let expired = expiry::pop(&cluster, 1, 3).await.expired.remove(0);
+    ack(&cluster, "nyc", &[expired.token]).await.unwrap();
+    assert_is_redriven_once_with_force(&cluster).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn copy_is_delivered_if_its_replayed_original_is_lost() {
+    let (cluster, _) = with_one_dead_letter().await;
+    redrive(&cluster, &[1], false).await;
+    cluster.topics.declare_lost(1);
+    cluster.seek("nyc", EARLIEST, "").await.unwrap();
+    let lost = expiry::pop(&cluster, 1, 3).await.expired.remove(0);
+    cluster.pops["nyc"].node.process.crash();
+    ack(&cluster, "sea", &[lost.token]).await.unwrap();
+    assert_eq!(drain(&cluster, "sea").await, [1]);
+}

@@ -116,3 +116,14 @@ fn change_below_a_restored_position_removes_those_ids_from_the_replay() {
         assert_eq!(found(&positions).history.replayed, MessageId(start)..MessageId(9));
     }
 }
+
+#[test]
+fn ids_whose_filter_is_forgotten_leave_the_replay() {
+    let mut positions = filtered();
+    positions.subscriptions.values_mut().for_each(|one| one.history.replayed = MessageId(5)..MessageId(99));
+    for number in 0..=EARLIER_FILTERS_MAX as u64 {
+        assert_eq!(found(&positions).history.replayed.start, MessageId(5));
+        change(&mut positions, &format!("f{number}"), 10 + number);
+    }
+    assert_eq!(found(&positions).history.replayed.start, MessageId(10));
+}

@@ -82,3 +82,27 @@ fn seek_remembers_the_longest_acknowledged_ranges() {
     let finished = &found(&positions).history.finished;
     assert_eq!((finished.contains_range(5..100), finished.range_count()), (true, HISTORY_RANGES_MAX));
 }
+
+#[test]
+fn forgotten_copy_is_uncertain_after_a_seek_skips_it() {
+    let (mut positions, last) = (dispatched(), HISTORY_RANGES_MAX as u64 + 1);
+    let copies = Redrives::new((1..=last).map(|n| (MessageId(10 * n), key(n))).collect());
+    positions.apply(11, Entry::RecordRedrives(RecordRedrives { copies, ..record(1, 10..11) }));
+    positions.apply(12, commit(9, 0, 1, &[5..10, 20..21]));
+    for (generation, start, expected) in [(0, 10, [false; 3]), (1, 99, [true, false, false])] {
+        positions.apply(13, seek(9, generation, 77 + generation, start));
+        let Subscription { history, start_id, .. } = found(&positions);
+        assert_eq!([1, 2, 3].map(|n| history.is_uncertain(key(n), MessageId(5), *start_id)), expected);
+    }
+}
+
+#[test]
+fn expiry_makes_copies_uncertain_and_shortens_the_replay() {
+    let mut history = History::new(MessageId(5)..MessageId(20));
+    history.record_redrives(record(1, 10..13).copies, 3);
+    history.acknowledge(&[5..11].into_iter().collect(), MessageId(0));
+    history.acknowledge(&[5..13].into_iter().collect(), MessageId(12));
+    let history = History::from_message(Some(&history.to_message())).unwrap();
+    let uncertain = [1, 2, 3, 4].map(|n| history.is_uncertain(key(n), MessageId(5), MessageId(5)));
+    assert_eq!((uncertain, history.replayed.start), ([false, true, false, true], MessageId(12)));
+}
