@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_ports::NodeContext;
@@ -25,8 +25,9 @@ use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
 
 use crate::calls::access::{AccessControl, delivered_bytes};
+use crate::calls::decoded::AckOp;
 use crate::calls::validate;
-use crate::consuming::DeliveryHandler;
+use crate::consuming::{DeliveryHandler, Subscriber};
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
 use crate::reading::ReadHandler;
@@ -78,6 +79,26 @@ impl ConsumeHandler {
         }
     }
 
+    /// Counts a stream that a quota rejects as use of its subscription, so that the subscription is not deleted as idle
+    /// while its client waits for a free stream.
+    async fn record_use(
+        &self,
+        caller: &Caller,
+        requests: &mut Receiver<v1::ConsumeRequest>,
+    ) -> Result<(), PopError> {
+        let until = Instant::now() + self.deliveries.process.failure_timeout();
+        let Ok(Ok(Some(v1::ConsumeRequest { start: Some(start), .. }))) =
+            timeout_at(until, requests.next()).await
+        else {
+            return Ok(());
+        };
+        let names = (validate::topic(&start.topic)?, validate::consumer(&start.consumer)?);
+        let subscriber = Subscriber::new(names, caller);
+        // A release of no deliveries reaches the dispatcher, and changes nothing.
+        let release = self.deliveries.run_ack_op(&subscriber, until, |_| Ok(AckOp::Release(Vec::new())));
+        self.access.while_consuming(caller, &subscriber.topic, release).await.map(drop)
+    }
+
     /// Serves one stream until one side ends it, or the caller's permission is revoked.
     pub(crate) async fn consume(
         &self,
@@ -88,7 +109,14 @@ impl ConsumeHandler {
         if self.shutdown.is_draining() {
             return Err(PopError::Draining);
         }
-        let _permit = self.access.open_stream(&caller)?;
+        let _permit = match self.access.open_stream(&caller) {
+            Ok(permit) => permit,
+            Err(exceeded) => {
+                // Errors are ignored, because the client opens the stream again.
+                let _ = self.record_use(&caller, &mut requests).await;
+                return Err(exceeded.into());
+            }
+        };
         let first = timeout(DEADLINE_DEFAULT, requests.next()).await;
         let missing_start =
             || invalid("start", format!("must be sent within {DEADLINE_DEFAULT:?} of opening the stream"));

@@ -1,6 +1,8 @@
 //! The deletion of idle subscriptions.
 
 use tokio::time::sleep;
+use trunkline_testkit::fixture::{policy, principal};
+use trunkline_types::access::Permission;
 
 use super::consume::start;
 use super::modes::{ack, nack, options};
@@ -60,6 +62,24 @@ async fn calls_keep_a_subscription() {
         }
         assert_deleted_on_time(&cluster).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_that_waits_for_a_quota_keeps_a_subscription() {
+    let mut cluster = subscribed().await;
+    let mut one_stream = policy(&[("alice", Permission::Consume, "t")]);
+    one_stream.default_quota.streams = Some(1);
+    cluster.set_policy(&one_stream);
+    cluster.act_as(principal("alice"));
+    let _reader = cluster.consume("sea", super::access::start(""), 0).await;
+    let since = Instant::now();
+    while since.elapsed() < LONG {
+        sleep(LIMIT / 2).await;
+        let mut stream = cluster.consume("sea", start(), 1).await;
+        let error = stream.receiver.next().await.unwrap_err();
+        assert_eq!(reason_of(&error).1, reason::QUOTA_EXCEEDED);
+    }
+    assert_deleted_on_time(&cluster).await;
 }
 
 #[tokio::test(start_paused = true)]
