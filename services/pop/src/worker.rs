@@ -386,10 +386,19 @@ impl Worker {
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
                 let errors = self.dispatcher.errors_to_commit(counts.keys().copied());
+                let expired_end = self.dispatcher.expired_end();
                 self.commits.start(
                     &self.subscription,
                     number,
-                    CommitData { acknowledged, counts, errors, released, dead_letter_keys, holds_messages },
+                    CommitData {
+                        acknowledged,
+                        counts,
+                        errors,
+                        released,
+                        expired_end,
+                        dead_letter_keys,
+                        holds_messages,
+                    },
                 );
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),

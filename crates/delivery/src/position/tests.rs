@@ -68,6 +68,7 @@ fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<
         acknowledged: ranges.iter().cloned().collect(),
         counts: BTreeMap::new(),
         released: IntervalSet::new(),
+        expired_end: MessageId(0),
         dead_letter_keys: DeadLetterDedupKeys::new(),
         holds_messages: false,
         errors: StoredErrors::default(),
@@ -292,20 +293,20 @@ fn encoding_is_stable_and_versioned() {
     for (entry, golden) in [
         (
             create("c", At::MessageId(5), 5),
-            "080085801c066f72646572730163040a0218050000050708000000000000000000",
+            "090085801c066f72646572730163040a021805000005070800000000000000000000",
         ),
-        (Entry::Commit(delayed), "080285801c01630900010105060106020101030200000000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "080785801c01630903"),
+        (Entry::Commit(delayed), "090285801c0163090001010506010602010103020000000000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "090785801c01630903"),
         (
             acquire(3, 1),
-            "080185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "090185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (administration::seek(9, 3, 77, 300), "080385801c016309034dac02ac02"),
+        (administration::seek(9, 3, 77, 300), "090385801c016309034dac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "080485801c016309040a020a000000040a021200000000",
+            "090485801c016309040a020a000000040a021200000000",
         ),
-        (administration::delete(9), "080585801c016309"),
+        (administration::delete(9), "090585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -313,9 +314,9 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "080185801c066f7264657273016309040a020a0000000005000110303030303030303030303030303030",
+            "090185801c066f7264657273016309040a020a0000000005000110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000",
-            "00000000000000000000000000"
+            "0000000000000000000000000000"
         )
     );
 }
@@ -325,7 +326,7 @@ fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[8, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[9, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }

@@ -122,6 +122,7 @@ impl Restorer {
             counts: BTreeMap::new(),
             errors: Default::default(),
             released: IntervalSet::new(),
+            expired_end: MessageId(0),
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,
         };
