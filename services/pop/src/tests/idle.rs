@@ -71,7 +71,7 @@ async fn stream_that_waits_for_a_quota_keeps_a_subscription() {
     one_stream.default_quota.streams = Some(1);
     cluster.set_policy(&one_stream);
     cluster.act_as(principal("alice"));
-    let _reader = cluster.consume("sea", super::access::start(""), 0).await;
+    let _reader = cluster.consume("sea", access::start(""), 0).await;
     let since = Instant::now();
     while since.elapsed() < LONG {
         sleep(LIMIT / 2).await;
