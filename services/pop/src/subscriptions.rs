@@ -403,6 +403,8 @@ impl SubscriptionHandler {
         let mut status = v1::SubscriptionStatus {
             outstanding,
             lag_growing: history.is_growing(&stored.topic, &stored.consumer, backlog.messages, lag_time),
+            cut_off: TopicName::new(stored.topic.as_str())
+                .is_ok_and(|name| self.topics.client().is_cut_off(&name)),
             lag_messages: backlog.messages,
             lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
             oldest_unacknowledged: backlog.oldest.map_or(0, |oldest| oldest.0),

@@ -170,7 +170,8 @@ impl TopicService for TopicHandlers {
             // The stores learn of a cancellation only after a few seconds.
             stats.delayed_messages = found.delayed_messages;
         }
-        Ok(GetTopicResponse { topic: Some(topic), watermark: ids.end().0, earliest: ids.start().0, stats })
+        let (earliest, watermark, cut_off) = (ids.start().0, ids.end().0, client.is_cut_off(&name));
+        Ok(GetTopicResponse { topic: Some(topic), watermark, earliest, stats, cut_off })
     }
 
     /// Updates the options in the request's mask, or all options if the mask is empty.

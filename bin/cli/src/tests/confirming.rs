@@ -32,7 +32,7 @@ fn start_server() -> (Fixture, Arc<AtomicUsize>) {
     let router = Router::new()
         .unary(topic_service::GET_TOPIC, |_, _| async {
             let stats = Some(TopicStats { retained_bytes: 3 << 20, ..Default::default() });
-            Ok(GetTopicResponse { topic: None, earliest: 11, watermark: 110, stats })
+            Ok(GetTopicResponse { earliest: 11, watermark: 110, stats, ..Default::default() })
         })
         .unary(pop_service::GET_SUBSCRIPTION, move |_, _| async move {
             Ok(GetSubscriptionResponse { subscription: Some(billing()), status: Some(status()) })

@@ -149,7 +149,7 @@ impl FakeCluster {
                         topic: Some(topic(request.topic)),
                         watermark,
                         earliest: 1,
-                        stats: None,
+                        ..GetTopicResponse::default()
                     })
                 }
             })
