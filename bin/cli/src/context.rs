@@ -11,7 +11,7 @@ use trunkline_client::{Client, Options, TraceContext};
 use trunkline_rpc::{Network, Process};
 
 use crate::args::{Connection, CredentialArgs};
-use crate::failure::Failure;
+use crate::failure::{CUT_OFF, Failure};
 use crate::printer::Printer;
 
 /// The I/O resources of a command. The binary supplies real ones, and tests supply buffers and a simulated
@@ -94,6 +94,13 @@ impl Context {
     /// Prints a warning, a hint or a line of progress to standard error.
     pub fn note(&mut self, text: &str) {
         self.out.note(text);
+    }
+
+    /// Prints a warning if a result comes from a datacenter that is cut off.
+    pub(crate) fn warn_if_cut_off(&mut self, is_cut_off: bool) {
+        if is_cut_off {
+            self.note(&format!("warning: {CUT_OFF}"));
+        }
     }
 }
 

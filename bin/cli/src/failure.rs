@@ -4,11 +4,13 @@ use std::fmt;
 use std::io::{self, Write};
 
 use serde::Serialize;
-use trunkline_api::status::{code_name, is_not_stored, reason_of};
+use trunkline_api::status::{code_name, is_not_stored, reason, reason_of, unavailable};
 use trunkline_client::status::is_connect_failure;
 use trunkline_client::{Code, PushError, Status, UnknownDatacenter};
 
 const ENDPOINTS_SETTING: &str = "--endpoints or TRUNKLINE_ENDPOINTS";
+/// The text of the error or warning about a result from a datacenter that is cut off.
+pub(crate) const CUT_OFF: &str = "this datacenter is cut off from the others, so the result may be out of date; use another datacenter, or retry later";
 
 /// The outcome of a command, which determines the exit code of the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +175,11 @@ impl fmt::Display for ErrorLine {
 }
 
 impl Failure {
+    /// Returns the error of a command whose result depends on messages that its datacenter may lack.
+    pub(crate) fn cut_off() -> Self {
+        unavailable(reason::CUT_OFF, CUT_OFF).into()
+    }
+
     /// Converts the error of a call. `setting` names the flag and the variable that select the called address.
     pub(crate) fn from_status(status: &Status, setting: &str) -> Self {
         ErrorLine::of_call(status, setting).into()

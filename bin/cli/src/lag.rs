@@ -45,11 +45,12 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         order_by_lag: args.top.is_some(),
         ..ListSubscriptionsRequest::default()
     };
-    let (mut details, mut found, mut failed) = (Vec::new(), false, false);
+    let (mut details, mut found, mut failed, mut is_cut_off) = (Vec::new(), false, false, false);
     loop {
         let page = client.list_subscriptions(&request).await?;
         for (subscription, status) in page.subscriptions.into_iter().zip(page.statuses) {
             found = true;
+            is_cut_off |= status.cut_off;
             if !args.probes.shows(&subscription.topic, &args.topic) {
                 continue;
             }
@@ -72,6 +73,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     let seconds = |detail: &Detail| detail.lag_seconds.unwrap_or(0.0);
     details.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag_messages.cmp(&a.lag_messages)));
     details.truncate(args.top.map_or(usize::MAX, usize::from));
+    context.warn_if_cut_off(is_cut_off);
     print(context, &details)?;
     if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
 }

@@ -35,7 +35,7 @@ pub(crate) fn no_such_subscription(topic: &str, consumer: &str) -> Failure {
 }
 
 async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Failure> {
-    match client.topic(topic).await {
+    match client.current_topic(topic).await {
         Err(error) if error.code() == Code::NotFound => Err(no_such_topic(topic)),
         found => Ok(found?),
     }

@@ -25,22 +25,33 @@ pub struct Args {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
+    let is_cut_off = client.current_topic(&args.topic).await?.cut_off;
     let mut from = 0;
     if let Some(consumer) = &args.consumer {
         let response = client.subscription(&args.topic, consumer).await?;
         from = response.status.unwrap_or_default().oldest_unacknowledged;
         if from == 0 {
-            context.note(&format!("{consumer} has acknowledged every message of {}", args.topic));
-            return Ok(());
+            let text = format!("{consumer} has acknowledged every message of {}", args.topic);
+            return report_none(context, is_cut_off, &text);
         }
     }
     let page = client.read(&args.topic, from, 1, Duration::ZERO).await?;
     for range in &page.expired {
         messages::print_expired(context, &args.topic, range)?;
     }
-    match page.messages.first() {
-        Some(message) => messages::print(context, &args.topic, message, None)?,
-        None => context.note(&format!("there is no message in {}", args.topic)),
+    let Some(message) = page.messages.first() else {
+        return report_none(context, is_cut_off, &format!("there is no message in {}", args.topic));
+    };
+    context.warn_if_cut_off(is_cut_off);
+    messages::print(context, &args.topic, message, None)?;
+    Ok(())
+}
+
+/// Reports that there is no such message, or fails if the datacenter cannot know that.
+fn report_none(context: &mut Context, is_cut_off: bool, text: &str) -> Result<(), Failure> {
+    if is_cut_off {
+        return Err(Failure::cut_off());
     }
+    context.note(text);
     Ok(())
 }

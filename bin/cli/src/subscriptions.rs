@@ -112,8 +112,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
         Command::Describe { topic, consumer, connection } => {
             let client = context.client(&connection)?;
             let response = client.subscription(&topic, &consumer).await?;
-            let (subscription, status) = (response.subscription.unwrap_or_default(), response.status);
-            let detail = Detail::with_clients(subscription, status.unwrap_or_default());
+            let status = response.status.unwrap_or_default();
+            context.warn_if_cut_off(status.cut_off);
+            let detail = Detail::with_clients(response.subscription.unwrap_or_default(), status);
             Ok(context.out.print(&detail, Detail::write_text)?)
         }
         Command::Update { topic, consumer, changes, connection } => {

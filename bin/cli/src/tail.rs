@@ -62,7 +62,13 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         attributes: args.attributes.clone(),
         text: args.contains.clone().unwrap_or_default(),
     };
+    let has_end = args.until.is_some() || (args.last.is_some() && !args.follow);
+    let found = if has_end { Some(client.current_topic(&args.topic).await?) } else { None };
     let ids = ids(&client, &args, &filter, context.process.wall_clock_ms()).await?;
+    // In a datacenter that is cut off, the range stops at the last message that has arrived there.
+    let may_end_early = found.is_some_and(|found| {
+        found.cut_off && ids.end > found.watermark && args.until != Some(StartAt::MessageId(found.watermark))
+    });
     let mut search = client.search(&args.topic, filter, ids, SearchOrder::OldestFirst);
     let mut remaining = args.max.unwrap_or(u64::MAX);
     let mut is_cut_off = false;
@@ -88,7 +94,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         context.out.flush()?;
         remaining = remaining.saturating_sub(page.messages.len() as u64);
     }
-    Ok(())
+    if may_end_early && (remaining > 0 || args.last.is_some()) { Err(Failure::cut_off()) } else { Ok(()) }
 }
 
 /// Returns the IDs to search, as [`Client::search`] takes them.

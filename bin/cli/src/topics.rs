@@ -271,7 +271,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             update(&topic, options, &paths, confirm, &connection, context).await
         }
         Command::Describe { topic, connection } => {
-            let response = context.client(&connection)?.topic(&topic).await?;
+            let response = context.client(&connection)?.current_topic(&topic).await?;
+            context.warn_if_cut_off(response.cut_off);
             let found = response.topic.clone().unwrap_or_default();
             describe(context, &found, Some(&response))
         }

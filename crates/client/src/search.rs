@@ -88,7 +88,7 @@ pub struct Search {
 
 impl Client {
     /// Returns the IDs of the retained messages from `from` to `until`. An ID in `until` is included, and a time is not.
-    /// The range never extends beyond the present end of the topic.
+    /// The range never extends beyond the end of the topic in the responding datacenter; see [`Client::current_topic`].
     ///
     /// # Errors
     /// Fails like [`Client::message_id_at`].

@@ -141,8 +141,8 @@ impl Client {
         to: StartPosition,
     ) -> Result<SeekPreview, Status> {
         let is_id = matches!(to.at, Some(At::MessageId(_)));
+        let retained = self.current_topic(topic).await?;
         let to = self.message_id_at(topic, to).await?;
-        let retained = self.topic(topic).await?;
         // The lag is read after the watermark, so that new messages do not appear to be acknowledged.
         let found = self.subscription(topic, consumer).await?;
         let from = retained.earliest.max(found.subscription.unwrap_or_default().position + 1);

@@ -59,6 +59,20 @@ impl Client {
         self.call_idempotent(topic_service::GET_TOPIC, &GetTopicRequest { topic: topic.to_owned() }).await
     }
 
+    /// Like [`Self::topic`], but leaves a datacenter that is cut off, for this call and the following ones. The result has
+    /// `cut_off` set only if no other datacenter has returned a current one.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn current_topic(&self, topic: &str) -> Result<GetTopicResponse, Status> {
+        let found = self.topic(topic).await?;
+        let Some(endpoint) = self.inner.serving().filter(|_| found.cut_off && self.can_fail_over()) else {
+            return Ok(found);
+        };
+        self.inner.record_cut_off(endpoint);
+        Ok(self.topic(topic).await.unwrap_or(found))
+    }
+
     /// Deletes a topic, and returns whether it existed.
     ///
     /// The result can also be `false` if this call deleted the topic, but the response was lost and the client

@@ -67,6 +67,9 @@ def test_cli_reports_a_cut_off_datacenter(dev):
     both_print("first-message")
     dev.cli("cut", "sea")
     both_print("is cut off from the others")
+    wait_until(lambda: sea.GetTopic().cut_off)
+    for command in ("oldest t c", "tail t --until latest", "topics describe t", "subscriptions describe t c"):
+        assert "is cut off" in dev.cli(*command.split(), "--dc", "sea", check=False).stderr, command
     dev.cli("heal", "sea")
     sea.push(b"second-message")
     both_print("second-message")

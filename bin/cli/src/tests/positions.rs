@@ -45,6 +45,9 @@ fn start_server() -> (Fixture, RequestLog) {
     let record = |requests: &RequestLog, entry: String| requests.lock().expect("not poisoned").push(entry);
     let [seek, update, delete, read] = std::array::from_fn(|_| requests.clone());
     let router = Router::new()
+        .unary(topic_service::GET_TOPIC, |_, request| async move {
+            Ok(GetTopicResponse { watermark: 2, cut_off: request.topic == "stale", ..Default::default() })
+        })
         .unary(pop_service::SEEK, move |_, request| {
             record(&seek, format!("{:?}", request.to.and_then(|to: StartPosition| to.at)));
             async move {
@@ -145,6 +148,24 @@ async fn oldest_respects_consumer_position() {
     assert_eq!(err, "done has acknowledged every message of orders\n");
     let (_, _, err) = fixture.run("oldest empty").await;
     assert_eq!(err, "there is no message in empty\n");
+}
+
+#[tokio::test(start_paused = true)]
+async fn result_that_depends_on_the_end_fails_in_a_cut_off_datacenter() {
+    let (fixture, _) = start_server();
+    for (command, expected) in [
+        ("oldest stale done", (Exit::Failed, 0, true)),
+        ("oldest stale", (Exit::Done, 1, true)),
+        ("tail stale --until latest", (Exit::Failed, 2, true)),
+        ("tail stale --until 3", (Exit::Failed, 2, true)),
+        ("tail stale --last 1 --max 1", (Exit::Failed, 1, true)),
+        ("tail stale --until 2", (Exit::Done, 2, false)),
+        ("tail stale --until latest --max 1", (Exit::Done, 1, false)),
+        ("tail orders --until latest", (Exit::Done, 2, false)),
+    ] {
+        let (exit, out, err) = fixture.run(command).await;
+        assert_eq!((exit, out.lines().count(), err.contains("is cut off")), expected, "{command}: {err}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

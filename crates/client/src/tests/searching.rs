@@ -122,3 +122,19 @@ async fn range_is_limited_to_the_retained_messages() {
         assert_eq!(fixture.client.message_ids("t", from, until).await.unwrap(), expected);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn current_topic_leaves_a_datacenter_that_is_cut_off() {
+    let fixture = Fixture::new();
+    for (datacenter, watermark, cut_off) in [("nyc", 1_u64, true), ("mci", 5, false), ("sea", 5, false)] {
+        let router = Router::new().unary(topic_service::GET_TOPIC, move |_, _| async move {
+            Ok(GetTopicResponse { watermark, cut_off, ..Default::default() })
+        });
+        fixture.server(datacenter).add_routes(&fixture.network, router);
+    }
+    let client = &fixture.client;
+    assert!(client.only("nyc").unwrap().current_topic("t").await.unwrap().cut_off);
+    assert!(client.topic("t").await.unwrap().cut_off);
+    assert_eq!(client.current_topic("t").await.unwrap().watermark, 5);
+    assert_eq!(client.message_ids("t", StartAt::Earliest, StartAt::Latest).await.unwrap(), 1..6);
+}
