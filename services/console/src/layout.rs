@@ -172,6 +172,12 @@ pub(crate) fn notice(tone: Tone, label: &str, title: &str, text: &str, link: Opt
     }
 }
 
+/// The warning on a page whose data comes from a datacenter that is cut off. It is empty otherwise.
+pub(crate) fn cut_off_notice(is_cut_off: bool) -> Markup {
+    let text = "It receives no new messages, so this page may be out of date. Open the console of another datacenter.";
+    html! { @if is_cut_off { (notice(Tone::Warning, "Warning", "This datacenter is cut off from the others", text, None)) } }
+}
+
 /// Reports that one part of a page, described by `title`, could not be loaded or done.
 pub(crate) fn failure(title: &str, error: &Status) -> Markup {
     let (tone, label) = if is_denied(error) { (Tone::Neutral, "No access") } else { (Tone::Bad, "Error") };

@@ -421,9 +421,13 @@ def test_5000_topics(dev):
 def test_overview_names_a_datacenter_that_is_cut_off(dev):
     nyc, sea = Console(dev.admins["nyc"]), Console(dev.admins["sea"])
     nyc.wait_for("sea Healthy")
+    dev.client("sea").subscribe()
+    assert "cut off" not in sea.get("/topic", topic="t").text
     dev.cli("cut", "sea")
     assert "sea Unreachable" in nyc.wait_for("atacenter sea is unreachable").text
     sea.wait_for("atacenter sea is cut off")
+    sea.wait_for("This datacenter is cut off", "/topic", topic="t")
+    sea.wait_for("This datacenter is cut off", "/subscription", topic="t", consumer="c")
     dev.cli("heal", "sea")
     nyc.wait_for("sea Healthy")
 

@@ -27,7 +27,8 @@ pub(super) struct MessageName {
 }
 
 async fn read(client: &Client, topic: &str, id: u64) -> Result<ReceivedMessage, Status> {
-    let mut messages = client.read(topic, id, 1, Duration::ZERO).await?.messages;
+    // Only a read that waits reports that its datacenter is cut off, and may therefore lack the message.
+    let mut messages = client.read(topic, id, 1, Duration::from_millis(1)).await?.messages;
     let found = messages.pop().filter(|received| received.message_id == id);
     found.ok_or_else(|| {
         Status::not_found(format!("message {id} of {topic} has expired or does not exist yet"))

@@ -9,7 +9,7 @@ use trunkline_client::api::{ClientState, ConnectedClient, Subscription, Subscrip
 use super::subscriptions::{oldest_age, state};
 use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, empty, figure, heading, notice, table};
+use crate::layout::{Page, Section, Tone, cut_off_notice, empty, figure, heading, notice, table};
 use crate::session::Session;
 use crate::{option_form, urls};
 
@@ -41,6 +41,7 @@ pub(super) async fn show(
         }
         @if saved { (notice(Tone::Good, "Done", "The subscription is saved", "", None)) }
         div.stack id="status" data-live {
+            (cut_off_notice(status.cut_off))
             @if let Some(stall) = &status.stall {
                 @let oldest = urls::message(&topic, status.oldest_unacknowledged);
                 (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))

@@ -12,7 +12,7 @@ use trunkline_client::api::{
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 
 use crate::format::{self, NONE};
-use crate::layout::{Page, Section, Tone, badge, empty, heading, notice, table};
+use crate::layout::{Page, Section, Tone, badge, cut_off_notice, empty, heading, notice, table};
 use crate::session::Session;
 use crate::urls;
 
@@ -80,6 +80,7 @@ pub(super) async fn list(
     let body = html! {
         (heading("Subscriptions", subtitle, controls))
         @if filter.deleted { (notice(Tone::Good, "Done", "The subscription is deleted", "", None)) }
+        div.stack id="cut-off" data-live { (cut_off_notice(listing.statuses.iter().any(|status| status.cut_off))) }
         section.card id="subscriptions" data-live {
             @if !shown.is_empty() {
                 (rows(&shown))

@@ -15,7 +15,9 @@ use trunkline_types::limits::{PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT};
 
 use super::topics;
 use crate::chart::{self, Measure};
-use crate::layout::{Page, Section, Tone, empty, failure, figure, heading, is_denied, notice, table};
+use crate::layout::{
+    Page, Section, Tone, cut_off_notice, empty, failure, figure, heading, is_denied, notice, table,
+};
 use crate::session::Session;
 use crate::{format, option_form, payload, urls};
 
@@ -120,6 +122,7 @@ pub(super) async fn show(
         @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
         (restore(&options, described.watermark))
         div.stack id="stats" data-live[is_live] {
+            (cut_off_notice(described.cut_off))
             (figures(topic, &described))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
