@@ -1,8 +1,8 @@
 //! `Pull` and `StreamingPull`.
 //!
 //! A `StreamingPull` runs on a native `Consume` stream whose deliveries outlive it. The dispatcher enforces the client's
-//! limits on outstanding messages, so an ack through any server makes room. It also detects a stream that does not read,
-//! because Google's clients extend the ack deadline of each message when they read it.
+//! limits on outstanding messages, so an ack through any server makes room. It also pauses a stream that does not read;
+//! see [`confirms_receipt`].
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -146,7 +146,7 @@ impl Puller {
                 options: watch::Sender::new(v1::DeliveryOptions {
                     outstanding_messages_max: first.max_outstanding_messages.try_into().unwrap_or(0),
                     outstanding_bytes_max: first.max_outstanding_bytes.try_into().unwrap_or(0),
-                    confirms_receipt: true,
+                    confirms_receipt: confirms_receipt(&first),
                     ..delivery_options()
                 }),
                 responses,
@@ -492,6 +492,14 @@ impl Stream<'_> {
 /// the acks of those messages must not take effect.
 fn delivery_options() -> v1::DeliveryOptions {
     v1::DeliveryOptions { count_large_payloads: true, acks_in_key_order: true, ..Default::default() }
+}
+
+/// Returns whether a stream that begins with `first` can be expected to confirm the responses that it reads.
+///
+/// Google's libraries set a limit or a protocol version. They stop reading when they are busy, and extend the ack deadline
+/// of each message that they do read. Other clients may read a message and let its deadline pass, which must count.
+fn confirms_receipt(first: &pubsub::StreamingPullRequest) -> bool {
+    first.max_outstanding_messages > 0 || first.max_outstanding_bytes > 0 || first.protocol_version > 0
 }
 
 /// Returns the response that reports the outcomes of `action`.

@@ -63,8 +63,8 @@ def test_ordered_pull_returns_a_batch_per_key(pubsub):
 def test_stream_that_does_not_read_gets_no_more_and_uses_no_attempts(pubsub):
     topic, subscription = pubsub.pair(dead_letter_policy={"dead_letter_topic": pubsub.topic()})
     pubsub.publish(topic, b"first")
-    with pubsub.stream(subscription, stream_ack_deadline_seconds=1) as stream:
-        # The client confirms what it reads by extending its deadline. This one does not.
+    with pubsub.stream(subscription, stream_ack_deadline_seconds=1, max_outstanding_messages=10) as stream:
+        # Google's libraries extend the deadline of each message that they read. This client does not.
         unconfirmed = stream.take(1)
         [again] = pubsub.pull(subscription)
         pubsub.publish(topic, b"second")
@@ -73,10 +73,19 @@ def test_stream_that_does_not_read_gets_no_more_and_uses_no_attempts(pubsub):
         assert data(stream.take(1)) == [b"second"]
 
 
+def test_missed_deadlines_count_on_a_stream_without_flow_control(pubsub):
+    dead, dead_subscription = pubsub.pair()
+    topic, subscription = pubsub.pair(dead_letter_policy={"dead_letter_topic": dead, "max_delivery_attempts": 2})
+    pubsub.publish(topic, b"m")
+    with pubsub.stream(subscription, stream_ack_deadline_seconds=1) as stream:
+        assert [one.delivery_attempt for one in stream.take(2)] == [1, 2]
+        assert data(pubsub.pull(dead_subscription)) == [b"m"]
+
+
 def test_ended_stream_returns_what_its_client_has_not_read(pubsub):
     topic, subscription = pubsub.pair(enable_exactly_once_delivery=True)
     pubsub.publish(topic, b"read")
-    with pubsub.stream(subscription) as stream:
+    with pubsub.stream(subscription, max_outstanding_messages=10) as stream:
         pubsub.modack(subscription, stream.take(1), 600)
         pubsub.publish(topic, b"unread")
         stream.take(1)
@@ -131,18 +140,14 @@ def test_stream_ack_deadline_can_change(pubsub):
     topic, subscription = pubsub.pair()
     pubsub.publish(topic, b"m")
     with pubsub.stream(subscription, stream_ack_deadline_seconds=1) as stream:
-        last = stream.take(1)
-        pubsub.pull(subscription)
+        stream.take(2)
         stream.send(stream_ack_deadline_seconds=600)
 
-        def keeps_a_message():
-            # Even a late ack shows that the stream reads.
-            pubsub.ack(subscription, last)
-            pubsub.publish(topic, b"m")
-            last[:] = stream.take(1)
-            return all(stream.is_idle() and not pubsub.poll(subscription) for _ in range(5))
+        def is_quiet():
+            stream.unread.clear()
+            return all(stream.is_idle() for _ in range(6))
 
-        wait_until(keeps_a_message)
+        wait_until(is_quiet)
 
 
 def test_keepalive_is_answered_with_the_properties(pubsub):
