@@ -125,10 +125,6 @@ class Walk:
         return ({"message_id": first} if first > 1 else {"earliest": {}}), set(range(1, first))
 
     def create(self, client, _):
-        if self.topic and self.topic.labels:
-            with fails("ALREADY_EXISTS"):
-                client.CreateTopic()
-            return
         created = client.CreateTopic().topic
         self.ensure_topic(client)
         assert created.topic_id == self.topic.id

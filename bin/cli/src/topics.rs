@@ -32,7 +32,7 @@ pub enum Command {
         #[command(flatten)]
         connection: Connection,
     },
-    /// Create a topic. Succeeds if it already exists with the same options
+    /// Create a topic. Succeeds if it already exists, unless a flag that you give has another value there
     #[command(
         after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing",
         mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local]"))

@@ -20,10 +20,11 @@ impl Client {
         self.call_idempotent(topic_service::LIST_TOPICS, request).await
     }
 
-    /// Creates a topic, or returns it if it already exists with the same options.
+    /// Creates a topic, or returns it if it already exists.
     ///
     /// # Errors
-    /// Returns the status of the failed call: `ALREADY_EXISTS` if the topic exists with different options.
+    /// Returns the status of the failed call: `ALREADY_EXISTS` if the topic exists, and has another value for an
+    /// option that is set in `options`.
     pub async fn create_topic(&self, topic: &str, options: TopicOptions) -> Result<Topic, Status> {
         let request = CreateTopicRequest { topic: topic.to_owned(), options: Some(options) };
         let response = self.call_idempotent(topic_service::CREATE_TOPIC, &request).await?;

@@ -115,7 +115,7 @@ impl TopicService for TopicHandlers {
         Ok(page)
     }
 
-    /// Creates a topic. Returns an existing topic if it has the same options, and `ALREADY_EXISTS` if its options differ.
+    /// Creates a topic. Returns an existing topic, or `ALREADY_EXISTS` if an option that the request sets differs.
     async fn create_topic(
         &self,
         call: CallContext,

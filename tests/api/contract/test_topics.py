@@ -15,6 +15,15 @@ def test_create_is_idempotent(client):
         client.CreateTopic(options={"labels": {"team": "b"}})
 
 
+def test_create_compares_only_the_options_that_are_set(client):
+    created = client.CreateTopic(options={"retention_age": seconds(60), "labels": {"team": "a", "tier": "1"}}).topic
+    for options in [{}, {"retention_age": seconds(60)}, {"labels": {"tier": "1"}}]:
+        assert client.CreateTopic(options=options).topic == created
+    with fails("ALREADY_EXISTS", "OPTIONS_DIFFER") as raised:
+        client.CreateTopic(options={"retention_age": seconds(90)})
+    assert "option retention_age" in raised.value.message and "topics update" in raised.value.message
+
+
 def test_get_reports_watermark_and_earliest(client):
     client.CreateTopic()
     empty = client.GetTopic()

@@ -60,7 +60,7 @@ def test_topic_options_are_set_compared_and_changed(package, topic):
     changed = TOPIC_OPTIONS | {"retain_until_acknowledged": 86_400, "default_ttl": None}
     assert package.update_topic(topic, retain_until_acknowledged=timedelta(days=1), default_ttl=None).options == changed
     assert package.create_topic(topic, retention_age=3600).options == changed
-    with pytest.raises(trunkline.TrunklineError, match="^OPTIONS_DIFFER: .*retention_age.*update_topic"):
+    with pytest.raises(trunkline.TrunklineError, match="^OPTIONS_DIFFER: .*retention_age.*topics update"):
         package.create_topic(topic, retention_age=60)
     package.push(topic, b"x")
     wait_until(lambda: package.describe_topic(topic).newest_id == 1)

@@ -12,14 +12,12 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
 from typing import Any, Generic, Literal
 
-import grpc
 from typing_extensions import Unpack
 
 from ._buffer import Buffer
 from ._connection import Connection
 from ._consumer import AsyncConsumer, Consumer, Receiver
 from ._download import Downloader
-from ._errors import TrunklineError
 from ._message import AsyncMessage, M, Message, OnExpired, fields_of
 from ._options import (
     SubscriptionOptions,
@@ -302,19 +300,7 @@ class _Calls(_State[M, TailT]):
         the reason "OPTIONS_DIFFER"; change it with `update_topic`.
         """
         encoded = encode_options(TopicOptions, options)
-        try:
-            return Topic(*topic_fields((await self._call("CreateTopic", topic=topic, options=encoded)).topic))
-        except TrunklineError as error:
-            if error.reason != "OPTIONS_DIFFER":
-                raise
-        existing = Topic(*topic_fields((await self._call("GetTopic", topic=topic)).topic))
-        wanted, current = decode_options(TopicOptions, encoded), dict[str, Any](existing.options)
-        current["labels"] = {name: value for name, value in current["labels"].items() if name in wanted["labels"]}
-        for name, value in options.items():
-            if value is not None and wanted[name] != current[name]:
-                message = f"topic {topic} has {name} {current[name]!r}, not {wanted[name]!r}; call update_topic"
-                raise TrunklineError(grpc.StatusCode.ALREADY_EXISTS, message, "OPTIONS_DIFFER")
-        return existing
+        return Topic(*topic_fields((await self._call("CreateTopic", topic=topic, options=encoded)).topic))
 
     async def describe_topic(self, topic: str) -> TopicDescription:
         """Returns a topic's options, its range of message IDs, and its size and rates."""

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::try_join_all;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
+use trunkline_api::{Code, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
 use trunkline_types::access::TopicPrefix;
@@ -33,13 +33,37 @@ use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
-/// Returns `options` as the voters store them and without `restore`, so that equivalent options compare equal.
-fn canonical(mut options: TopicOptions) -> TopicOptions {
-    options.restore = None;
-    if options.default_ack_level() == AckLevel::Unspecified {
-        options.set_default_ack_level(AckLevel::Local);
+/// Returns the first option that is set in `requested`, and has another value in `stored`.
+fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&'static str> {
+    // The default value of a field means that it is not set.
+    fn conflicts<T: Default + PartialEq>(requested: &T, stored: &T) -> bool {
+        *requested != T::default() && requested != stored
     }
-    options
+    let TopicOptions {
+        default_ack_level,
+        message_bytes_max,
+        labels,
+        retention_age,
+        retention_bytes,
+        retain_until_acknowledged: retain,
+        declared_lost_below,
+        restore: _,
+        default_ttl,
+        retain_within_limits,
+    } = requested;
+    let stored_level = i32::from(stored.default_ack_level().max(AckLevel::Local));
+    let options = [
+        ("default_ack_level", conflicts(default_ack_level, &stored_level)),
+        ("message_bytes_max", conflicts(message_bytes_max, &stored.message_bytes_max)),
+        ("labels", labels.iter().any(|(name, value)| stored.labels.get(name) != Some(value))),
+        ("retention_age", conflicts(retention_age, &stored.retention_age)),
+        ("retention_bytes", conflicts(retention_bytes, &stored.retention_bytes)),
+        ("retain_until_acknowledged", conflicts(retain, &stored.retain_until_acknowledged)),
+        ("declared_lost_below", conflicts(declared_lost_below, &stored.declared_lost_below)),
+        ("default_ttl", conflicts(default_ttl, &stored.default_ttl)),
+        ("retain_within_limits", conflicts(retain_within_limits, &stored.retain_within_limits)),
+    ];
+    options.into_iter().find_map(|(name, is_different)| is_different.then_some(name))
 }
 
 /// Selects whether a topic lookup may call voters in other datacenters.
@@ -335,7 +359,7 @@ impl TopicClient {
     /// options to its limits.
     ///
     /// # Errors
-    /// - `ALREADY_EXISTS` if the topic exists with other options.
+    /// - `ALREADY_EXISTS` if the topic exists, and has another value for an option that is set in `options`.
     /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new topic.
     /// - `UNAVAILABLE` with reason `TOPIC_RESTORING` if the topic exists and its restore is incomplete.
     pub async fn create(
@@ -351,14 +375,48 @@ impl TopicClient {
         let response = if limits.limits_retention() || !limits.counts.is_empty() {
             Box::pin(self.create_within(&limits, name, request, deadline)).await?
         } else {
-            let response = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await?;
-            self.last_written.record(response.group, response.index);
-            response
+            let result = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await;
+            match result {
+                // The voters also compare the options that are not set.
+                Err(error) if error.code() == Code::AlreadyExists => {
+                    let requested = request.options.unwrap_or_default();
+                    let existing = Box::pin(self.existing(name, &requested, None, deadline)).await?;
+                    let deleted = format!("topic {name} was deleted during its creation; retry");
+                    existing.ok_or_else(|| status::unavailable(reason::REFUSED, deleted))?
+                }
+                result => {
+                    result.inspect(|response| self.last_written.record(response.group, response.index))?
+                }
+            }
         };
         if response.topic.as_ref().is_some_and(Topic::is_restoring) {
             return Err(status::topic_restoring(name.as_str()));
         }
         Ok(response)
+    }
+
+    /// Returns the topic `name` if it exists. Fails if it has neither the `requested` options nor the `limited` ones, to
+    /// which a quota has lowered them.
+    async fn existing(
+        &self,
+        name: &TopicName,
+        requested: &TopicOptions,
+        limited: Option<&TopicOptions>,
+        deadline: Instant,
+    ) -> Result<Option<OrderCreateTopicResponse>, Status> {
+        let found = self.find_confirmed(name, deadline).await.map_err(|error| status::not_stored(&error))?;
+        let Some(topic) = found.topic else { return Ok(None) };
+        let stored = topic.options.clone().unwrap_or_default();
+        if let Some(option) = differing_option(requested, &stored)
+            && limited.is_none_or(|limited| differing_option(limited, &stored).is_some())
+        {
+            return Err(status::already_exists(format!(
+                "topic {name} already exists, and its option {option} differs from that of the request. Omit the option \
+                 to use the topic as it is, or change it with `trunkline topics update {name}`"
+            )));
+        }
+        let (group, index) = (self.group(name).to_u32(), found.index);
+        Ok(Some(OrderCreateTopicResponse { topic: Some(topic), created: false, group, index }))
     }
 
     /// Creates a topic to which prefix quotas apply.
@@ -376,16 +434,9 @@ impl TopicClient {
         let mut limited = requested.clone();
         let is_allowed = limits.apply(&mut limited, |_| true);
         // An existing topic may be older than the quota, so the quota does not apply to it.
-        let found = self.find_confirmed(name, deadline).await.map_err(|error| status::not_stored(&error))?;
-        if let Some(topic) = found.topic {
-            let stored = canonical(topic.options.clone().unwrap_or_default());
-            let is_same =
-                stored == canonical(requested) || (is_allowed.is_ok() && stored == canonical(limited));
-            if !request.automatic && !is_same {
-                return Err(status::already_exists(format!("topic \"{name}\" exists with other options")));
-            }
-            let (group, index) = (self.group(name).to_u32(), found.index);
-            return Ok(OrderCreateTopicResponse { topic: Some(topic), created: false, group, index });
+        let allowed = is_allowed.is_ok().then_some(&limited);
+        if let Some(existing) = self.existing(name, &requested, allowed, deadline).await? {
+            return Ok(existing);
         }
         is_allowed?;
         request.options = Some(limited);
