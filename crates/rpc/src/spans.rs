@@ -28,6 +28,10 @@ pub use messages::{MessageTracer, Operation};
 
 /// The attribute with a message's ID.
 pub const MESSAGE_ID: &str = "messaging.message.id";
+/// The attribute with the number of a delivery, from 1.
+pub const DELIVERY_ATTEMPT: &str = "messaging.trunkline.message.delivery_attempt";
+/// The attribute with the kind of a span's error.
+pub const ERROR_TYPE: &str = "error.type";
 /// The maximum length of a method's name in a span. A client can call methods that do not exist.
 const METHOD_BYTES_MAX: usize = 128;
 
@@ -67,7 +71,7 @@ pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
     fn event(&self, name: &'static str);
     /// Adds a link to another span.
     fn link(&self, to: &TraceContext);
-    /// Sets the status to an error. Services use [`Self::fail`].
+    /// Sets the status to an error. For a [`Status`], use [`Self::fail`].
     fn set_error(&self, description: String);
     /// Ends the span, even if it still has clones.
     fn end(&self);
@@ -81,7 +85,7 @@ pub trait SpanPort: fmt::Debug + Send + Sync + 'static {
     fn fail(&self, error: &Status) {
         let (code, reason) = (status::code_name(error.code()), status::reason_of(error));
         self.attribute(
-            "error.type",
+            ERROR_TYPE,
             reason.filter(|reason| !reason.is_empty()).unwrap_or_else(|| code.to_owned()),
         );
         self.set_error(code.to_owned());

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use trunkline_api::v1;
 use trunkline_delivery::token::Token;
-use trunkline_rpc::spans::{MessageTracer, Operation, PendingSpan};
+use trunkline_rpc::spans::{DELIVERY_ATTEMPT, MessageTracer, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Traces};
 
 use crate::calls::decoded::AckOp;
@@ -18,7 +18,7 @@ pub(super) fn record_deliveries(tracer: &MessageTracer<'_>, deliveries: &[v1::De
         if let Some(received) = &delivery.message
             && let Some(span) = start(tracer, Operation::Receive, received)
         {
-            span.number("messaging.trunkline.message.delivery_attempt", delivery.attempt.into());
+            span.number(DELIVERY_ATTEMPT, delivery.attempt.into());
             span.set_outcome(Ok(()));
         }
     }

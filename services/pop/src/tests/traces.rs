@@ -15,11 +15,11 @@ use super::redrive::redrive;
 use super::{EARLIEST, tokens};
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-const PUSHED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+pub(super) const PUSHED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 const ID: &str = "messaging.message.id";
 
 /// Pushes a message whose push was sampled. Its payload is that of message 1.
-fn push_sampled(cluster: &TestCluster) {
+pub(super) fn push_sampled(cluster: &TestCluster) {
     let attributes = [(TRACEPARENT.to_owned(), PUSHED.to_owned())].into();
     cluster.topics.push_bodies(
         "t",
@@ -29,7 +29,7 @@ fn push_sampled(cluster: &TestCluster) {
 }
 
 /// Returns one attribute of each span with this name.
-fn attributes(cluster: &TestCluster, name: &str, attribute: &str) -> Vec<String> {
+pub(super) fn attributes(cluster: &TestCluster, name: &str, attribute: &str) -> Vec<String> {
     cluster.traces.named(name).iter().map(|span| span.attributes[attribute].clone()).collect()
 }
 

@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 
 use tokio::time::sleep;
 use trunkline_api::v1::StallReason;
+use trunkline_rpc::spans::DELIVERY_ATTEMPT;
 use trunkline_testkit::eventually;
 use trunkline_testkit::fakes::{CHUNK_BYTES, WebhookCall};
 use trunkline_testkit::fixture::{policy, principal};
@@ -14,6 +15,7 @@ use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::with_dead_letters;
 use super::modes::options;
+use super::traces::{PUSHED, attributes, push_sampled};
 use super::*;
 use crate::Options;
 
@@ -76,11 +78,8 @@ fn total(cluster: &TestCluster, metric: &str) -> u64 {
 async fn request_has_the_message_and_a_token_for_its_subscription() {
     let filter = "attributes:traceparent".to_owned();
     let cluster = subscribed(hook(), v1::SubscriptionOptions { filter, ..defaults() }).await;
-    let attributes = [
-        ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
-        ("Authorization", "a&b"),
-    ];
-    let attributes = attributes.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
+    let pairs = [("traceparent", PUSHED), ("Authorization", "a&b")];
+    let attributes = pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     let body =
         RecordBody { payload: "hello".into(), key: "a\r\nb".to_owned(), attributes, ..RecordBody::default() };
     cluster.topics.push("t", 1);
@@ -95,12 +94,9 @@ async fn request_has_the_message_and_a_token_for_its_subscription() {
     assert_eq!(call.headers["authorization"], format!("Bearer {URL} t/c -"));
     for (name, value) in [
         ("host", HOST),
-        ("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
+        ("traceparent", PUSHED),
         ("trunkline-key", "a%0D%0Ab"),
-        (
-            "trunkline-attributes",
-            "Authorization=a%26b&traceparent=00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
-        ),
+        ("trunkline-attributes", format!("Authorization=a%26b&traceparent={PUSHED}").as_str()),
     ] {
         assert_eq!(call.headers[name], value);
     }
@@ -108,6 +104,20 @@ async fn request_has_the_message_and_a_token_for_its_subscription() {
 
     cluster.seek("sea", EARLIEST, "").await.unwrap();
     assert_eq!(accepted(&cluster, 2).await, [2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_request_has_a_span_that_links_to_the_push() {
+    let cluster = subscribed(hook(), defaults()).await;
+    cluster
+        .endpoints
+        .respond(|call| (SECOND, if call.headers["trunkline-attempt"] == "1" { 500 } else { 200 }));
+    push_sampled(&cluster);
+    wait_for_position(&cluster, 1).await;
+    assert_eq!(attributes(&cluster, "receive t", DELIVERY_ATTEMPT), ["1", "2"]);
+    let spans = cluster.traces.named("receive t");
+    assert_eq!(Vec::from_iter(spans.iter().map(|span| span.error.as_deref())), [Some("500"), None]);
+    assert!(spans.iter().all(|span| span.ended && span.links == [PUSHED]), "{spans:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -65,6 +65,15 @@ impl From<io::Error> for Failure {
 }
 
 impl Failure {
+    /// Returns the `error.type` of the request's span.
+    pub(crate) fn kind(&self) -> String {
+        match self {
+            Self::Status(status) => status.to_string(),
+            Self::Timeout(_) => "DEADLINE_EXCEEDED".to_owned(),
+            Self::NoAddress | Self::Connection(_) | Self::Unreadable => "UNAVAILABLE".to_owned(),
+        }
+    }
+
     /// Returns whether the endpoint has probably rejected this message only, and is neither down nor overloaded.
     pub(crate) fn is_rejection(&self) -> bool {
         matches!(self, Self::Status(status) if !matches!(*status, 429 | 502..=504))

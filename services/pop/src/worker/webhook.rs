@@ -17,6 +17,7 @@ use trunkline_api::v1::{self, StallReason};
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, Nack};
 use trunkline_delivery::token::Token;
 use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -325,7 +326,15 @@ impl Sender {
 
     /// Sends one message, and settles its delivery.
     async fn send(&self, Job { received, attempt, token, timeout }: Job, _memory: Reservation) {
+        let span = self.start_span(&received, attempt);
         let result = self.endpoint.post(&received, attempt, timeout.saturating_sub(NACK_MARGIN)).await;
+        if let Some(span) = span {
+            span.set_outcome(Ok(()));
+            if let Err(failure) = &result {
+                span.attribute(ERROR_TYPE, failure.kind());
+                span.set_error(failure.kind());
+            }
+        }
         lock(&self.progress).record(&result);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
@@ -333,20 +342,28 @@ impl Sender {
                 sleep(RETRY_DELAY).await;
                 AckOp::Release(vec![token])
             }
-            Err(failure) => nack(token, &failure),
+            // The retry policy decides the delay.
+            Err(failure) => {
+                AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
+            }
         };
         self.settle(op).await;
+    }
+
+    /// Starts the `receive` span of a request, if it is recorded.
+    fn start_span(&self, received: &v1::ReceivedMessage, attempt: u32) -> Option<PendingSpan> {
+        let (owner, topic, consumer) = (&self.owner, self.topic.as_str(), self.key.consumer.as_str());
+        let tracer =
+            self.context.ctx.traces.messages(&owner.trace, owner.principal_tag(), topic, consumer)?;
+        let span = tracer.start(Operation::Receive, Some(received.message_id), received.message.as_ref())?;
+        span.number(DELIVERY_ATTEMPT, attempt.into());
+        Some(span)
     }
 
     async fn settle(&self, op: AckOp) {
         // After a failure, the message is delivered again at its ack deadline, or by the next dispatcher.
         drop(self.worker.ack(AckCall { op, principal: None, deadline: Instant::now() + CALL_TIMEOUT }).await);
     }
-}
-
-/// Returns the nack of a delivery whose request has failed. The retry policy decides its delay.
-fn nack(token: Token, failure: &Failure) -> AckOp {
-    AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
 }
 
 fn decode(token: &[u8]) -> Token {
