@@ -254,6 +254,48 @@ async fn messages_move_only_while_the_owner_may_consume() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn blocked_webhook_without_a_backlog_ranks_above_an_abandoned_subscription() {
+    let mut cluster = cluster().await;
+    cluster.subscribe("nyc", "u", "c", EARLIEST).await.unwrap();
+    cluster.topics.push("u", 1);
+    cluster.topics.create("t");
+    let grants = [("bob", Consume, "t"), ("bob", Consume, "u"), ("alice", Consume, "t")];
+    cluster.set_policy(&policy(&grants));
+    cluster.act_as(principal("alice"));
+    cluster.subscribe_with("nyc", "t", "c", only(hook())).await.unwrap();
+    cluster.act_as(principal("bob"));
+    let request =
+        v1::ListSubscriptionsRequest { order_by_severity: true, page_size: 1, ..Default::default() };
+    for (count, expected) in [(3, StallReason::NoConsumer), (2, StallReason::WebhookBlocked)] {
+        cluster.set_policy(&policy(&grants[..count]));
+        cluster.topics.advance_commit_time(120_000);
+        sleep(120 * SECOND).await;
+        let page = cluster.call("nyc", pop_service::LIST_SUBSCRIPTIONS, &request, TIMEOUT).await.unwrap();
+        assert_eq!(page.statuses[0].stall.as_ref().map(v1::Stall::reason), Some(expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscribe_compares_the_stated_fields_without_quoting_a_url() {
+    let cluster = subscribed(v1::Webhook { concurrency_max: 3, ..hook() }, defaults()).await;
+    let raw = v1::Webhook { format: v1::WebhookFormat::Raw.into(), ..hook() };
+    for same in [v1::SubscriptionOptions::default(), only(hook()), only(raw)] {
+        cluster.subscribe_with("sea", "t", "c", same).await.unwrap();
+    }
+    for (other, text) in [
+        (
+            v1::Webhook { concurrency_max: 16, ..hook() },
+            "webhook.concurrency_max is 3, but the request has 16",
+        ),
+        (v1::Webhook::new("https://hooks.test/?secret=2"), "webhook.url differs"),
+    ] {
+        let error = cluster.subscribe_with("sea", "t", "c", only(other)).await.unwrap_err();
+        assert_eq!(reason_of(&error).1, reason::OPTIONS_DIFFER);
+        assert!(error.message().contains(text) && !error.message().contains("secret"), "{error}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn rate_quota_of_the_owner_delays_requests() {
     let mut cluster = cluster().await;
     let mut policy = policy(&[("alice", Consume, "t")]);
