@@ -115,8 +115,11 @@ impl AuditLog {
         registry.register("tls_handshake_failures", help, self.0.handshakes.clone());
     }
 
-    /// Records an action other than a call that ended with `UNAUTHENTICATED` or `PERMISSION_DENIED`.
+    /// Records a failed action other than a call, if `error` is a [denial](is_denial).
     pub(super) fn denied(&self, caller: &Caller, action: &str, error: &Status) {
+        if !is_denial(caller, error) {
+            return;
+        }
         self.count_denial(error);
         if self.admits(source(caller, false), caller) {
             write(caller, action, "", Err(error));
@@ -131,7 +134,7 @@ impl AuditLog {
     }
 
     fn count_denial(&self, error: &Status) {
-        let labels = if error.code() == Code::Unauthenticated { UNAUTHENTICATED } else { PERMISSION_DENIED };
+        let labels = if error.code() == Code::PermissionDenied { PERMISSION_DENIED } else { UNAUTHENTICATED };
         self.0.calls.get_or_create(&labels).inc();
     }
 
@@ -159,6 +162,18 @@ impl AuditLog {
             *suppressed.entry(if has_room { name } else { "(others)".to_owned() }).or_default() += 1;
         }
         is_admitted
+    }
+}
+
+/// Returns whether `error` rejects the credential of `caller`, or reports a missing permission.
+///
+/// An anonymous caller gets `UNAVAILABLE` if no known key verifies its token. This counts too, because a forged token
+/// of an identity provider gets no other error unless it is sent again.
+fn is_denial(caller: &Caller, error: &Status) -> bool {
+    match error.code() {
+        Code::Unauthenticated | Code::PermissionDenied => true,
+        Code::Unavailable => caller.authentication == Authentication::Anonymous,
+        _ => false,
     }
 }
 
@@ -217,9 +232,7 @@ impl CallRecord {
 
     /// Writes the record, if the call needs one. Only the first outcome counts.
     pub(super) fn finish(&self, outcome: Result<(), &Status>) {
-        let denial = outcome
-            .err()
-            .filter(|error| matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied));
+        let denial = outcome.err().filter(|error| is_denial(&self.caller, error));
         if denial.is_none() && !self.is_administrative {
             return;
         }
@@ -359,6 +372,18 @@ mod tests {
         assert_eq!(call(true, Some(Err(&invalid))), [action, "InvalidArgument", ""]);
         assert_eq!(call(true, None)[..2], [action, "Cancelled"]);
         assert!(call(false, Some(Ok(()))).is_empty());
+    }
+
+    #[test]
+    fn token_that_no_key_verifies_is_a_denial() {
+        let (log, error) = (AuditLog::default(), status::unavailable(reason::UNREACHABLE, "retry later"));
+        let outcomes = written(&["outcome"], || {
+            for caller in [Caller::new(Authentication::Anonymous), principal("alice")] {
+                log.denied(&caller, "token request", &error);
+                CallRecord::new(log.clone(), "/a.B/C", false, caller).finish(Err(&error));
+            }
+        });
+        assert_eq!((outcomes.len(), log.0.calls.get_or_create(&UNAUTHENTICATED).get()), (2, 2));
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_api::{Code, Status};
 use trunkline_auth::TokenError;
 use trunkline_channel::Socket;
 use trunkline_rpc::{Authentication, Caller, Process, Traces};
@@ -183,9 +183,9 @@ impl Peer {
             .then(|| CallRecord::new(log.clone(), method, is_audited, caller.clone()))
     }
 
-    /// Records the denial of an `action` that is not a call. `UNAVAILABLE` is no denial.
+    /// Records the failure of an `action` that is not a call, if `error` is a denial.
     pub(crate) fn record_denial(&self, caller: &Caller, action: &str, error: &Status) {
-        if let Some(log) = self.protection.audit.as_ref().filter(|_| error.code() != Code::Unavailable) {
+        if let Some(log) = &self.protection.audit {
             log.denied(caller, action, error);
         }
     }
