@@ -46,16 +46,12 @@ async fn push(
     mut body: Box<dyn HttpRequestBody>,
     native: &Native,
 ) -> Result<PushResult, Status> {
-    let (announced, mut push) = (request.body_bytes, to_push_request(request.fields)?);
-    if let Some(bytes) = announced.filter(|bytes| is_large(*bytes)) {
+    let mut push = to_push_request(request.fields)?;
+    if let Some(bytes) = request.body_bytes.filter(|bytes| is_large(*bytes)) {
         return upload(push, bytes, body, native).await;
     }
     let payload = body.read_all().await?;
     let bytes = payload.len() as u64;
-    // A client of HTTP/2 can reset its stream without an error.
-    if announced.is_some_and(|announced| announced != bytes) {
-        return Err(invalid("body", "is not as long as its Content-Length"));
-    }
     if is_large(bytes) {
         return upload(push, bytes, Box::new(payload), native).await;
     }

@@ -4,6 +4,7 @@ import base64
 import contextlib
 import gzip
 import os
+import socket
 
 import pytest
 from client import MIB, payloads, stays, wait_until
@@ -48,6 +49,25 @@ def test_oversized_and_interrupted_pushes_store_nothing(plain, nyc):
             connection.request("POST", f"/v1/topics/{nyc.topic}/messages", bytes(announced - 1), {"Content-Length": str(announced)})
     assert plain.push(b"whole")["messageId"] == "1"
     stays(lambda: nyc.GetTopic().watermark <= 1, 0.3)
+
+
+def test_push_that_is_reset_without_an_error_stores_nothing(plain, nyc):
+    def frame(kind, payload, flags=0, stream=1):
+        return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
+
+    def literal(text):
+        return bytes([len(text)] if len(text) < 127 else [127, len(text) - 127]) + text.encode()
+
+    data, headers, reset, settings, end_headers, no_error = 0, 1, 3, 4, 4, bytes(4)
+    fields = {":method": "POST", ":scheme": "http", ":authority": plain.address, ":path": f"/v1/topics/{plain.topic}/messages"}
+    block = b"".join(b"\0" + literal(name) + literal(value) for name, value in fields.items())
+    with socket.create_connection(plain.address.rsplit(":", 1)) as connection:
+        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(settings, b"", stream=0))
+        connection.sendall(frame(headers, block, end_headers) + frame(data, b"the first half"))
+        plain.push(b"before")
+        connection.sendall(frame(reset, no_error))
+        plain.push(b"after")
+        stays(lambda: nyc.GetTopic().watermark <= 2, 0.3)
 
 
 def test_retry_in_another_datacenter_and_the_cli_is_a_duplicate(shared, plain):

@@ -55,6 +55,7 @@ pub(super) struct RequestReader {
     call: Call,
     path: Box<str>,
     is_gzip: bool,
+    is_http2: bool,
     source: Source,
     /// Received bytes that are not yet part of a message.
     unread: Bytes,
@@ -68,7 +69,8 @@ impl RequestReader {
             .iter()
             .any(|name| head.headers.get(*name).is_some_and(|value| value == "gzip"));
         let (path, source) = (head.uri.path().into(), Source::Body(body));
-        Self { call, path, is_gzip, source, unread: Bytes::new(), latest: None }
+        let is_http2 = head.version == http::Version::HTTP_2;
+        Self { call, path, is_gzip, is_http2, source, unread: Bytes::new(), latest: None }
     }
 
     /// Reads the only message of a unary call. Keep the reservation until the handler has returned.
@@ -96,13 +98,11 @@ impl RequestReader {
     /// Reads and decompresses a body without gRPC's framing. The reservation covers the bytes that were sent.
     async fn whole_body(&mut self) -> Result<(Vec<u8>, Option<Reservation>), Status> {
         let (mut body, mut reservation) = (Vec::new(), None);
+        let incomplete = || Status::cancelled("the body is incomplete");
         while let Source::Body(frames) = &mut self.source
             && let Some(frame) = frames.frame().await
         {
-            let data = frame
-                .map_err(|_| Status::cancelled("the body is incomplete"))?
-                .into_data()
-                .unwrap_or_default();
+            let data = frame.map_err(|_| incomplete())?.into_data().unwrap_or_default();
             let length = body.len() + data.len();
             if length > REST_BODY_BYTES_MAX {
                 return Err(status::invalid("body", too_large(REST_BODY_BYTES_MAX)));
@@ -113,6 +113,9 @@ impl RequestReader {
                 reservation = Some(self.call.reserve_request(body.capacity(), false).await?);
             }
             body.extend_from_slice(&data);
+        }
+        if self.is_http2 && matches!(&self.source, Source::Body(frames) if !frames.has_end_stream()) {
+            return Err(incomplete());
         }
         self.source = Source::Ended;
         if self.is_gzip && !body.is_empty() {

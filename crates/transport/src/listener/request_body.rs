@@ -39,21 +39,28 @@ pub(super) struct RequestBody {
     /// The frames, and the signal that the response has ended. `None` after the last frame.
     open: Option<(Incoming, oneshot::Receiver<()>)>,
     lingering: Option<(Lingering, Arc<Connection>)>,
+    has_end_stream: bool,
 }
 
 impl RequestBody {
     pub(super) fn new(body: Incoming, lingering: Option<(Lingering, Arc<Connection>)>) -> (Self, Responding) {
         let (responding, finished) = oneshot::channel();
-        (Self { open: Some((body, finished)), lingering }, responding)
+        (Self { open: Some((body, finished)), lingering, has_end_stream: false }, responding)
     }
 
     /// Returns the next frame. Cancel safe.
     pub(super) async fn frame(&mut self) -> Option<hyper::Result<Frame<Bytes>>> {
         let frame = self.open.as_mut()?.0.frame().await;
         if !matches!(frame, Some(Ok(_))) {
-            self.open = None;
+            self.has_end_stream = self.open.take().is_some_and(|(body, _)| body.is_end_stream());
         }
         frame
+    }
+
+    /// Returns whether an HTTP/2 body has been read up to its `END_STREAM` flag. hyper also reports
+    /// `RST_STREAM(NO_ERROR)` as the end of the frames.
+    pub(super) fn has_end_stream(&self) -> bool {
+        self.has_end_stream
     }
 }
 
