@@ -5,6 +5,7 @@ import contextlib
 import gzip
 import os
 import socket
+import subprocess
 
 import pytest
 from client import MIB, payloads, stays, wait_until
@@ -117,6 +118,12 @@ def test_unknown_paths_and_methods_get_json(web):
     response = web.call("DELETE", "messages")
     assert (response.error[0], response.headers["Allow"]) == (405, "POST, GET")
     assert all("/openapi.json" in web.call("GET", path).json()["error"]["message"] for path in ("pop", "/v1/other"))
+
+
+def test_response_to_head_has_no_body_in_http2(plain):
+    for path, status in {"/": "200", "/v1/topics": "405"}.items():
+        command = ["curl", "-sS", "--noproxy", "*", "--http2-prior-knowledge", "--head", f"http://{plain.address}{path}"]
+        assert subprocess.check_output(command, text=True).split()[1] == status
 
 
 @pytest.mark.parametrize("path", ["/v1/topics", "/v1/projects/trunkline/topics"])

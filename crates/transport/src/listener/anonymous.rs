@@ -96,8 +96,6 @@ impl AnonymousEndpoints {
             }
         };
         let content = match content {
-            // HTTP/2 does not drop the body of a response to HEAD.
-            _ if head.method == http::Method::HEAD => Bytes::new(),
             // A constant takes no memory, however many responses are unread.
             Cow::Borrowed(text) => Bytes::from_static(text.as_bytes()),
             Cow::Owned(text) => connection.count(Bytes::from(text)),
