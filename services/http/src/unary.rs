@@ -43,6 +43,11 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
         if route.action == Action::Update && request.text("updateMask").trim_matches(',').is_empty() {
             request.fields.insert("updateMask".to_owned(), mask_of(&object)?.into());
         }
+        // Without a mask, an option that the body states with its default value would not be compared.
+        if input.get_field_by_name("compare_mask").is_some() && !object.is_empty() {
+            let names: Vec<&str> = object.keys().map(String::as_str).collect();
+            request.fields.entry("compareMask").or_insert_with(|| Value::from(names.join(",")));
+        }
         request.fields.insert("options".to_owned(), Value::Object(object));
     } else {
         json::normalize(&mut object, &input, "")?;

@@ -107,6 +107,9 @@ def test_patch_changes_only_what_it_names(web):
     assert web.call("PATCH", "", {}).status == 400
 
     web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit", "retry": {"min": "500ms"}})
+    web.ok("PATCH", SUBSCRIPTION, {"filter": 'key = "a"'})
+    assert web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit"})["created"] is False
+    assert web.call("PUT", SUBSCRIPTION, {"filter": ""}).error[:2] == (409, "OPTIONS_DIFFER")
     options = web.ok("PATCH", SUBSCRIPTION, updateMask="retry")["subscription"]["options"]
     assert options["ackMode"] == "explicit" and "retry" not in options
     assert web.ok("GET", "subscriptions")["subscriptions"] == web.ok("GET", "/v1/subscriptions", topic=web.topic)["subscriptions"] != []
