@@ -9,6 +9,7 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::convert::identity;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -31,6 +32,8 @@ use crate::admission::{Connection, Peer};
 use crate::routes::Routes;
 
 const GRANT_TYPE: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
+/// The only error of the token endpoint that clients retry.
+const UNAVAILABLE: &str = "temporarily_unavailable";
 const BODY_BYTES_MAX: usize = 2 * TOKEN_BYTES_MAX;
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The token requests of one listener whose bodies are incomplete. They take at most 16 MiB.
@@ -51,14 +54,8 @@ pub(super) enum Endpoint {
     Document(Cow<'static, str>),
 }
 
-/// An error of the token endpoint (RFC 6749, section 5.2).
-enum Rejection {
-    InvalidRequest(String),
-    UnsupportedGrantType,
-    InvalidGrant(String),
-    /// Clients retry this one.
-    Unavailable(String),
-}
+/// The HTTP status and the body of a token request that has failed.
+type Rejection = (StatusCode, Value);
 
 impl AnonymousEndpoints {
     pub(super) fn new(routes: Routes, healthy: Arc<dyn Fn() -> bool + Send + Sync>) -> Self {
@@ -90,8 +87,7 @@ impl AnonymousEndpoints {
             Endpoint::Health => (StatusCode::SERVICE_UNAVAILABLE, r#"{"status":"NOT_SERVING"}"#.into()),
             Endpoint::Token => {
                 let outcome = self.exchange(connection.peer(), &head, body).await;
-                let (status, content) =
-                    outcome.map_or_else(Rejection::describe, |token| (StatusCode::OK, token));
+                let (status, content) = outcome.map_or_else(identity, |token| (StatusCode::OK, token));
                 (status, content.to_string().into())
             }
         };
@@ -110,7 +106,7 @@ impl AnonymousEndpoints {
     /// Returns the response to a valid token request (RFC 6749, section 5.1).
     async fn exchange(&self, peer: &Peer, head: &Parts, body: Incoming) -> Result<Value, Rejection> {
         let displaced = self.readers.register();
-        let too_slow = || Rejection::Unavailable("the body has not arrived in time; retry".to_owned());
+        let too_slow = || reject(UNAVAILABLE, "the body has not arrived in time; retry");
         let form = tokio::select! {
             biased;
             form = read_body(body) => form?,
@@ -120,11 +116,11 @@ impl AnonymousEndpoints {
         let parameter = |wanted: &str| {
             let found = form_urlencoded::parse(&form).find(|(name, _)| name == wanted);
             let missing =
-                || Rejection::InvalidRequest(format!("the form in the body has no parameter {wanted}"));
+                || reject("invalid_request", &format!("the form in the body has no parameter {wanted}"));
             found.map(|(_, value)| value.into_owned()).ok_or_else(missing)
         };
         if parameter("grant_type")? != GRANT_TYPE {
-            return Err(Rejection::UnsupportedGrantType);
+            return Err(reject("unsupported_grant_type", &format!("grant_type must be {GRANT_TYPE}")));
         }
         let assertion = parameter("assertion")?;
         match peer.verify_assertion(&assertion, forwarded_for(head)) {
@@ -133,42 +129,26 @@ impl AnonymousEndpoints {
                 let seconds = time_left.as_secs().max(1);
                 Ok(json!({"access_token": assertion, "token_type": "Bearer", "expires_in": seconds}))
             }
-            Err(error) if error.code() == Code::Unavailable => {
-                Err(Rejection::Unavailable(error.message().to_owned()))
-            }
-            Err(error) => Err(Rejection::InvalidGrant(error.message().to_owned())),
+            Err(error) if error.code() == Code::Unavailable => Err(reject(UNAVAILABLE, error.message())),
+            Err(error) => Err(reject("invalid_grant", error.message())),
         }
     }
 }
 
-impl Rejection {
-    fn describe(self) -> (StatusCode, Value) {
-        let (status, error, description) = match self {
-            Self::InvalidRequest(problem) => (StatusCode::BAD_REQUEST, "invalid_request", problem),
-            Self::UnsupportedGrantType => (
-                StatusCode::BAD_REQUEST,
-                "unsupported_grant_type",
-                format!("grant_type must be {GRANT_TYPE}"),
-            ),
-            Self::InvalidGrant(problem) => (StatusCode::BAD_REQUEST, "invalid_grant", problem),
-            Self::Unavailable(problem) => {
-                (StatusCode::SERVICE_UNAVAILABLE, "temporarily_unavailable", problem)
-            }
-        };
-        (status, json!({"error": error, "error_description": description}))
-    }
+/// `error` is an error code of RFC 6749, section 5.2.
+fn reject(error: &str, description: &str) -> Rejection {
+    let status = if error == UNAVAILABLE { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::BAD_REQUEST };
+    (status, json!({"error": error, "error_description": description}))
 }
 
 /// Reads a body. It copies the frames, because each can keep a whole read buffer of the connection allocated.
 async fn read_body(mut body: Incoming) -> Result<Vec<u8>, Rejection> {
     let mut bytes = Vec::with_capacity(BODY_BYTES_MAX);
     while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| Rejection::InvalidRequest("the body is incomplete".to_owned()))?;
+        let frame = frame.map_err(|_| reject("invalid_request", "the body is incomplete"))?;
         let data = frame.into_data().unwrap_or_default();
         if bytes.len() + data.len() > BODY_BYTES_MAX {
-            return Err(Rejection::InvalidRequest(format!(
-                "the body must have at most {BODY_BYTES_MAX} bytes"
-            )));
+            return Err(reject("invalid_request", &format!("the body exceeds {BODY_BYTES_MAX} bytes")));
         }
         bytes.extend_from_slice(&data);
     }

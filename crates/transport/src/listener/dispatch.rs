@@ -157,7 +157,7 @@ impl RequestDispatcher {
         let (path, peer) = (head.uri.path(), connection.peer());
         let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
         // A script can send any content type, but browsers use HTTP/2 only with TLS.
-        let is_grpc = head.version == http::Version::HTTP_2 && has_grpc_type(&head);
+        let is_grpc = head.version == http::Version::HTTP_2 && has_grpc_type(&head.headers);
         if self.serves_pages()
             && !is_grpc
             && path != HEALTH_PAGE

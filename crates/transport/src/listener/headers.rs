@@ -22,11 +22,7 @@ pub(super) const HEALTH_PAGE: &str = "/health";
 #[derive(Clone)]
 pub(super) struct Ticket(pub(super) String);
 
-pub(super) fn has_grpc_type(head: &Parts) -> bool {
-    is_grpc_type(&head.headers)
-}
-
-pub(super) fn is_grpc_type(headers: &HeaderMap) -> bool {
+pub(super) fn has_grpc_type(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
 }
 
@@ -58,7 +54,7 @@ pub(super) fn authenticate_call(peer: &Peer, head: &Parts) -> Result<Credential,
     let credential = peer.authenticate(presented(head))?;
     // A browser presents its certificate also for a request that another site has made. Such a request can have
     // this content type only after a CORS preflight, and then names its origin.
-    if credential.is_certificate() && (!has_grpc_type(head) || head.headers.contains_key(ORIGIN)) {
+    if credential.is_certificate() && (!has_grpc_type(&head.headers) || head.headers.contains_key(ORIGIN)) {
         return Err(status::unauthenticated(
             "a certificate authenticates only calls with the content type application/grpc; send a token instead",
         ));

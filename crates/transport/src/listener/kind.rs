@@ -67,7 +67,8 @@ impl Pages {
     /// Returns the site, if there is one and the request is for it.
     pub(super) fn site_for(&self, head: &http::request::Parts) -> Option<&Site> {
         let path = head.uri.path();
-        let is_grpc = path.starts_with("/trunkline.") || path.starts_with("/grpc.") || has_grpc_type(head);
+        let is_grpc =
+            path.starts_with("/trunkline.") || path.starts_with("/grpc.") || has_grpc_type(&head.headers);
         self.site.as_ref().filter(|_| !is_grpc && !matches!(path, METRICS_PAGE | HEALTH_PAGE))
     }
 

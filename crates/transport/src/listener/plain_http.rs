@@ -27,7 +27,7 @@ use trunkline_types::access::TicketScope;
 
 use super::anonymous::AnonymousEndpoints;
 use super::framing::RequestReader;
-use super::headers::{Ticket, check_site, foreign_origin, is_grpc_type};
+use super::headers::{Ticket, check_site, foreign_origin, has_grpc_type};
 use super::layers::{self, Arrival};
 use super::request::Request;
 use super::request_body::{Lingering, RequestBody, Responding};
@@ -40,7 +40,7 @@ type Response = http::Response<Body>;
 
 /// Returns whether `request` is not a gRPC call.
 pub(super) fn is_plain(request: &http::Request<Incoming>) -> bool {
-    request.version() < Version::HTTP_2 || !is_grpc_type(request.headers())
+    request.version() < Version::HTTP_2 || !has_grpc_type(request.headers())
 }
 
 /// Handles the requests of one listener that are not gRPC calls.

@@ -29,7 +29,7 @@ impl RestCall {
             || transcoders.iter().find(|transcoder| head.uri.path().starts_with(transcoder.prefix()));
         let transcoder = match head.version < Version::HTTP_2 {
             true => matching().or(transcoders.first())?,
-            false if has_grpc_type(head) => return None,
+            false if has_grpc_type(&head.headers) => return None,
             false => matching()?,
         };
         Some(Arc::new(Self {
