@@ -107,7 +107,7 @@ def test_patch_changes_only_what_it_names(web):
     assert web.call("PATCH", "", {}).status == 400
 
     web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit", "retry": {"min": "500ms"}})
-    web.ok("PATCH", SUBSCRIPTION, {"filter": 'key = "a"'})
+    web.ok("PATCH", SUBSCRIPTION, {"filter": 'attributes.type = "a"'})
     assert web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit"})["created"] is False
     assert web.call("PUT", SUBSCRIPTION, {"filter": ""}).error[:2] == (409, "OPTIONS_DIFFER")
     options = web.ok("PATCH", SUBSCRIPTION, updateMask="retry")["subscription"]["options"]
