@@ -4,6 +4,8 @@ import base64
 import contextlib
 import gzip
 import os
+import socket
+import subprocess
 
 import pytest
 from client import MIB, payloads, stays, wait_until
@@ -50,6 +52,25 @@ def test_oversized_and_interrupted_pushes_store_nothing(plain, nyc):
     stays(lambda: nyc.GetTopic().watermark <= 1, 0.3)
 
 
+def test_push_that_is_reset_without_an_error_stores_nothing(plain, nyc):
+    def frame(kind, payload, flags=0, stream=1):
+        return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
+
+    def literal(text):
+        return bytes([len(text)] if len(text) < 127 else [127, len(text) - 127]) + text.encode()
+
+    data, headers, reset, settings, end_headers, no_error = 0, 1, 3, 4, 4, bytes(4)
+    fields = {":method": "POST", ":scheme": "http", ":authority": plain.address, ":path": f"/v1/topics/{plain.topic}/messages"}
+    block = b"".join(b"\0" + literal(name) + literal(value) for name, value in fields.items())
+    with socket.create_connection(plain.address.rsplit(":", 1)) as connection:
+        connection.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(settings, b"", stream=0))
+        connection.sendall(frame(headers, block, end_headers) + frame(data, b"the first half"))
+        plain.push(b"before")
+        connection.sendall(frame(reset, no_error))
+        plain.push(b"after")
+        stays(lambda: nyc.GetTopic().watermark <= 2, 0.3)
+
+
 def test_retry_in_another_datacenter_and_the_cli_is_a_duplicate(shared, plain):
     producer = {"producerId": "checkout-1", "producerSequence": 7}
     shared.cli("push", plain.topic, "x", "--producer", "checkout-1", "--sequence", "7", "--ack", "ordered")
@@ -86,6 +107,9 @@ def test_patch_changes_only_what_it_names(web):
     assert web.call("PATCH", "", {}).status == 400
 
     web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit", "retry": {"min": "500ms"}})
+    web.ok("PATCH", SUBSCRIPTION, {"filter": 'attributes.type = "a"'})
+    assert web.ok("PUT", SUBSCRIPTION, {"ackMode": "explicit"})["created"] is False
+    assert web.call("PUT", SUBSCRIPTION, {"filter": ""}).error[:2] == (409, "OPTIONS_DIFFER")
     options = web.ok("PATCH", SUBSCRIPTION, updateMask="retry")["subscription"]["options"]
     assert options["ackMode"] == "explicit" and "retry" not in options
     assert web.ok("GET", "subscriptions")["subscriptions"] == web.ok("GET", "/v1/subscriptions", topic=web.topic)["subscriptions"] != []
@@ -97,6 +121,12 @@ def test_unknown_paths_and_methods_get_json(web):
     response = web.call("DELETE", "messages")
     assert (response.error[0], response.headers["Allow"]) == (405, "POST, GET")
     assert all("/openapi.json" in web.call("GET", path).json()["error"]["message"] for path in ("pop", "/v1/other"))
+
+
+def test_response_to_head_has_no_body_in_http2(plain):
+    for path, status in {"/": "200", "/v1/topics": "405"}.items():
+        command = ["curl", "-sS", "--noproxy", "*", "--http2-prior-knowledge", "--head", f"http://{plain.address}{path}"]
+        assert subprocess.check_output(command, text=True).split()[1] == status
 
 
 @pytest.mark.parametrize("path", ["/v1/topics", "/v1/projects/trunkline/topics"])

@@ -27,7 +27,7 @@ use trunkline_types::access::TicketScope;
 
 use super::anonymous::AnonymousEndpoints;
 use super::framing::RequestReader;
-use super::headers::{Ticket, check_site, foreign_origin, is_grpc_type};
+use super::headers::{Ticket, check_site, foreign_origin, has_grpc_type};
 use super::layers::{self, Arrival};
 use super::request::Request;
 use super::request_body::{Lingering, RequestBody, Responding};
@@ -40,7 +40,7 @@ type Response = http::Response<Body>;
 
 /// Returns whether `request` is not a gRPC call.
 pub(super) fn is_plain(request: &http::Request<Incoming>) -> bool {
-    request.version() < Version::HTTP_2 || !is_grpc_type(request.headers())
+    request.version() < Version::HTTP_2 || !has_grpc_type(request.headers())
 }
 
 /// Handles the requests of one listener that are not gRPC calls.
@@ -75,6 +75,7 @@ impl PlainHttp {
             head.headers.get(header::ORIGIN).filter(|origin| peer.is_allowed_origin(origin.as_bytes()));
         // A clone would keep the connection's read buffer allocated.
         let origin = origin.and_then(|origin| HeaderValue::from_bytes(origin.as_bytes()).ok());
+        let is_head = head.method == Method::HEAD;
         let response = if let Some(endpoint) = self.anonymous.find(peer, &head) {
             self.anonymous.clone().handle(endpoint, connection, head, body).boxed()
         } else {
@@ -88,6 +89,10 @@ impl PlainHttp {
         response
             .map(move |mut response| {
                 add_browser_headers(response.headers_mut(), origin);
+                // hyper drops the body of a response to HEAD only in HTTP/1.1.
+                if is_head {
+                    *response.body_mut() = Body::empty();
+                }
                 response
             })
             .boxed()
