@@ -21,7 +21,7 @@ from ._buffer import Buffer, Held
 from ._connection import Attempt, log
 from ._errors import TrunklineError, from_rpc, from_status
 from ._message import AsyncMessage, M, Message, OnExpired, fields_of, ids_of, report_expired
-from ._popping import PoppedDelivery, Subscriber
+from ._popping import Delivery, Subscriber
 from ._process import current_process
 from ._proto import encode, message_class
 from ._waiting import Notifier, block, blocking, in_background, let_others_run
@@ -340,14 +340,14 @@ def _take(queue: deque[Any]) -> list[Any]:
     return [queue.popleft() for _ in range(min(len(queue), TOKENS_MAX))]
 
 
-class _StreamedDelivery(PoppedDelivery):
+class _StreamedDelivery(Delivery):
     """Settles a delivery on its stream, or with a unary call if the stream is gone."""
 
     def __init__(self, receiver: Receiver[Any], held: Held) -> None:
         super().__init__(receiver.subscriber, held.token)
         self._receiver, self._held = receiver, held
 
-    async def _send(self, method: str, **fields: Any) -> None:
+    async def send(self, method: str, **fields: Any) -> None:
         if method == "ExtendDeadline" or not self._receiver.settle(self._held, method, **fields):
             # The token changes if the message is delivered again while it is being processed.
             await self._subscriber.call(method, self._held.token, **fields)

@@ -5,12 +5,15 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _tracing
 from ._connection import log
 from ._proto import Seconds, to_seconds
 from ._waiting import blocking
+
+if TYPE_CHECKING:
+    from ._popping import Delivery
 
 NACK_DELAY_MAX = 3_600
 NACK_ERROR_BYTES_MAX = 1_024
@@ -74,24 +77,12 @@ def report_expired(topic: str, ids: range, on_expired: OnExpired | None) -> None
         log.warning("messages %d to %d of %s expired before delivery", ids.start, ids.stop - 1, topic)
 
 
-class Delivery(Protocol):
-    """The operations on one delivery. `pop` implements them with unary calls, and `consume` on its stream."""
-
-    topic: str
-    consumer: str
-
-    async def ack(self) -> None: ...
-    async def nack(self, delay: float | None, error: str) -> None: ...
-    async def release(self) -> None: ...
-    async def extend(self, seconds: float) -> None: ...
-
-
 @dataclass(frozen=True, eq=False)
 class Delivered(StoredMessage):
     """The fields of `Message` and `AsyncMessage`."""
 
     attempt: int
-    _delivery: Delivery = field(repr=False)
+    _delivery: "Delivery" = field(repr=False)
     # Holds the span of a `with` block.
     _block: ExitStack = field(repr=False, default_factory=ExitStack)
 
@@ -109,7 +100,7 @@ class AsyncMessage(Delivered):
         For a message from `pop`, this waits for the commit. It raises `TrunklineError` with the reason
         "DELIVERY_EXPIRED" if the message has gone to another client. A consumer sends the ack in the background.
         """
-        await self._delivery.ack()
+        await self._delivery.settle("Ack")
 
     async def nack(self, delay: Seconds | None = None, *, error: str | BaseException = "") -> None:
         """Reports that processing has failed. The message is delivered again, or becomes a dead letter.
@@ -119,15 +110,15 @@ class AsyncMessage(Delivered):
             error: The cause, which the dead letter and the console show. It is cut off after 1,024 bytes.
         """
         seconds = None if delay is None else to_seconds("delay", delay, NACK_DELAY_MAX)
-        await self._delivery.nack(seconds, _error_text(error))
+        await self._delivery.settle("Nack", delay=seconds, error=_error_text(error))
 
     async def release(self) -> None:
         """Returns the message unprocessed. It is available again at once, and the attempt does not count."""
-        await self._delivery.release()
+        await self._delivery.settle("Release")
 
     async def extend(self, seconds: Seconds) -> None:
         """Moves the ack deadline to `seconds` (1 to 600) from now. A consumer does this by itself."""
-        await self._delivery.extend(to_seconds("seconds", seconds, ACK_DEADLINE_MAX, 1))
+        await self._delivery.send("ExtendDeadline", deadline=to_seconds("seconds", seconds, ACK_DEADLINE_MAX, 1))
 
     async def __aenter__(self: M) -> M:
         self._begin()
@@ -137,7 +128,7 @@ class AsyncMessage(Delivered):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._block.__exit__(kind, error, traceback)
-        await (self._delivery.nack(None, _error_text(error)) if error is not None else self._delivery.ack())
+        await (AsyncMessage.ack(self) if error is None else AsyncMessage.nack(self, error=error))
 
 
 class Message(Delivered):

@@ -47,7 +47,7 @@ class Subscriber:
         self._downloader.keep(delivery.message, payload)
 
 
-class PoppedDelivery:
+class Delivery:
     """Settles a delivery with unary calls, and then calls `on_settled`."""
 
     def __init__(self, subscriber: Subscriber, token: bytes, on_settled: Callable[[], None] = lambda: None) -> None:
@@ -56,29 +56,18 @@ class PoppedDelivery:
         # Held from the first ack, nack or release on, unless that fails.
         self._settled = threading.Lock()
 
-    async def ack(self) -> None:
-        await self._settle("Ack")
-
-    async def nack(self, delay: float | None, error: str) -> None:
-        await self._settle("Nack", delay=delay, error=error)
-
-    async def release(self) -> None:
-        await self._settle("Release")
-
-    async def extend(self, seconds: float) -> None:
-        await self._send("ExtendDeadline", deadline=seconds)
-
-    async def _settle(self, outcome: str, **fields: Any) -> None:
+    async def settle(self, outcome: str, **fields: Any) -> None:
+        """Sends an "Ack", a "Nack" or a "Release", unless one has been sent."""
         if not self._settled.acquire(blocking=False):
             return
         try:
-            await self._send(outcome, **fields)
+            await self.send(outcome, **fields)
         except BaseException:
             self._settled.release()
             raise
         self._on_settled()
 
-    async def _send(self, method: str, **fields: Any) -> None:
+    async def send(self, method: str, **fields: Any) -> None:
         await self._subscriber.call(method, self._token, **fields)
 
 
@@ -128,7 +117,7 @@ class Popper:
             span.set_message_id(delivery.message.message_id)
             span.link(delivery.message.message.attributes)
             on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
-            settler = PoppedDelivery(subscriber, delivery.token, on_settled)
+            settler = Delivery(subscriber, delivery.token, on_settled)
             try:
                 payload = await subscriber.payload(delivery)
             except BaseException as error:
@@ -136,7 +125,7 @@ class Popper:
                     in_background("release", lambda: _release_if_possible(settler))
                 raise
             if ack:
-                await settler.ack()
+                await settler.settle("Ack")
             return message_class(**fields_of(delivery.message, payload), attempt=delivery.attempt, _delivery=settler)
 
     def _take_idle_id(self) -> str:
@@ -173,7 +162,7 @@ async def _receive(subscriber: Subscriber, request: Any, deadline: float, on_exp
             return None
 
 
-def _release_if_possible(delivery: PoppedDelivery) -> None:
+def _release_if_possible(delivery: Delivery) -> None:
     # After a failure, or if the client is closed, the message returns at its ack deadline.
     with contextlib.suppress(TrunklineError, ValueError):
-        block(delivery.release())
+        block(delivery.settle("Release"))
