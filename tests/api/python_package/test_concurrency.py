@@ -12,7 +12,7 @@ from itertools import islice
 
 import pytest
 import trunkline
-from client import MIB, TIMEOUT, ids, seconds, tokens, wait_until
+from client import MIB, TIMEOUT, ids, seconds, stays, tokens, wait_until
 
 
 @pytest.mark.parametrize(
@@ -97,6 +97,50 @@ def test_jobs_that_end_together_do_not_become_dead_letters(package, nyc, topic):
         alone = nyc.pop()
         assert (ids(alone), alone[0].attempt) == ([expected], 2)
         nyc.Ack(tokens=tokens(alone))
+
+
+def test_dropped_consumer_returns_its_buffer(package, nyc, topic):
+    nyc.subscribe()
+    nyc.push(b"a", b"b")
+    next(package.consume(topic, "c")).ack()
+    assert [(one.message.message_id, one.attempt) for one in nyc.pop()] == [(2, 1)]
+
+
+def test_dropped_message_is_nacked(package, nyc, topic):
+    nyc.subscribe(ack_deadline=seconds(1))
+    nyc.push(b"x")
+    with package.consume(topic, "c", max_messages=1) as messages:
+        next(messages)
+        wait_until(lambda: "dropped" in nyc.GetSubscription().status.oldest_attempts.error)
+        assert next(messages).attempt == 2
+
+
+def test_wait_for_a_key_is_explained(package, nyc, topic, caplog, monkeypatch):
+    monkeypatch.setattr("trunkline._consumer.KEY_WARNING_AFTER", 0.1)
+    nyc.subscribe()
+    nyc.push({"key": "k"}, {"key": "k"})
+    with ThreadPoolExecutor(1) as pool, package.consume(topic, "c") as messages:
+        with next(messages):
+            second = pool.submit(next, messages)
+            wait_until(lambda: "wait for the ack of message 1" in caplog.text)
+        assert second.result(TIMEOUT).id == 2
+
+
+def test_own_seek_empties_the_buffer_at_once(package, nyc, topic):
+    nyc.subscribe()
+    nyc.push(b"a", b"b", b"c")
+    with package.consume(topic, "c") as messages:
+        running = next(messages)
+        package.seek(topic, "c", 3)
+        assert (running.id, next(messages).id) == (1, 3)
+
+
+def test_running_job_survives_a_shorter_ack_deadline(package, nyc, topic):
+    nyc.subscribe(ack_deadline=seconds(5))
+    nyc.push(b"x")
+    with package.consume(topic, "c", max_messages=1) as messages, next(messages):
+        package.update_subscription(topic, "c", ack_deadline=1)
+        stays(lambda: not nyc.poll(), 3.5)
 
 
 def test_cancelled_waits_lose_nothing(nyc, topic):

@@ -45,7 +45,10 @@ class Held:
     unconfirmed_at: float
     stale_at: float
     expires_at: float
+    received_at: float
     is_taken: bool = False
+    # Whether the garbage collector has freed the application's message, so that nothing can settle it.
+    is_dropped: bool = False
     # Whether its stream or its dispatcher is gone, so that the server may deliver the message again.
     is_orphaned: bool = False
     # When the extension was sent that has no response yet.
@@ -114,6 +117,7 @@ class Buffer:
                 unconfirmed_at=math.inf if terms.acknowledged else now + self.ack_deadline * DEADLINE_SHARE,
                 stale_at=math.inf if terms.acknowledged else stale_at,
                 expires_at=now + ttl,
+                received_at=now,
             )
             used += held.size
             self._add(held)
@@ -221,6 +225,14 @@ class Buffer:
 
     def taken(self) -> list[Held]:
         return [held for held in self._held.values() if held.is_taken]
+
+    def forgotten(self, now: float) -> list[Held]:
+        """Returns the messages that the application has dropped, and that only extensions keep from ending."""
+        return [held for held in self.taken() if held.is_dropped and now >= held.received_at + self.ack_deadline]
+
+    def blocker(self) -> Held | None:
+        """Returns a taken message for whose ack a buffered one waits."""
+        return next((self._busy_keys[one.key] for one in self._waiting.values() if one.key in self._busy_keys), None)
 
     def _add(self, held: Held) -> None:
         if (held.generation, held.id) in self._finished:

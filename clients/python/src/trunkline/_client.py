@@ -234,7 +234,7 @@ class _Calls(_State[M, TailT]):
         use `consume` for jobs that may take longer or wait in a queue.
 
         Args:
-            ack: Acknowledges the message before returning it. A crash while processing it then loses it.
+            ack: Acknowledges the message before returning it. A crash, or cancelling the call, can then lose it.
             shard: See `consume`.
             on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
         """
@@ -285,6 +285,10 @@ class _Calls(_State[M, TailT]):
     async def seek(self, topic: str, consumer: str, to: Position) -> Subscription:
         """Makes a subscription continue at "earliest", "latest", a message ID or a time. Its deliveries end."""
         response = await self._call("Seek", topic=topic, consumer=consumer, to=to, seek_id=uuid.uuid4().hex)
+        with self._session.lock:
+            for receiver in self._session.receivers:
+                if (receiver.subscriber.topic, receiver.subscriber.consumer) == (topic, consumer):
+                    receiver.release_buffered()
         return Subscription(*subscription_fields(response.subscription))
 
     async def list_topics(self, prefix: str = "", *, consistent: bool = False) -> list[str]:
@@ -351,7 +355,8 @@ class _Calls(_State[M, TailT]):
     ) -> Subscription:
         """Changes the options that you pass. None resets an option to the server's default.
 
-        `start` and `key_delivery` cannot be changed. Use `seek` to move the subscription.
+        `labels` and `webhook` are replaced as a whole. `start` and `key_delivery` cannot be changed. Use `seek` to move
+        the subscription.
 
         Args:
             filter_from: The first message to which a new `filter` applies. Defaults to "latest".

@@ -38,6 +38,8 @@ PROBE_INTERVAL = 0.5
 PAUSE_MIN = 2.0
 # Seconds before a rejected ack is sent again, if the server suggests no delay.
 ACK_RETRY_DELAY = 0.2
+# Seconds that the application waits for a key's next message before a warning explains why.
+KEY_WARNING_AFTER = 10.0
 
 
 @dataclass
@@ -91,8 +93,11 @@ class Receiver(Generic[M]):
         self._is_stopped = self._is_closed = self._has_ended = False
         # Whether the stream must end in the way that makes the server count its deliveries as failed.
         self._ends_as_failure = False
-        in_background("consumer", lambda: block(self._run()))
+        # Whether the garbage collector has freed the consumer. The stream then ends when its messages are settled.
+        self.is_dropped = False
+        self._has_warned_of_key = False
         atexit.register(self._close_at_exit)
+        in_background("consumer", lambda: block(self._run()))
 
     async def next(self) -> M | None:
         """Returns the next message, or None after `stop`."""
@@ -100,12 +105,14 @@ class Receiver(Generic[M]):
             raise RuntimeError("a consumer cannot be used after a fork; call consume() in the child process")
         await let_others_run()
         while True:
-            item = await self._readable.wait_for(self._take)
+            item = await self._readable.wait_for(self._take, KEY_WARNING_AFTER)
             if isinstance(item, Exception):
                 raise item
             if item is True:
                 return None
-            if not isinstance(item, Held):
+            if item is None:
+                self._warn_of_busy_key()
+            elif not isinstance(item, Held):
                 report_expired(self.subscriber.topic, ids_of(item), self._on_expired)
                 with self._lock:
                     self._buffer.ack_range(item.token)
@@ -113,13 +120,25 @@ class Receiver(Generic[M]):
             elif message := await self._hand_out(item):
                 return message
 
+    def _warn_of_busy_key(self) -> None:
+        with self._lock:
+            blocker = self._buffer.blocker()
+        if blocker and not self._has_warned_of_key:
+            self._has_warned_of_key = True
+            text = "messages of %s wait for the ack of message %d, which has their key; see `one_per_key` of `consume`"
+            log.warning(text, self.subscriber.topic, blocker.id)
+
+    def release_buffered(self) -> None:
+        with self._lock:
+            self._buffer.release_waiting()
+        self._writable.notify()
+
     def stop(self) -> None:
         self._is_stopped = True
         self._readable.notify()
         self._writable.notify()
 
     async def close(self) -> None:
-        atexit.unregister(self._close_at_exit)
         if self._process != current_process():
             return
         with self._lock:
@@ -223,6 +242,7 @@ class Receiver(Generic[M]):
         except Exception as error:
             self._error = error
         finally:
+            atexit.unregister(self._close_at_exit)
             self._has_ended = True
             self._readable.notify()
 
@@ -253,8 +273,12 @@ class Receiver(Generic[M]):
 
     def _receive(self, stream: _Stream, response: Any) -> None:
         now, buffer = time.monotonic(), self._buffer
+        ack_deadline = buffer.ack_deadline
         stream.credit_messages -= len(response.deliveries)
         stream.credit_bytes -= buffer.receive(response, now)
+        if buffer.ack_deadline > ack_deadline:
+            # The earlier deliveries would not last until the next renewal.
+            stream.renewed_at = 0
         if response.deliveries and (self._is_stopped or self._was_paused(stream, now) or now < stream.distrust_until):
             buffer.release_waiting()
         self._expired.extend([expired for expired in response.expired if expired not in self._expired])
@@ -301,13 +325,15 @@ class Receiver(Generic[M]):
         now, buffer = time.monotonic(), self._buffer
         if now >= stream.ticked_at + TICK:
             self._tick(stream, now)
+        # An extension states its deadline, because the subscription's may have been shortened since the last delivery.
+        extended = filter(buffer.holds, _take(stream.unsent_extensions))
         request = message_class("ConsumeRequest")(
             start=start,
             delivery={"one_batch_per_key": buffer.one_per_key} if start else None,
             acks=_take(buffer.acks) if now >= stream.acks_paused_until else [],
             nacks=_take(self._nacks),
             releases=_take(buffer.releases),
-            extensions=[{"token": token} for token in _take(stream.unsent_extensions) if buffer.holds(token)],
+            extensions=[encode("ConsumeExtension", token=token, deadline=buffer.ack_deadline) for token in extended],
         )
         if self._is_stopped:
             request.stop, stream.is_stop_sent = not stream.is_stop_sent, True
@@ -324,12 +350,16 @@ class Receiver(Generic[M]):
         if self._was_paused(stream, now):
             stream.distrust_until = now + 2 * TICK
         stream.ticked_at = now
+        if self.is_dropped and not buffer.taken():
+            self._is_closed = self._is_stopped = True
         if self._is_stopped:
             buffer.release_waiting()
         buffer.sweep(now)
         self._readable.notify()
         if now >= stream.renewed_at + buffer.ack_deadline / RENEWALS_PER_DEADLINE - TICK:
             stream.renewed_at = now
+            for held in buffer.forgotten(now):
+                self._queue_nack(held, None, "the application dropped the message without an ack or a nack")
             stream.unsent_extensions.extend(buffer.extend(now, only_first_waiting=False))
         elif now >= stream.probed_at + PROBE_INTERVAL:
             stream.probed_at = now
@@ -347,20 +377,32 @@ class _StreamedDelivery(Delivery):
         super().__init__(receiver.subscriber, held.token)
         self._receiver, self._held = receiver, held
 
+    def __del__(self) -> None:
+        self._held.is_dropped = True
+
     async def send(self, method: str, **fields: Any) -> None:
         if method == "ExtendDeadline" or not self._receiver.settle(self._held, method, **fields):
             # The token changes if the message is delivered again while it is being processed.
             await self._subscriber.call(method, self._held.token, **fields)
 
 
-class AsyncConsumer:
+class _Consumer(Generic[M]):
+    def __init__(self, receiver: Receiver[M]) -> None:
+        self._receiver = receiver
+
+    def __del__(self) -> None:
+        self._receiver.is_dropped = True
+
+    def stop(self) -> None:
+        """Ends the iteration without waiting. Messages that it has returned can still be acknowledged."""
+        self._receiver.stop()
+
+
+class AsyncConsumer(_Consumer[AsyncMessage]):
     """An asynchronous iterator over the messages of a subscription. See `Consumer`.
 
     A task that is cancelled while it waits for a message loses none.
     """
-
-    def __init__(self, receiver: Receiver[AsyncMessage]) -> None:
-        self._receiver = receiver
 
     async def __aenter__(self) -> "AsyncConsumer":
         return self
@@ -376,10 +418,6 @@ class AsyncConsumer:
             return message
         raise StopAsyncIteration
 
-    def stop(self) -> None:
-        """Ends the iteration without waiting. Messages that it has returned can still be acknowledged."""
-        self._receiver.stop()
-
     async def close(self) -> None:
         """Ends the iteration, and waits until all acks are committed.
 
@@ -390,15 +428,12 @@ class AsyncConsumer:
         await self._receiver.close()
 
 
-class Consumer:
+class Consumer(_Consumer[Message]):
     """An iterator over the messages of a subscription. Create it with `Client.consume`, and use it in a `with` block.
 
     Iteration waits for the next message, and reconnects for as long as necessary. It raises `TrunklineError` only if a
     retry cannot help. Any number of threads can iterate, ack and nack.
     """
-
-    def __init__(self, receiver: Receiver[Message]) -> None:
-        self._receiver = receiver
 
     def __enter__(self) -> "Consumer":
         return self
@@ -413,9 +448,5 @@ class Consumer:
         if message := block(self._receiver.next()):
             return message
         raise StopIteration
-
-    def stop(self) -> None:
-        """Ends the iteration without waiting. Messages that it has returned can still be acknowledged."""
-        self._receiver.stop()
 
     close = blocking(AsyncConsumer.close)
