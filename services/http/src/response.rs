@@ -5,7 +5,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde_json::{Value, json};
 use trunkline_api::cause::Cause;
 use trunkline_api::{Code, Status, status};
-use trunkline_rest::{describe_error, http_status};
+use trunkline_rest::describe_error;
 use trunkline_rpc::http_api::{HttpResponse, ResponseBody};
 
 pub(crate) const JSON: &str = "application/json";
@@ -38,7 +38,7 @@ pub(crate) fn http_status(error: &Status) -> u16 {
         (Code::FailedPrecondition, Cause::NotSubscribed) => 404,
         (Code::FailedPrecondition, Cause::Stale) => 503,
         (Code::FailedPrecondition, _) => 409,
-        (code, _) => http_status(code),
+        (code, _) => trunkline_rest::http_status(code),
     }
 }
 

@@ -169,7 +169,7 @@ async fn oversized_push_is_rejected_locally() {
     let expected = "large.payload_bytes is 100000001, at most 100000000 are allowed";
     assert_eq!((failure.status.code(), failure.status.message()), (Code::InvalidArgument, expected));
     assert!(is_not_stored(&failure.status));
-    let stream = fixture.client.push_stream("t", crate::StreamOptions::default());
+    let stream = fixture.client.push_stream("t", StreamOptions::default());
     let mut outcomes = Vec::new();
     for next_message in [message(), large, message()] {
         outcomes.push(stream.send(next_message).await.expect("open").outcome().await);

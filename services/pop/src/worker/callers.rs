@@ -112,7 +112,9 @@ impl PendingCalls {
     }
 
     pub(super) fn reply_to_pop(&mut self, pop: u64, reply: Reply<v1::PopResponse>) {
-        drop(self.pops.remove(&pop).map(|caller| caller.reply.send(reply)));
+        if let Some(caller) = self.pops.remove(&pop) {
+            drop(caller.reply.send(reply));
+        }
     }
 
     /// Reports the success of an ack operation.
