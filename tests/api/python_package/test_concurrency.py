@@ -42,6 +42,16 @@ def test_next_pop_does_not_take_back_a_running_job(shared, package, nyc, topic, 
     assert nyc.position() == 3
 
 
+def test_running_job_survives_a_switch_to_on_next_pop(package, nyc, topic):
+    package.subscribe(topic, "c")
+    nyc.push(b"a", b"b", b"c")
+    running = [package.pop(topic, "c")]
+    with trunkline.connect(nyc.address) as operator:
+        operator.update_subscription(topic, "c", ack_mode="on-next-pop")
+    running += [package.pop(topic, "c") for _ in range(2)]
+    assert [(message.id, message.attempt) for message in running] == [(1, 1), (2, 1), (3, 1)]
+
+
 @pytest.mark.parametrize("spelling", ["on-next-pop", "on_next_pop"])
 def test_stated_on_next_pop_repeats_the_last_message(package, nyc, topic, spelling):
     package.subscribe(topic, "c", ack_mode=spelling)

@@ -162,6 +162,9 @@ def test_reads_leave_a_cut_off_datacenter(dev, caplog):
                 producer.push("t", b"during", ack_level="ordered")
             assert wait_until(lambda: popper.pop("t", "pop", wait=0, ack=True), 2 * TIMEOUT).payload == b"during"
             assert streamed.result(2 * TIMEOUT).payload == b"during"
+        with trunkline.connect(endpoints) as counter, trunkline.connect(endpoints) as reader:
+            assert (counter.newest_id("t"), local.newest_id("t")) == (2, 1)
+            assert [message.payload for message in reader.tail("t", "earliest", follow=False)] == [b"before", b"during"]
         assert local.pop("t", "local", wait=0) is None
     assert f"{endpoints[0]} is cut off" in caplog.text
 

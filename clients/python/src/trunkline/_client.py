@@ -271,14 +271,17 @@ class _Calls(_State[M, TailT]):
         Args:
             start: "earliest", "latest" (the end of the topic during this call), a message ID or a time.
             follow: Waits for new messages, and retries for as long as necessary. If False, the iteration ends after
-                the message that is the newest during this call.
+                the message that is the newest during this call; see `newest_id`.
             on_expired: Called with the IDs of messages that retention has removed. By default, they are logged.
         """
         return await self._reader(topic).tail(self._tail_class, start, follow, _callback(on_expired))
 
     async def newest_id(self, topic: str) -> int:
-        """Returns the highest message ID that can be read in the client's datacenter, or 0 if there has been none."""
-        return int((await self._call("GetTopic", topic=topic)).watermark)
+        """Returns the highest message ID that can be read in the client's datacenter, or 0 if there has been none.
+
+        The client leaves a datacenter that is cut off. If it cannot, it logs a warning, and the ID may be out of date.
+        """
+        return int((await self._session.connection.current_topic(topic)).watermark)
 
     async def seek(self, topic: str, consumer: str, to: Position) -> Subscription:
         """Makes a subscription continue at "earliest", "latest", a message ID or a time. Its deliveries end."""

@@ -8,7 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -177,6 +177,22 @@ class Connection:
         """Makes a unary call that is safe to repeat."""
         request = encode(f"{method}Request", **fields)
         return await self.retry(lambda attempt: attempt.invoke(method, request))
+
+    async def current_topic(self, topic: str) -> Any:
+        """Calls GetTopic, and leaves a datacenter that is cut off. Its response is returned if there is no other."""
+        request = encode("GetTopicRequest", topic=topic)
+
+        async def run(attempt: Attempt) -> Any:
+            response = await attempt.invoke("GetTopic", request)
+            if response.cut_off:
+                attempt.endpoint.record_failure(TrunklineError(grpc.StatusCode.UNAVAILABLE, "cut off", "CUT_OFF"))
+            return response
+
+        found = await self.retry(run)
+        if found.cut_off and self._has_healthy_endpoint():
+            with suppress(TrunklineError):
+                return await self.retry(run)
+        return found
 
     async def pages(self, method: str, /, **fields: Any) -> AsyncGenerator[Any, None]:
         """Yields the responses of a listing."""

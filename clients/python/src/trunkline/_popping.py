@@ -5,9 +5,10 @@ import contextlib
 import threading
 import time
 import uuid
+import weakref
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -55,6 +56,7 @@ class Delivery:
         self._subscriber, self._token, self._on_settled = subscriber, token, on_settled
         # Held from the first ack, nack or release on, unless that fails.
         self._settled = threading.Lock()
+        self.has_ended = False
 
     async def settle(self, outcome: str, **fields: Any) -> None:
         """Sends an "Ack", a "Nack" or a "Release", unless one has been sent."""
@@ -65,10 +67,23 @@ class Delivery:
         except BaseException:
             self._settled.release()
             raise
+        self.has_ended = True
         self._on_settled()
 
     async def send(self, method: str, **fields: Any) -> None:
         await self._subscriber.call(method, self._token, **fields)
+
+
+@dataclass(frozen=True)
+class _ClientId:
+    """A client ID, and those of its deliveries that the application still refers to."""
+
+    name: str = field(default_factory=lambda: uuid.uuid4().hex)
+    deliveries: weakref.WeakSet[Delivery] = field(default_factory=weakref.WeakSet)
+
+    def has_job(self, subscriber: Subscriber) -> bool:
+        names = subscriber.topic, subscriber.consumer
+        return any(not one.has_ended and (one.topic, one.consumer) == names for one in self.deliveries)
 
 
 class Popper:
@@ -77,12 +92,13 @@ class Popper:
     The server allows one Pop in flight per client ID. In the ack mode "on-next-pop", it also takes back the messages
     that this client ID still holds, although another thread may be processing them. Unless the application has asked
     for that mode, an ID is therefore used again only when its message is settled. In the other modes it is used again
-    at once, so that the server knows which messages fail together in a crash.
+    at once, so that the server knows which messages fail together in a crash. An operator can change the mode, so
+    it is looked up again before each Pop whose ID has a running job.
     """
 
     def __init__(self) -> None:
         self._prefix = uuid.uuid4().hex
-        self._idle_ids: deque[str] = deque()
+        self._idle_ids: deque[_ClientId] = deque()
         # By topic and consumer name: the subscription's ack mode, and whether the application has stated it.
         self._ack_modes: dict[tuple[str, str], tuple[str, bool]] = {}
 
@@ -105,19 +121,24 @@ class Popper:
         request = encode("PopRequest", topic=topic, consumer=consumer, key_shard=key_shard)
         deadline = time.monotonic() + wait
         with _tracing.span("receive", topic, consumer) as span, contextlib.ExitStack() as reservation:
-            mode, is_stated = await self._ack_mode(subscriber)
-            if mode == "on-next-pop" and is_stated:
-                caller = threading.get_ident() if is_blocking() else id(asyncio.current_task())
-                request.client_id = f"{self._prefix}-{caller}"
-            else:
-                request.client_id = self._take_idle_id()
-                reservation.callback(self._idle_ids.append, request.client_id)
-            if not (delivery := await _receive(subscriber, request, deadline, on_expired)):
-                return None
+            while True:
+                client, mode = await self._reserve_id(subscriber, reservation)
+                request.client_id = client.name
+                response = await subscriber.connection.poll("Pop", request, deadline)
+                for expired in response.expired:
+                    report_expired(topic, ids_of(expired), on_expired)
+                    await subscriber.call("Ack", expired.token)
+                if response.deliveries:
+                    break
+                if not response.expired and time.monotonic() >= deadline:
+                    return None
+                reservation.close()
+            delivery = response.deliveries[0]
             span.set_message_id(delivery.message.message_id)
             span.link(delivery.message.message.attributes)
             on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
             settler = Delivery(subscriber, delivery.token, on_settled)
+            client.deliveries.add(settler)
             try:
                 payload = await subscriber.payload(delivery)
             except BaseException as error:
@@ -128,15 +149,26 @@ class Popper:
                 await settler.settle("Ack")
             return message_class(**fields_of(delivery.message, payload), attempt=delivery.attempt, _delivery=settler)
 
-    def _take_idle_id(self) -> str:
+    async def _reserve_id(self, subscriber: Subscriber, reservation: contextlib.ExitStack) -> tuple[_ClientId, str]:
+        """Returns the client ID for one Pop, and the ack mode. The ID is idle again when `reservation` is closed."""
+        mode, is_stated = await self._ack_mode(subscriber)
+        if mode == "on-next-pop" and is_stated:
+            caller = threading.get_ident() if is_blocking() else id(asyncio.current_task())
+            return _ClientId(f"{self._prefix}-{caller}"), mode
         try:
-            return self._idle_ids.pop()
+            client = self._idle_ids.pop()
         except IndexError:
-            return uuid.uuid4().hex
+            client = _ClientId()
+        if client.has_job(subscriber):
+            mode, _ = await self._ack_mode(subscriber, refresh=mode != "on-next-pop")
+            if mode == "on-next-pop":
+                client = _ClientId()
+        reservation.callback(self._idle_ids.append, client)
+        return client, mode
 
-    async def _ack_mode(self, subscriber: Subscriber) -> tuple[str, bool]:
+    async def _ack_mode(self, subscriber: Subscriber, refresh: bool = False) -> tuple[str, bool]:
         names = subscriber.topic, subscriber.consumer
-        if names not in self._ack_modes:
+        if refresh or names not in self._ack_modes:
             try:
                 response = await subscriber.connection.call(
                     "GetSubscription", topic=subscriber.topic, consumer=subscriber.consumer, without_status=True
@@ -147,19 +179,6 @@ class Popper:
                 if error.code != grpc.StatusCode.NOT_FOUND:
                     raise
         return self._ack_modes.get(names, ("on-next-pop", False))
-
-
-async def _receive(subscriber: Subscriber, request: Any, deadline: float, on_expired: OnExpired | None) -> Any:
-    """Returns the next delivery, or None at the deadline."""
-    while True:
-        response = await subscriber.connection.poll("Pop", request, deadline)
-        for expired in response.expired:
-            report_expired(subscriber.topic, ids_of(expired), on_expired)
-            await subscriber.call("Ack", expired.token)
-        if response.deliveries:
-            return response.deliveries[0]
-        if not response.expired and time.monotonic() >= deadline:
-            return None
 
 
 def _release_if_possible(delivery: Delivery) -> None:

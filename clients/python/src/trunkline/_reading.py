@@ -50,7 +50,7 @@ class Reader:
         deadline = time.monotonic() + wait
         _check_start(start)
         if start == "latest":
-            start = (await self.connection().call("GetTopic", topic=self.topic)).watermark + 1
+            start = (await self.connection().current_topic(self.topic)).watermark + 1
         if start != "earliest":
             set_field(request, "from_time" if isinstance(start, datetime) else "from", start, "start")
         with _tracing.span("read", self.topic) as span:
@@ -65,7 +65,7 @@ class Reader:
 
     async def tail(self, kind: type[TailT], start: Position, follow: bool, on_expired: OnExpired | None) -> TailT:
         _check_start(start)
-        response = await self.connection().call("GetTopic", topic=self.topic)
+        response = await self.connection().current_topic(self.topic)
         start = response.watermark + 1 if start == "latest" else start
         return kind(self, start, response.topic.topic_id, None if follow else response.watermark, on_expired)
 
