@@ -50,7 +50,8 @@ pub enum Event {
 /// - The next message of a key is returned only after the previous one is acked. After a nack, the failed message comes
 ///   first again. See [`ConsumeOptions::one_per_key`].
 /// - A prefetched message is not returned if its TTL has passed, if its delivery may have ended, or if it has waited for
-///   a tenth of its processing time. It goes back to the server, which does not count that as an attempt.
+///   a tenth of its processing time. It goes back to the server, which does not count that as an attempt. The consumer
+///   notices a seek within about half a second.
 /// - If the server delivers a message again while the application still processes it, for example after a failover, it
 ///   is not returned twice.
 ///

@@ -9,6 +9,7 @@
 //! - A message whose TTL has passed is released.
 //! - The whole buffer is released when any of its deliveries may have ended, or has waited for a tenth of its processing
 //!   time. Releasing only some would change the order of the messages. A release uses up no attempt.
+//! - The first buffered delivery is extended every [`PROBE_INTERVAL`]. A rejection reveals a seek or a failover.
 //! - A redelivery of a started or acknowledged message does not start again. Its token replaces the earlier one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -37,6 +38,8 @@ const RENEWALS_PER_DEADLINE: u32 = 3;
 const DEADLINE_MARGIN_DIVISOR: u32 = 4;
 /// A delivery may wait in the buffer for this fraction of its processing time.
 const BUFFER_TIME_DIVISOR: u32 = 10;
+/// The time between the extensions that check whether the buffered deliveries have ended.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a rejected ack is sent again, if the server suggests none.
 const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -129,6 +132,7 @@ pub(super) struct Outstanding {
     terms: DeliveryTerms,
     ack_deadline: Duration,
     renew_at: Option<Instant>,
+    probed_at: Option<Instant>,
     pub(super) outcomes: Outcomes,
 }
 
@@ -148,6 +152,7 @@ impl Outstanding {
             terms: DeliveryTerms::default(),
             ack_deadline: ACK_DEADLINE_DEFAULT,
             renew_at: None,
+            probed_at: None,
             outcomes: Outcomes::default(),
         }
     }
@@ -389,6 +394,24 @@ impl Outstanding {
     /// Returns the time of the next renewal, or `None` if there is nothing to renew.
     pub(super) fn renew_at(&self) -> Option<Instant> {
         self.renew_at.filter(|_| !self.held.is_empty())
+    }
+
+    /// Returns when to call [`Self::probe`], or `None` if the first buffered delivery cannot be extended now.
+    pub(super) fn probe_at(&self) -> Option<Instant> {
+        let held = self.held.get(self.buffer.keys().next()?).filter(|held| held.renewal == Renewal::Idle)?;
+        Some(self.probed_at.map_or(held.received_at, |at| at.max(held.received_at)) + PROBE_INTERVAL)
+    }
+
+    /// Returns a request that extends the first buffered delivery, if that is due.
+    pub(super) fn probe(&mut self, now: Instant) -> Option<ConsumeRequest> {
+        if self.probe_at()? > now {
+            return None;
+        }
+        let held = self.held.get_mut(self.buffer.keys().next()?)?;
+        (held.renewal, self.probed_at) = (Renewal::Sent(now + self.ack_deadline), Some(now));
+        let deadline = prost_types::Duration::try_from(self.ack_deadline).ok();
+        let extensions = vec![ConsumeExtension { token: held.token.clone(), deadline }];
+        Some(ConsumeRequest { extensions, ..ConsumeRequest::default() })
     }
 
     /// Gives up the deliveries that are out of time, and returns the requests that extend the others.

@@ -155,9 +155,13 @@ impl Worker {
                 stream.close(Instant::now() + CLOSE_TIMEOUT).await;
                 return Ok(());
             }
-            let (renew_at, acks_paused_until) = {
+            let (renew_at, probe_at, acks_paused_until) = {
                 let state = self.shared.state();
-                (state.outstanding.renew_at(), state.outstanding.outcomes.acks_paused_until())
+                (
+                    state.outstanding.renew_at(),
+                    state.outstanding.probe_at(),
+                    state.outstanding.outcomes.acks_paused_until(),
+                )
             };
             tokio::select! {
                 biased;
@@ -165,6 +169,12 @@ impl Worker {
                     let renewals = self.shared.state().outstanding.renew(Instant::now());
                     renewals.into_iter().for_each(|request| stream.send(request));
                     self.shared.application.notify_one();
+                }
+                () = sleep_until_or_forever(probe_at) => {
+                    let probe = self.shared.state().outstanding.probe(Instant::now());
+                    if let Some(request) = probe {
+                        stream.send(request);
+                    }
                 }
                 () = sleep_until_or_forever(acks_paused_until) => self.shared.state().outstanding.outcomes.resume_acks(),
                 () = sleep_until_or_forever(self.close_deadline) => return Ok(()),

@@ -283,6 +283,18 @@ async fn buffer_is_released_before_its_deliveries_end() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn first_buffered_message_is_probed_twice_per_second() {
+    let fixture = Fixture::new();
+    let subscription = subscribe(&fixture);
+    subscription.with(|state| state.ack_deadline = 600);
+    subscription.push(1..=3);
+    let mut consumer = fixture.client.consume("t", "c", ConsumeOptions::default());
+    let _first = next(&mut consumer).await;
+    sleep_ms(1_300).await;
+    assert_eq!(subscription.with(|state| state.extended.clone()), [(token(2), 2)].into());
+}
+
+#[tokio::test(start_paused = true)]
 async fn failover_repeats_no_running_job_but_a_seek_does() {
     let fixture = Fixture::new();
     let subscription = subscribe(&fixture);
