@@ -60,17 +60,20 @@ impl RequestedOptions {
             current.labels.retain(|name, _| self.all.labels.contains_key(name));
         }
         for (name, path) in &self.stated {
+            let lacks_policy = is_policy(&path.0) && !reflect(&current).has_field(&path.0);
+            let name = if lacks_policy { path.0.name() } else { name.as_str() };
             let [current, requested] = [&current, &self.all].map(|options| describe_path(options, path));
             if current == requested {
                 continue;
             }
             let StoredSubscription { topic, consumer, .. } = existing;
-            let remedy = match name.as_str() {
+            let remedy = match name {
                 "start" => format!("and move it with `trunkline seek {topic} {consumer}` if necessary"),
                 name if IMMUTABLE.contains(&name) => "or use another consumer name".to_owned(),
                 _ => format!("or change it with `trunkline subscriptions update {topic} {consumer}`"),
             };
-            let difference = match name.as_str() {
+            let difference = match name {
+                _ if lacks_policy => "is not set, but the request sets it".to_owned(),
                 // A URL can contain a secret, and errors are audited.
                 "webhook" | "webhook.url" | "webhook.audience" => {
                     "differs from that of the request".to_owned()
@@ -195,7 +198,7 @@ mod tests {
         };
         type Change = fn(&mut v1::SubscriptionOptions);
         // The options, the mask, and a part of the error if there is one.
-        let cases: [(Change, Option<&[&str]>, &str); 12] = [
+        let cases: [(Change, Option<&[&str]>, &str); 13] = [
             (|_| {}, None, ""),
             (|o| o.dead_letter = dead_letters(0), None, ""),
             (|o| o.dead_letter = dead_letters(0), Some(&["dead_letter"]), ""),
@@ -208,6 +211,14 @@ mod tests {
                 |o| o.dead_letter = dead_letters(0),
                 Some(&["dead_letter.attempts"]),
                 "attempts is 9, but the request has 5",
+            ),
+            (
+                |o| {
+                    o.webhook =
+                        Some(v1::Webhook { concurrency_max: 3, ..v1::Webhook::new("https://a.test/") });
+                },
+                None,
+                "its option webhook is not set, but the request sets it",
             ),
             (|o| o.labels = labels(&[("tier", "2")]), None, "labels is {\"tier\": \"1\"}, but"),
             (|o| o.key_delivery = v1::KeyDelivery::Unordered.into(), None, "or use another consumer name"),
