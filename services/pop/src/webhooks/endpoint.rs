@@ -54,6 +54,9 @@ pub(crate) enum Failure {
     /// The endpoint is not at fault.
     #[error("the large payload cannot be read from any store")]
     Unreadable,
+    /// The endpoint is not at fault, because it has had less than half of the timeout.
+    #[error("the request timed out while the server waited for a store or for its turn to look up the host")]
+    Delayed,
 }
 
 impl From<io::Error> for Failure {
@@ -69,7 +72,7 @@ impl Failure {
     pub(crate) fn kind(&self) -> String {
         match self {
             Self::Status(status) => status.to_string(),
-            Self::Timeout(_) => "DEADLINE_EXCEEDED".to_owned(),
+            Self::Timeout(_) | Self::Delayed => "DEADLINE_EXCEEDED".to_owned(),
             Self::NoAddress | Self::Connection(_) | Self::Unreadable => "UNAVAILABLE".to_owned(),
         }
     }
@@ -77,6 +80,35 @@ impl Failure {
     /// Returns whether the endpoint has probably rejected this message only, and is neither down nor overloaded.
     pub(crate) fn is_rejection(&self) -> bool {
         matches!(self, Self::Status(status) if !matches!(*status, 429 | 502..=504))
+    }
+}
+
+/// The problems of one request that the server has caused, and not the endpoint.
+#[derive(Default)]
+struct ServerFaults {
+    /// Whether the download of a large payload has failed.
+    is_unreadable: AtomicBool,
+    /// The total of the finished waits, and the start of the current one.
+    waits: Mutex<(Duration, Option<Instant>)>,
+}
+
+impl ServerFaults {
+    /// Runs `wait`, and adds its duration to [`Self::delay`], even if it is cancelled.
+    async fn wait_for<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.set_waiting(true);
+        let output = wait.await;
+        self.set_waiting(false);
+        output
+    }
+
+    fn set_waiting(&self, is_waiting: bool) {
+        let waits = (self.delay(), is_waiting.then(Instant::now));
+        *self.waits.lock().unwrap_or_else(PoisonError::into_inner) = waits;
+    }
+
+    fn delay(&self) -> Duration {
+        let (finished, since) = *self.waits.lock().unwrap_or_else(PoisonError::into_inner);
+        finished + since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
@@ -140,15 +172,18 @@ impl Endpoint {
         attempt: u32,
         limit: Duration,
     ) -> Result<(), Failure> {
-        let (started, is_unreadable) = (Instant::now(), Arc::new(AtomicBool::new(false)));
-        let result = match timeout(limit, self.exchange(received, attempt, &is_unreadable)).await {
+        let (started, faults) = (Instant::now(), Arc::<ServerFaults>::default());
+        let result = match timeout(limit, self.exchange(received, attempt, &faults)).await {
             Ok(Ok(200..=299)) => Ok(()),
             Ok(Ok(status)) => Err(Failure::Status(status)),
             Ok(Err(failure)) => Err(failure),
+            Err(_) if faults.delay() > limit / 2 => Err(Failure::Delayed),
             Err(_) => Err(Failure::Timeout(limit)),
         };
         let result = match result {
-            Err(Failure::Connection(_)) if is_unreadable.load(Ordering::Relaxed) => Err(Failure::Unreadable),
+            Err(Failure::Connection(_)) if faults.is_unreadable.load(Ordering::Relaxed) => {
+                Err(Failure::Unreadable)
+            }
             result => result,
         };
         self.webhooks.metrics.record_request(&result, started.elapsed());
@@ -163,23 +198,23 @@ impl Endpoint {
         self.idle().retain(|idle| idle.until > until);
     }
 
-    /// Sends one request, and returns its HTTP status. Sets `is_unreadable` if the download of a large payload fails.
+    /// Sends one request, and returns its HTTP status.
     async fn exchange(
         &self,
         received: &v1::ReceivedMessage,
         attempt: u32,
-        is_unreadable: &Arc<AtomicBool>,
+        faults: &Arc<ServerFaults>,
     ) -> Result<u16, Failure> {
         let newest = self.idle().pop_back().map(|idle| idle.connection);
         if let Some(connection) = newest {
-            let request = self.request(received, attempt, is_unreadable)?;
+            let request = self.request(received, attempt, faults)?;
             // The endpoint may have closed the unused connection. That must not cost the message an attempt.
             if let Ok(response) = connection.post(request).await {
                 return Ok(self.finish(response));
             }
         }
-        let connection = self.connect().await?;
-        let request = self.request(received, attempt, is_unreadable)?;
+        let connection = self.connect(faults).await?;
+        let request = self.request(received, attempt, faults)?;
         Ok(self.finish(connection.post(request).await?))
     }
 
@@ -198,9 +233,9 @@ impl Endpoint {
     }
 
     /// Connects to the first allowed address of the host that accepts the connection. This is the only place that opens one.
-    async fn connect(&self) -> Result<Box<dyn HttpConnection>, Failure> {
+    async fn connect(&self, faults: &ServerFaults) -> Result<Box<dyn HttpConnection>, Failure> {
         let mut allowed = VecDeque::new();
-        for address in self.resolve().await {
+        for address in self.resolve(faults).await {
             allowed.extend(self.webhooks.destinations.admit(address, self.url.port));
         }
         let last = allowed.pop_back().ok_or(Failure::NoAddress)?;
@@ -216,11 +251,11 @@ impl Endpoint {
     }
 
     /// Returns the addresses of the host, or none if the lookup fails.
-    async fn resolve(&self) -> Vec<IpAddr> {
+    async fn resolve(&self, faults: &ServerFaults) -> Vec<IpAddr> {
         if let Some(address) = self.url.address() {
             return vec![address];
         }
-        let counted = self.webhooks.lookups.reserve(self.share, 1).await;
+        let counted = faults.wait_for(self.webhooks.lookups.reserve(self.share, 1)).await;
         let (lookup, (sender, addresses)) =
             (self.ports.transport.resolve(self.url.host.clone()), oneshot::channel());
         // A lookup keeps its thread when its request times out, so a task counts it until it ends.
@@ -237,7 +272,7 @@ impl Endpoint {
         &self,
         received: &v1::ReceivedMessage,
         attempt: u32,
-        is_unreadable: &Arc<AtomicBool>,
+        faults: &Arc<ServerFaults>,
     ) -> io::Result<HttpRequest> {
         let WebhookSettings { webhook, owner, has_dead_letter_policy } = &self.settings;
         let (topic, consumer) = (self.topic.as_str(), self.key.consumer.as_str());
@@ -259,7 +294,7 @@ impl Endpoint {
             ("user-agent".to_owned(), "trunkline".to_owned()),
         ]);
         let payload = match received.large {
-            Some(_) => self.download(received.message_id, is_unreadable.clone()),
+            Some(_) => self.download(received.message_id, faults.clone()),
             None => request::once(
                 received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default(),
             ),
@@ -267,16 +302,15 @@ impl Endpoint {
         Ok(request::build(self.url.target.clone(), own, framing, received, payload))
     }
 
-    fn download(&self, message_id: u64, is_unreadable: Arc<AtomicBool>) -> Chunks {
+    fn download(&self, message_id: u64, faults: Arc<ServerFaults>) -> Chunks {
         let location = MessageAddress { topic_id: self.key.topic.0, message_id };
         let download = Download::new(self.webhooks.peers.clone(), location);
-        let chunks =
-            stream::try_unfold((download, is_unreadable), |(mut download, is_unreadable)| async move {
-                let next = download.next().await;
-                is_unreadable.store(next.is_err(), Ordering::Relaxed);
-                let chunk = next.map_err(|error| io::Error::other(error.to_string()))?;
-                Ok::<_, io::Error>(chunk.map(|chunk| (chunk, (download, is_unreadable))))
-            });
+        let chunks = stream::try_unfold((download, faults), |(mut download, faults)| async move {
+            let next = faults.wait_for(download.next()).await;
+            faults.is_unreadable.store(next.is_err(), Ordering::Relaxed);
+            let chunk = next.map_err(|error| io::Error::other(error.to_string()))?;
+            Ok::<_, io::Error>(chunk.map(|chunk| (chunk, (download, faults))))
+        });
         chunks.boxed()
     }
 

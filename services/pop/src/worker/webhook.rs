@@ -342,6 +342,8 @@ impl Sender {
                 sleep(RETRY_DELAY).await;
                 AckOp::Release(vec![token])
             }
+            // The ack deadline is about to pass, so there is no time for a pause.
+            Err(Failure::Delayed) => AckOp::Release(vec![token]),
             // The retry policy decides the delay.
             Err(failure) => {
                 AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
