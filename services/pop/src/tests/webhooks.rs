@@ -353,21 +353,24 @@ async fn large_payload_is_sent_whole_although_a_store_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_store_costs_no_attempt() {
-    let cluster = subscribed(hook(), with_dead_letters()).await;
-    for store in ["nyc", "mci", "sea"].into_iter().flat_map(|at| cluster.stores(at, "t")) {
-        for at in ["nyc", "mci", "sea"] {
-            let pop = Side::node(format!("{at}-pop-1"));
-            cluster.network.slow_one_way(&Side::node(&store), &pop, SECOND / 4);
+async fn slow_store_costs_an_attempt_only_at_the_sixth_timeout() {
+    for (timeouts, attempt) in [(3, "1"), (7, "2")] {
+        let cluster = subscribed(hook(), with_dead_letters()).await;
+        for store in ["nyc", "mci", "sea"].into_iter().flat_map(|at| cluster.stores(at, "t")) {
+            for at in ["nyc", "mci", "sea"] {
+                let pop = Side::node(format!("{at}-pop-1"));
+                cluster.network.slow_one_way(&Side::node(&store), &pop, SECOND / 4);
+            }
         }
+        // Each chunk takes a round trip, so the download outlasts the ack deadline of 2 s.
+        cluster.topics.push_large("t", &[7; 12 * CHUNK_BYTES]);
+        let failed = "pop_webhook_requests_total{outcome=\"failed\"}";
+        eventually(TIMEOUT, "the timeouts", async || (total(&cluster, failed) >= timeouts).then_some(()))
+            .await;
+        cluster.network.heal_all();
+        assert_eq!(accepted(&cluster, 1).await, [1]);
+        assert_eq!(cluster.endpoints.calls().last().unwrap().headers["trunkline-attempt"], attempt);
     }
-    // Each chunk takes a round trip, so the download outlasts the ack deadline of 2 s.
-    cluster.topics.push_large("t", &[7; 12 * CHUNK_BYTES]);
-    let failed = "pop_webhook_requests_total{outcome=\"failed\"}";
-    eventually(TIMEOUT, "three timeouts", async || (total(&cluster, failed) >= 3).then_some(())).await;
-    cluster.network.heal_all();
-    assert_eq!(accepted(&cluster, 1).await, [1]);
-    assert_eq!(cluster.endpoints.calls()[0].headers["trunkline-attempt"], "1");
 }
 
 #[tokio::test(start_paused = true)]

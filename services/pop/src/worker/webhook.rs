@@ -4,6 +4,7 @@
 //! dead letters, filters and seeks therefore need no code of their own. It ends with the worker, so the fencing token that
 //! allows one dispatcher also allows one sender.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -21,7 +22,7 @@ use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan}
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
-use trunkline_types::limits::ACK_DEADLINE_DEFAULT;
+use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, WEBHOOK_CONCURRENCY_MAX};
 use trunkline_wire::internal::StoredSubscription;
 
 use super::commands::WorkerHandle;
@@ -49,6 +50,11 @@ const NACK_MARGIN: Duration = Duration::from_millis(100);
 const FAILURES_BEFORE_PAUSES: u32 = 10;
 const LONG_PAUSE: Duration = Duration::from_millis(250);
 const SHORT_PAUSE: Duration = Duration::from_millis(10);
+/// The number of times per attempt that a [`Failure::Delayed`] does not count. A payload may be too large for any request
+/// to end in time, and must then become a dead letter.
+const UNCOUNTED_TIMEOUTS_MAX: u32 = 5;
+/// The maximum number of entries in [`Progress::uncounted`]. Released messages are sent first, so few are in use.
+const UNCOUNTED_MESSAGES_MAX: usize = 2 * WEBHOOK_CONCURRENCY_MAX as usize;
 
 /// The worker's end of its subscription's webhook, if there is one.
 pub(super) struct WebhookTask {
@@ -151,6 +157,8 @@ struct Progress {
     failures: u32,
     last_failure: Option<Failure>,
     waits_for: Option<Limit>,
+    /// The number of uncounted timeouts, by message ID and attempt.
+    uncounted: BTreeMap<(u64, u32), u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -167,6 +175,19 @@ impl Progress {
                 (self.failures, self.last_failure) = (self.failures.saturating_add(1), Some(failure.clone()))
             }
         }
+    }
+
+    /// Records a [`Failure::Delayed`], and returns whether it is exempt from counting as attempt number `attempt`.
+    fn excuse_timeout(&mut self, message_id: u64, attempt: u32) -> bool {
+        let count = self.uncounted.remove(&(message_id, attempt)).unwrap_or(0);
+        if count >= UNCOUNTED_TIMEOUTS_MAX {
+            return false;
+        }
+        if self.uncounted.len() >= UNCOUNTED_MESSAGES_MAX {
+            self.uncounted.pop_first();
+        }
+        self.uncounted.insert((message_id, attempt), count + 1);
+        true
     }
 
     /// Returns the pause after the start of a request for delivery number `attempt` of its message.
@@ -336,6 +357,8 @@ impl Sender {
             }
         }
         lock(&self.progress).record(&result);
+        let is_excused = result == Err(Failure::Delayed)
+            && lock(&self.progress).excuse_timeout(received.message_id, attempt);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
             Err(Failure::Unreadable) => {
@@ -343,7 +366,7 @@ impl Sender {
                 AckOp::Release(vec![token])
             }
             // The ack deadline is about to pass, so there is no time for a pause.
-            Err(Failure::Delayed) => AckOp::Release(vec![token]),
+            Err(_) if is_excused => AckOp::Release(vec![token]),
             // The retry policy decides the delay.
             Err(failure) => {
                 AckOp::Nack(vec![Nack { token, delay_ms: None, error: Some(failure.to_string().into()) }])
