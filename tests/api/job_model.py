@@ -43,8 +43,6 @@ class DeadLetter:
     source: int
     copy: int = 0
     is_verified: bool = True
-    # The number of times that the subscription's topic was restored since the failure.
-    restores: int = 0
 
 
 @dataclass
@@ -118,7 +116,6 @@ class JobQueue:
         """Turns a saved state into the restored one. `positions` has the position of each restored subscription."""
         for dead in self.dead_letters.values():
             dead.is_verified = False
-            dead.restores += 1
         for consumer, subscription in self.subscriptions.items():
             subscription.failed.clear()
             self.check_position(consumer, positions[consumer])
@@ -175,8 +172,6 @@ class JobQueue:
         expected = "already_redriven" if dead.copy and not is_skipped else "redriven" if dead.is_verified or force else "unverified"
         require(result == expected, REPEATED if result == "redriven" else LOST, f"dead letter {dead_id} is {result}, and not {expected}")
         if result == "redriven":
-            # A topic knows only its latest restore, so it cannot tell which message an older dead letter was.
-            is_linked = dead.copy or dead.restores <= 1
             replaced_id, dead.copy = dead.copy or dead.source, self.next_id
             replaced = self.messages[replaced_id]
-            self.messages[dead.copy] = Message(replaced.job, dead.consumer, (replaced_id, *replaced.replaces) if is_linked else ())
+            self.messages[dead.copy] = Message(replaced.job, dead.consumer, (replaced_id, *replaced.replaces))

@@ -218,6 +218,21 @@ def test_restored_dead_letter_is_redriven_once(dev, tmp_path):
     assert payloads(client.pop(3)) == [b"finished", b"waiting", b"last"]
 
 
+def test_dead_letter_keeps_its_original_across_two_restores(dev, tmp_path):
+    client, location = subscribe(dev.client()), tmp_path / "backups"
+    client.push(b"job")
+    fail(client, 1)
+    wait_until(lambda: client.position() == 1)
+    for _ in range(2):
+        dev.cli("backup", "create", "--to", location)
+        client.DeleteTopic()
+        dev.cli("backup", "restore", "--from", location, "--topic", "t")
+    assert wait_until(lambda: client.RedriveDeadLetters(ids=[1], force=True)).redriven == [1]
+    client.Seek(to={"earliest": {}})
+    client.push(b"last")
+    assert payloads(client.pop(2)) == [b"job", b"last"]
+
+
 def test_backup_that_retention_overtakes_fails(dev, tmp_path):
     client, location = dev.client(), tmp_path / "backups"
     client.push(*[bytes(MIB // 2)] * 12, batch=4)

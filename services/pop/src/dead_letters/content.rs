@@ -57,8 +57,7 @@ impl FailedSubscription {
         let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
         let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
         let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
-        let provenance =
-            Provenance { previous_publish_time: failed.due_time.or(failed.push_time), ..provenance };
+        let provenance = Provenance { previous_publish_time: publish_time(failed), ..provenance };
         RecordBody { provenance: Some(Box::new(provenance)), ..body }
     }
 
@@ -123,6 +122,32 @@ impl FailedSubscription {
             })
     }
 
+    /// Returns the ID that the message of `dead_letter` may have in the subscription's topic, if only a comparison with
+    /// [`Self::link`] can show that. A topic knows only its latest restore, and the dead letter may predate an earlier one.
+    pub(super) fn unconfirmed_id(
+        &self,
+        dead_letter: &v1::DeadLetter,
+        restore: Option<v1::TopicRestore>,
+    ) -> Option<u64> {
+        let failed = dead_letter.message.as_ref()?.provenance.as_deref()?;
+        let is_restored = (restore?.first_id..=restore?.last_id).contains(&failed.previous_id);
+        (is_restored && !self.is_in_topic(failed, restore)).then_some(failed.previous_id)
+    }
+
+    /// Attributes a parsed dead letter to the subscription's topic, if it is a copy of `candidate`, a message of that topic.
+    pub(super) fn link(&self, dead_letter: &mut v1::DeadLetter, candidate: &v1::ReceivedMessage) {
+        let Some(received) = &mut dead_letter.message else { return };
+        // The time is not enough, because many messages can have the same due time.
+        let has_same_content = body_of(received) == body_of(candidate) && received.large == candidate.large;
+        if let Some(failed) = &mut received.provenance
+            && has_same_content
+            && failed.previous_id == candidate.message_id
+            && failed.previous_publish_time == publish_time(candidate)
+        {
+            failed.topic_id = self.key.topic.0;
+        }
+    }
+
     fn provenance(&self, kind: ProvenanceKind, original_id: u64) -> Provenance {
         Provenance {
             kind: kind.into(),
@@ -133,6 +158,10 @@ impl FailedSubscription {
             ..Provenance::default()
         }
     }
+}
+
+fn publish_time(received: &v1::ReceivedMessage) -> Option<prost_types::Timestamp> {
+    received.due_time.or(received.push_time)
 }
 
 /// Returns a body with the payload, key and attributes of `received`, and without a TTL.

@@ -49,6 +49,10 @@ use crate::stores::append::{Push, PushOutcome};
 
 /// Maximum number of redrives of one server that continue if their call is cancelled.
 const DETACHED_MAX: usize = 16;
+/// Maximum number of messages that one redrive reads from the subscription's topic, to compare them with dead letters.
+const COMPARED_MAX: usize = 32;
+/// How long such a read waits for a restored message to reach the local store.
+const COMPARED_WAIT: Duration = Duration::from_secs(1);
 
 /// Handler of the calls that list and redrive dead letters. Cheap to clone.
 #[derive(Clone)]
@@ -173,22 +177,27 @@ impl RedriveHandler {
         let is_at_end = scan.next > scan.watermark || scan.next <= first.0;
 
         let mut response = v1::RedriveDeadLettersResponse::default();
-        let (mut batch, mut is_full) = (BTreeMap::new(), false);
+        let (mut batch, mut is_full, mut compared) = (BTreeMap::new(), false, 0);
         for id in ids {
             match scan.dead_letters.remove(&id) {
                 None if id.0 < scan.next || is_at_end => response.not_found.push(id.0),
                 None => response.remaining.push(id.0),
                 Some(found) if found.redriven => response.already_redriven.push(id.0),
                 Some(found) if found.unverified && !request.force => response.unverified.push(id.0),
-                Some(found) => {
+                Some(mut found) => {
                     // A message with a large payload must be alone in its push.
                     let is_large = large_bytes(&found).is_some();
                     if is_full || (is_large && !batch.is_empty()) {
                         response.remaining.push(id.0);
                     } else {
+                        if let Some(failed_id) = target.subscription.unconfirmed_id(&found, scan.restore) {
+                            self.compare(caller, &target.subscription, &mut found, failed_id, deadline)
+                                .await?;
+                            compared += 1;
+                        }
                         batch.insert(id, found);
                     }
-                    is_full |= is_large;
+                    is_full |= is_large || compared == COMPARED_MAX;
                 }
             }
         }
@@ -281,6 +290,31 @@ impl RedriveHandler {
         let restore = producers.values().find_map(|found| found.topic.as_ref()?.restore().copied());
         let (next, watermark) = (response.next, response.watermark);
         Ok(Scan { topic, dead_letters, uncertain, next, watermark, restore })
+    }
+
+    /// Reads message `failed_id` of the subscription's topic, and [links](FailedSubscription::link) `dead_letter` to it.
+    /// The caller does not receive that message, and so needs no permission to consume it.
+    async fn compare(
+        &self,
+        caller: &Caller,
+        subscription: &FailedSubscription,
+        dead_letter: &mut v1::DeadLetter,
+        failed_id: u64,
+        deadline: Instant,
+    ) -> Result<(), PopError> {
+        let read = v1::ReadRequest {
+            topic: subscription.topic.as_str().to_owned(),
+            topic_id: subscription.key.topic.0,
+            from: failed_id,
+            max_messages: 1,
+            wait: COMPARED_WAIT.try_into().ok(),
+            ..v1::ReadRequest::default()
+        };
+        let response = self.reader.read(&read, caller.principal_tag(), deadline).await?;
+        if let Some(candidate) = response.messages.first() {
+            subscription.link(dead_letter, candidate);
+        }
+        Ok(())
     }
 
     /// Runs [`Self::push`] in a task of its own, so that the IDs of the copies are recorded even if the call is cancelled.
