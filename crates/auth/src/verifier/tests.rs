@@ -273,7 +273,10 @@ async fn damaged_file_keeps_the_previous_keys() {
 fn first_token_of_a_new_key_is_not_rejected() {
     let (fixture, next) = (Fixture::new(), TokenKey::generate().unwrap());
     let (file, token) = (fixture.directory.path().join("own"), token(&next, "alice"));
-    // The file is being copied.
+    // The file is being replaced.
+    fs::remove_file(&file).unwrap();
+    assert!(fixture.verifier.verify(&token).unwrap_err().is_transient());
+    fixture.verifier.verify(&self::token(&fixture.own, "alice")).unwrap();
     fs::write(&file, "").unwrap();
     assert!(fixture.verifier.verify(&token).unwrap_err().is_transient());
     fs::write(&file, next.jwks()).unwrap();
