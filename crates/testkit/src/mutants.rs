@@ -47,10 +47,11 @@ use trunkline_api::v1::Provenance;
 use trunkline_ports::{Consensus, Identity, NodeContext, Storage};
 use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, Role};
+use trunkline_wire::internal::AwaitVisibleResponse;
 use trunkline_wire::internal::metadata_service::AWAIT_VISIBLE;
-use trunkline_wire::internal::{AwaitVisibleResponse, StoredSubscription};
 
 use crate::hooks::PortHooks;
+use delivery::edits_acquired;
 use destroyed_disks::BelievesDestroyedDisks;
 use duplicates::Dedupe;
 use entries::{BrokenConsensus, OrderingBug};
@@ -284,18 +285,18 @@ impl MutantHooks {
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
             Mutant::LocalVoterHidesPartition => Some(Arc::new(cut_off::AlwaysCurrent)),
             Mutant::ElectionTakenForPartition => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
-            Mutant::TakeoverKeepsOnlyPosition => Some(Arc::new(delivery::EditsAcquired(|stored| {
+            Mutant::TakeoverKeepsOnlyPosition => Some(edits_acquired(|stored| {
                 stored.acknowledged.retain(|range| range.from == stored.start_id);
-            }))),
-            Mutant::RetryDelayNotCommitted => Some(Arc::new(delivery::EditsAcquired(|stored| {
+            })),
+            Mutant::RetryDelayNotCommitted => Some(edits_acquired(|stored| {
                 stored.delivery_counts.iter_mut().for_each(|count| count.delay_ms = 0);
-            }))),
-            Mutant::RetryDelayRestarts => Some(Arc::new(delivery::EditsAcquired(|stored| {
+            })),
+            Mutant::RetryDelayRestarts => Some(edits_acquired(|stored| {
                 stored.delivery_counts.iter_mut().for_each(|count| count.delay_ends_at_ms = u64::MAX);
-            }))),
-            Mutant::ProcessingTimeUnlimited => Some(Arc::new(delivery::EditsAcquired(|stored| {
+            })),
+            Mutant::ProcessingTimeUnlimited => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.processing_time_max = None);
-            }))),
+            })),
             Mutant::DeadLettersAuthorizedOnce => {
                 Some(edits_acquired(|stored| stored.dead_letter_owner.clear()))
             }
@@ -316,27 +317,23 @@ impl MutantHooks {
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
             Mutant::BackupEndsBeforeDeadLetters => Some(Arc::new(restore::KeepsEarlierLastIds::default())),
-            Mutant::BackupKeepsOnlyPosition => Some(Arc::new(restore::SavesOnlyPositions)),
+            Mutant::BackupKeepsOnlyPosition => Some(restore::saves_only_positions()),
             Mutant::ReleaseTimeUnchecked => Some(Arc::new(delay::ReportsLaterTime)),
             Mutant::WaitingMessagesTrimmed => Some(Arc::new(delay::ForgetsWaitingMessages)),
-            Mutant::TimeReportHasNoAge => Some(Arc::new(time::ReportsHaveNoAge)),
+            Mutant::TimeReportHasNoAge => Some(time::reports_have_no_age()),
             Mutant::SeekStartsEarly => Some(Arc::new(time::SearchesEarly)),
-            Mutant::SeekTrustsLaggingStore => Some(Arc::new(time::HidesIndexEnd)),
-            Mutant::LeaverDrainedAtOnce => Some(Arc::new(resize::ReportsDrained)),
+            Mutant::SeekTrustsLaggingStore => Some(time::hides_index_end()),
+            Mutant::LeaverDrainedAtOnce => Some(resize::reports_drained()),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
-            Mutant::KeyDeliveryIgnored => Some(Arc::new(delivery::EditsAcquired(|stored| {
+            Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
-            }))),
+            })),
             // The other mutants edit `Consume` requests, need one interceptor per node, or change a different port.
             _ => leases::edits_requests(mutant),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }
     }
-}
-
-fn edits_acquired(edit: fn(&mut StoredSubscription)) -> Arc<dyn Tamper> {
-    Arc::new(delivery::EditsAcquired(edit))
 }
 
 impl PortHooks for MutantHooks {
@@ -423,8 +420,7 @@ impl PortHooks for MutantHooks {
                 &per_node
             }
             (Mutant::TtlByOneVotersClock, _) => {
-                per_node =
-                    Arc::new(skips::ReportsOwnClock(lock(&self.contexts)[&identity.node].process.clone()));
+                per_node = skips::reports_own_clock(lock(&self.contexts)[&identity.node].process.clone());
                 &per_node
             }
             (Mutant::VoterTrustsOwnClock, _) => {

@@ -213,14 +213,6 @@ impl MemoryStorage {
         other
     }
 
-    /// Deletes all data, as if the disk had been replaced.
-    pub fn wipe(&self) {
-        let mut disk = self.disk();
-        disk.pending.clear();
-        disk.rows.clear();
-        disk.checksums = Checksums::default();
-    }
-
     /// Corrupts the rows of `family` whose values contain `part`, until they are rewritten. Returns the
     /// number of affected rows. [`Storage::verify`] reports the payloads among them, unless they are [`Damage::Lost`].
     pub fn damage(&self, family: ColumnFamily, part: &[u8], damage: Damage) -> usize {

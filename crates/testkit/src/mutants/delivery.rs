@@ -15,7 +15,7 @@ use trunkline_wire::internal::{
     store_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit, lock};
+use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
 
 fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
     M::decode(bytes.clone()).unwrap_or_default()
@@ -176,21 +176,10 @@ impl Tamper for HidesCommitFailures {
 }
 
 /// Changes the state from which a new dispatcher starts.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EditsAcquired(pub(super) fn(&mut StoredSubscription));
-
-impl Tamper for EditsAcquired {
-    fn response(
-        &self,
-        path: &'static str,
-        _request: &Bytes,
-        body: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != position_service::ACQUIRE.path() {
-            return body;
-        }
-        Ok(edit(body?, |response: &mut AcquireResponse| response.subscription.iter_mut().for_each(self.0)))
-    }
+pub(super) fn edits_acquired(change: fn(&mut StoredSubscription)) -> Arc<dyn Tamper> {
+    edits_responses(position_service::ACQUIRE.path(), move |response: &mut AcquireResponse| {
+        response.subscription.iter_mut().for_each(change);
+    })
 }
 
 /// Makes the position group reject commits without changes, and reports them as successful.

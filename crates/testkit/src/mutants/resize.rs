@@ -7,8 +7,8 @@ use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
+use trunkline_api::Message as _;
 use trunkline_api::v1::{PushStreamRequest, PushStreamResponse, push_service};
-use trunkline_api::{Message as _, Status};
 use trunkline_placement::{BucketRole, role};
 use trunkline_ports::storage::{Change as RowChange, Row, Verified};
 use trunkline_ports::{Batch, ColumnFamily, DiskFill, NodeContext, ScanLimit, Storage, StorageError};
@@ -21,7 +21,7 @@ use trunkline_wire::internal::{
     store_change_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit, received};
+use super::tamper::{Tamper, TamperStream, edit, edits_responses, received};
 use super::{Mutant, with_edited_map, with_stores_moved};
 
 const QUEUE_MAX: usize = 64;
@@ -126,21 +126,10 @@ fn with_added_datacenter_joining(map: &ClusterMap, me: NodeId) -> ClusterMap {
 }
 
 /// Makes every store report that it is drained.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ReportsDrained;
-
-impl Tamper for ReportsDrained {
-    fn response(
-        &self,
-        path: &'static str,
-        _request: &Bytes,
-        result: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != store_change_service::POLL_STORE.path() {
-            return result;
-        }
-        Ok(edit(result?, |response: &mut PollStoreResponse| response.drained = true))
-    }
+pub(super) fn reports_drained() -> Arc<dyn Tamper> {
+    edits_responses(store_change_service::POLL_STORE.path(), |response: &mut PollStoreResponse| {
+        response.drained = true;
+    })
 }
 
 fn bucket(number: u32) -> Bucket {

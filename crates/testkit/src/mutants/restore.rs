@@ -1,7 +1,7 @@
 //! Bugs in saving and restoring a topic.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use trunkline_api::v1::{GetTopicRangeResponse, ListSavedSubscriptionsResponse, backup_service};
@@ -11,7 +11,7 @@ use trunkline_wire::internal::{
     AppendRequest, OrderRestoreProducersRequest, Record, RecordBody, order_service, store_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit, lock};
+use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
 
 /// Changes each restored record on its way to a store.
 #[derive(Clone, Copy, Debug)]
@@ -62,23 +62,13 @@ impl Tamper for LosesProducers {
 }
 
 /// Removes the acknowledgements above the position from each saved subscription.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SavesOnlyPositions;
-
-impl Tamper for SavesOnlyPositions {
-    fn response(
-        &self,
-        path: &'static str,
-        _: &Bytes,
-        result: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != backup_service::LIST_SAVED_SUBSCRIPTIONS.path() {
-            return result;
-        }
-        Ok(edit(result?, |page: &mut ListSavedSubscriptionsResponse| {
+pub(super) fn saves_only_positions() -> Arc<dyn Tamper> {
+    edits_responses(
+        backup_service::LIST_SAVED_SUBSCRIPTIONS.path(),
+        |page: &mut ListSavedSubscriptionsResponse| {
             page.subscriptions.iter_mut().for_each(|saved| saved.acknowledged.clear());
-        }))
-    }
+        },
+    )
 }
 
 /// Once a subscription has been saved, the range of its dead-letter topic keeps the last ID that was read before.

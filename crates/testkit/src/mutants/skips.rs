@@ -1,11 +1,11 @@
 //! Bugs in filters and TTLs.
 
-use bytes::Bytes;
-use trunkline_api::Status;
+use std::sync::Arc;
+
 use trunkline_rpc::Process;
 use trunkline_wire::internal::{StoredSubscription, WatchChangesResponse, metadata_service};
 
-use super::tamper::{Tamper, edit, edit_options};
+use super::tamper::{Tamper, edit_options, edits_responses};
 
 /// Removes the filter from the state that every dispatcher except the first receives.
 pub(super) fn lose_filter_at_takeover(stored: &mut StoredSubscription) {
@@ -15,23 +15,11 @@ pub(super) fn lose_filter_at_takeover(stored: &mut StoredSubscription) {
 }
 
 /// Replaces the commit time in a voter's change feed with the wall clock of its process.
-pub(super) struct ReportsOwnClock(pub(super) Process);
-
-impl Tamper for ReportsOwnClock {
-    fn response(
-        &self,
-        path: &'static str,
-        _request: &Bytes,
-        body: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != metadata_service::WATCH_CHANGES.path() {
-            return body;
+pub(super) fn reports_own_clock(process: Process) -> Arc<dyn Tamper> {
+    edits_responses(metadata_service::WATCH_CHANGES.path(), move |response: &mut WatchChangesResponse| {
+        for changes in response.groups.iter_mut().filter(|changes| changes.latest_time_ms > 0) {
+            changes.earliest_time_ms = process.wall_clock_ms();
+            changes.latest_time_ms = changes.earliest_time_ms;
         }
-        Ok(edit(body?, |response: &mut WatchChangesResponse| {
-            for changes in response.groups.iter_mut().filter(|changes| changes.latest_time_ms > 0) {
-                changes.earliest_time_ms = self.0.wall_clock_ms();
-                changes.latest_time_ms = changes.earliest_time_ms;
-            }
-        }))
-    }
+    })
 }

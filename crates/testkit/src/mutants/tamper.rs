@@ -77,6 +77,30 @@ pub(super) fn edit<M: Message + Default>(bytes: Bytes, change: impl FnOnce(&mut 
     message.encode_to_vec().into()
 }
 
+/// Returns an interceptor that applies `change` to each successful response of the unary method at `path`.
+pub(super) fn edits_responses<M: Message + Default + 'static>(
+    path: &'static str,
+    change: impl Fn(&mut M) + Send + Sync + 'static,
+) -> Arc<dyn Tamper> {
+    Arc::new(EditsResponses { path, change: move |body: Bytes| edit::<M>(body, &change) })
+}
+
+struct EditsResponses<F> {
+    path: &'static str,
+    change: F,
+}
+
+impl<F: Fn(Bytes) -> Bytes + Send + Sync + 'static> Tamper for EditsResponses<F> {
+    fn response(
+        &self,
+        path: &'static str,
+        _: &Bytes,
+        result: Result<Bytes, Status>,
+    ) -> Result<Bytes, Status> {
+        if path == self.path { result.map(&self.change) } else { result }
+    }
+}
+
 /// Applies `change` to the options of `stored`.
 pub(super) fn edit_options(stored: &mut StoredSubscription, change: impl FnOnce(&mut SubscriptionOptions)) {
     let mut options = stored.options.take().unwrap_or_default().into_known();

@@ -1,14 +1,15 @@
 //! Bugs in keeping the time and in seeking to a time.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use trunkline_api::Status;
 use trunkline_rpc::Process;
 use trunkline_wire::internal::{
     ForwardReportsRequest, ForwardReportsResponse, StoreFindTimeRequest, StoreFindTimeResponse,
     WatchChangesResponse, metadata_service, order_service, store_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit};
+use super::tamper::{Tamper, TamperStream, edit, edits_responses};
 
 const SEEK_MARGIN_MS: u64 = 100;
 
@@ -38,23 +39,11 @@ impl TamperStream for SeesOnlyOwnClock {
 }
 
 /// Makes a report of the commit time count as exact at the moment when it is read.
-pub(super) struct ReportsHaveNoAge;
-
-impl Tamper for ReportsHaveNoAge {
-    fn response(
-        &self,
-        path: &'static str,
-        _: &Bytes,
-        result: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != metadata_service::WATCH_CHANGES.path() {
-            return result;
-        }
-        Ok(edit(result?, |response: &mut WatchChangesResponse| {
-            response.waited_ms = u64::MAX;
-            response.groups.iter_mut().for_each(|changes| changes.latest_time_ms = changes.earliest_time_ms);
-        }))
-    }
+pub(super) fn reports_have_no_age() -> Arc<dyn Tamper> {
+    edits_responses(metadata_service::WATCH_CHANGES.path(), |response: &mut WatchChangesResponse| {
+        response.waited_ms = u64::MAX;
+        response.groups.iter_mut().for_each(|changes| changes.latest_time_ms = changes.earliest_time_ms);
+    })
 }
 
 /// Starts each search by time [`SEEK_MARGIN_MS`] early.
@@ -72,18 +61,8 @@ impl Tamper for SearchesEarly {
 }
 
 /// Hides that a search by time has reached the end of the store's index.
-pub(super) struct HidesIndexEnd;
-
-impl Tamper for HidesIndexEnd {
-    fn response(
-        &self,
-        path: &'static str,
-        _: &Bytes,
-        result: Result<Bytes, Status>,
-    ) -> Result<Bytes, Status> {
-        if path != store_service::FIND_TIME.path() {
-            return result;
-        }
-        Ok(edit(result?, |response: &mut StoreFindTimeResponse| response.next_id = u64::MAX))
-    }
+pub(super) fn hides_index_end() -> Arc<dyn Tamper> {
+    edits_responses(store_service::FIND_TIME.path(), |response: &mut StoreFindTimeResponse| {
+        response.next_id = u64::MAX;
+    })
 }
