@@ -15,7 +15,8 @@ pub(crate) fn starting_routes(registry: &mut Registry) -> Routes {
         .with_http_api(trunkline_http::Gateway::new(registry))
         .with_public_document(trunkline_http::DOCUMENT_PATH, || trunkline_http::document().into())
         .with_reflection(trunkline_pubsub::DESCRIPTORS)
-        .with_rest(trunkline_pubsub::Rest)
+        // It must be the last API, because it also responds to unknown URLs.
+        .with_http_api(trunkline_pubsub::Rest)
 }
 
 /// Adds the methods of the gateways to the `service` of a node.

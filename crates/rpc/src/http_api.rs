@@ -1,8 +1,7 @@
 //! The interface between a listener for clients and an HTTP API whose requests and responses can be streams.
 //!
 //! The API names a public method for each request. The listener admits the request as a call of that method, with the
-//! method's permission, limits and audit record. The API then makes its calls through an [`HttpBackend`]. An API that
-//! needs only one unary call per request can be a [`Transcoder`](crate::Transcoder) instead.
+//! method's permission, limits and audit record. The API then makes its calls through an [`HttpBackend`].
 
 use std::fmt;
 use std::sync::Arc;

@@ -4,8 +4,7 @@
 //! - [`network`]: outgoing calls and streams, on top of a [`Transport`] that carries bytes.
 //! - [`router`]: the handlers for incoming calls.
 //! - [`declaration`]: the limits, the permission and the audit record of a method.
-//! - [`transcoder`]: the translation of REST requests to calls.
-//! - [`http_api`]: the interface between a listener and an HTTP API with raw bodies and streams.
+//! - [`http_api`]: the interface between a listener and an HTTP API.
 //! - [`caller`]: the identity of the party that makes an incoming call.
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`spans`]: the spans of calls and messages.
@@ -24,7 +23,6 @@ mod responder;
 pub mod router;
 pub mod spans;
 pub mod trace;
-pub mod transcoder;
 
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
@@ -37,4 +35,3 @@ pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};
 pub use spans::{CallTrace, Span, Traces};
-pub use transcoder::{RestTarget, Transcoder};

@@ -33,7 +33,6 @@ mod preface_timeout;
 mod read_ahead;
 mod request;
 mod request_body;
-mod rest;
 mod serving;
 mod visitor;
 

@@ -7,15 +7,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::http_api::HttpApi;
-use trunkline_rpc::{Route, Router, Transcoder};
+use trunkline_rpc::{Route, Router};
 
 /// The table of gRPC methods that a listener serves. It can be replaced while the listener runs, for example when
 /// the node has finished starting. Clones share the table.
 #[derive(Clone, Debug, Default)]
 pub struct Routes {
     table: Arc<RwLock<RouteTable>>,
-    pub(crate) transcoders: Vec<Arc<dyn Transcoder>>,
-    pub(crate) http_api: Option<Arc<dyn HttpApi>>,
+    pub(crate) http_apis: Vec<Arc<dyn HttpApi>>,
     pub(crate) descriptors: Vec<&'static [u8]>,
     documents: Vec<PublicDocument>,
 }
@@ -49,18 +48,11 @@ impl Routes {
         Self { table, ..Self::default() }
     }
 
-    /// Also serves the REST requests that `transcoder` translates to unary methods, over HTTP/1.1 and HTTP/2.
-    #[must_use]
-    pub fn with_rest(mut self, transcoder: impl Transcoder + 'static) -> Self {
-        self.transcoders.push(Arc::new(transcoder));
-        self
-    }
-
     /// Also serves `api` on a listener for clients, with the anonymous endpoints, and applies CORS to all requests other
-    /// than gRPC calls.
+    /// than gRPC calls. A request goes to the first API that has a route for it.
     #[must_use]
     pub fn with_http_api(mut self, api: impl HttpApi + 'static) -> Self {
-        self.http_api = Some(Arc::new(api));
+        self.http_apis.push(Arc::new(api));
         self
     }
 

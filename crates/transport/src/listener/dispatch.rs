@@ -30,7 +30,6 @@ use crate::listener::layers::{self, Arrival};
 use crate::listener::plain_http::{self, PlainHttp};
 use crate::listener::request::Request;
 use crate::listener::request_body::{Lingering, RequestBody, Responding};
-use crate::listener::rest::{RestCall, json_response};
 use crate::listener::visitor::Visitor;
 use crate::port::port_of;
 use crate::response_stream::ResponseStream;
@@ -65,7 +64,6 @@ struct Exchange {
     target: Target,
     body: RequestBody,
     responding: Responding,
-    rest: Option<Arc<RestCall>>,
 }
 
 /// Routes every request of one listener.
@@ -122,7 +120,7 @@ impl RequestDispatcher {
     }
 
     pub(super) fn serves_http1(&self) -> bool {
-        self.serves_pages() || self.plain_http.is_some() || !self.routes.transcoders.is_empty()
+        self.serves_pages() || self.plain_http.is_some()
     }
 
     /// Handles one request. Dropping the future cancels the handler, which happens when the caller has gone.
@@ -141,19 +139,13 @@ impl RequestDispatcher {
         }
     }
 
-    /// Handles a request that is neither for the HTTP API nor for an anonymous endpoint.
+    /// Handles a request that is neither for an HTTP API nor for an anonymous endpoint.
     fn handle(
         &self,
         connection: Arc<Connection>,
         request: http::Request<Incoming>,
     ) -> impl Future<Output = Response> + Send + use<> {
-        let (mut head, body) = request.into_parts();
-        let rest = RestCall::new(&self.routes.transcoders, &head);
-        if let Some(rest) = &rest
-            && let Err(error) = rest.route(connection.peer(), &mut head)
-        {
-            return Either::Left(Either::Left(ready(rest.error_response(&error))));
-        }
+        let (head, body) = request.into_parts();
         let (path, peer) = (head.uri.path(), connection.peer());
         let respond = |page| Either::Left(Either::Left(ready(page_response(page))));
         // A script can send any content type, but browsers use HTTP/2 only with TLS.
@@ -182,7 +174,7 @@ impl RequestDispatcher {
             let _activity = connection.start_call();
             return respond(self.page(pages, &connection, &head));
         }
-        if peer.lacks_tls() && head.version < http::Version::HTTP_2 && rest.is_none() {
+        if peer.lacks_tls() && head.version < http::Version::HTTP_2 {
             return respond(text_page(400, TLS_REQUIRED));
         }
         // Without authentication, any web page could otherwise make an operator's browser call the admin methods.
@@ -201,14 +193,11 @@ impl RequestDispatcher {
         };
         let lingering = self.lingering.clone().map(|lingering| (lingering, connection.clone()));
         let (body, responding) = RequestBody::new(body, lingering);
-        let body = Exchange { target, body, responding, rest: rest.clone() };
+        let body = Exchange { target, body, responding };
         let request =
             Request::new(head, is_unary, Arrival { connection, limits, permissions, is_audited, body });
         let response = layers::stack(service_fn(call_target)).oneshot(request);
-        Either::Right(response.unwrap_or_else(|error| match rest {
-            Some(rest) => rest.error_response(&error),
-            None => framing::error_response(error),
-        }))
+        Either::Right(response.unwrap_or_else(framing::error_response))
     }
 
     fn page(&self, pages: &Pages, connection: &Connection, head: &http::request::Parts) -> Page {
@@ -275,7 +264,7 @@ fn limits_without_route(path: &str) -> Limits {
 /// The innermost service: reads the messages of a call that all layers have accepted, and runs its handler.
 async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response, Status> {
     let Request { head, deadline, trace, body: (in_flight, exchange), .. } = request;
-    let Exchange { target, body, responding, rest } = exchange;
+    let Exchange { target, body, responding } = exchange;
     let reader = RequestReader::new(in_flight.call().clone(), &head, body);
     let route = match target {
         Target::Route(route) => route,
@@ -292,15 +281,9 @@ async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response,
     let context = in_flight.context(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE_TIMEOUT), trace);
     let messages = match &route.handler {
         Handler::Unary(handler) => {
-            let (request, _reservation) = match &rest {
-                Some(rest) => Box::pin(reader.rest(|body| rest.request(body))).await?,
-                None => reader.unary().await?,
-            };
+            let (request, _reservation) = reader.unary().await?;
             call.set_target(|| route.target(&request));
             let response = in_flight.run(handler(context, request)).await?;
-            if let Some(rest) = rest {
-                return Ok(json_response(call.meter().count(rest.response(response)?)));
-            }
             futures::stream::iter([Ok(response)]).boxed()
         }
         Handler::Streaming(handler) => {

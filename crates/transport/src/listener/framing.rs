@@ -82,19 +82,6 @@ impl RequestReader {
         Ok((message, self.latest.take()))
     }
 
-    /// Like [`Self::unary`], for a REST request. `transcode` converts its body to the message.
-    pub(super) async fn rest(
-        mut self,
-        transcode: impl FnOnce(&[u8]) -> Result<Bytes, Status>,
-    ) -> Result<(Bytes, Option<Reserved>), Status> {
-        let (body, reservation) = self.whole_body().await?;
-        let message = transcode(&body)?;
-        drop((body, reservation));
-        self.call.check_size(message.len())?;
-        let reservation = self.call.reserve_request(message.len(), false).await?;
-        Ok((self.count_decoded(message, reservation, false).await?, self.latest.take()))
-    }
-
     /// Reads and decompresses a body without gRPC's framing. The reservation covers the bytes that were sent.
     async fn whole_body(&mut self) -> Result<(Vec<u8>, Option<Reservation>), Status> {
         let (mut body, mut reservation) = (Vec::new(), None);

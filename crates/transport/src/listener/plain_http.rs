@@ -1,5 +1,5 @@
 //! The requests to a listener for clients that are not gRPC calls: CORS for all of them, the [`AnonymousEndpoints`], and
-//! the calls of its [`HttpApi`].
+//! the calls of each [`HttpApi`](trunkline_rpc::http_api::HttpApi).
 //!
 //! A call passes through the layers with the path of a public method in place of its URL. Neither the audit log nor a
 //! trace can therefore contain the URL, which may have a ticket.
@@ -21,7 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tower::{ServiceExt as _, service_fn};
 use trunkline_api::{Status, status};
-use trunkline_rpc::http_api::{HttpApi, HttpBackend, HttpCall, HttpResponse, HttpRoute, ResponseBody, Serve};
+use trunkline_rpc::http_api::{HttpBackend, HttpCall, HttpResponse, HttpRoute, ResponseBody, Serve};
 use trunkline_rpc::{Handler, Limits, RawStream};
 use trunkline_types::access::TicketScope;
 
@@ -45,7 +45,6 @@ pub(super) fn is_plain(request: &http::Request<Incoming>) -> bool {
 
 /// Handles the requests of one listener that are not gRPC calls.
 pub(super) struct PlainHttp {
-    api: Arc<dyn HttpApi>,
     anonymous: Arc<AnonymousEndpoints>,
     routes: Routes,
     lingering: Lingering,
@@ -58,12 +57,14 @@ impl PlainHttp {
         healthy: Arc<dyn Fn() -> bool + Send + Sync>,
         lingering: Lingering,
     ) -> Option<Self> {
-        let api = routes.http_api.clone()?;
+        if routes.http_apis.is_empty() {
+            return None;
+        }
         let anonymous = Arc::new(AnonymousEndpoints::new(routes.clone(), healthy));
-        Some(Self { api, anonymous, routes: routes.clone(), lingering })
+        Some(Self { anonymous, routes: routes.clone(), lingering })
     }
 
-    /// Handles one request. `other` receives it unless it is a CORS preflight, or for an anonymous endpoint or the API.
+    /// Handles one request. `other` receives it unless it is a CORS preflight, or for an anonymous endpoint or an API.
     pub(super) fn handle(
         &self,
         connection: Arc<Connection>,
@@ -80,10 +81,9 @@ impl PlainHttp {
             self.anonymous.clone().handle(endpoint, connection, head, body).boxed()
         } else {
             match self.route(peer, &head, origin.is_some()) {
-                Ok(None) => other(connection, http::Request::from_parts(head, body)),
-                Ok(Some(HttpRoute::Call(call))) => self.admit(connection, head, body, call),
-                Ok(Some(HttpRoute::Public(response))) => ready(to_response(response)).boxed(),
-                Err(error) => ready(to_response(self.api.reject(&error))).boxed(),
+                None => other(connection, http::Request::from_parts(head, body)),
+                Some(HttpRoute::Call(call)) => self.admit(connection, head, body, call),
+                Some(HttpRoute::Public(response)) => ready(to_response(response)).boxed(),
             }
         };
         response
@@ -98,23 +98,23 @@ impl PlainHttp {
             .boxed()
     }
 
-    fn route(&self, peer: &Peer, head: &Parts, is_allowed_origin: bool) -> Result<Option<HttpRoute>, Status> {
+    fn route(&self, peer: &Peer, head: &Parts, is_allowed_origin: bool) -> Option<HttpRoute> {
+        let apis = &self.routes.http_apis;
         let is_preflight = head.method == Method::OPTIONS
             && head.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-        let route = match is_preflight {
-            true if is_allowed_origin => HttpRoute::Public(preflight_response(head)),
-            true => return Err(foreign_origin()),
-            false => match self.api.route(head) {
-                Some(route) => route,
-                None => return Ok(None),
-            },
+        let (api, route) = match is_preflight {
+            true if is_allowed_origin => (&apis[0], HttpRoute::Public(preflight_response(head))),
+            true => return Some(HttpRoute::Public(apis[0].reject(&foreign_origin()))),
+            false => apis.iter().find_map(|api| Some((api, api.route(head)?)))?,
         };
-        check_site(peer, head)?;
-        // A call gets the same error from the layers, with an audit record.
-        if peer.lacks_tls() && matches!(route, HttpRoute::Public(_)) {
-            return Err(status::unauthenticated(TLS_REQUIRED));
-        }
-        Ok(Some(route))
+        let is_public = matches!(route, HttpRoute::Public(_));
+        let error = match check_site(peer, head) {
+            Err(error) => error,
+            // A call gets the same error from the layers, with an audit record.
+            Ok(()) if is_public && peer.lacks_tls() => status::unauthenticated(TLS_REQUIRED),
+            Ok(()) => return Some(route),
+        };
+        Some(HttpRoute::Public(api.reject(&error)))
     }
 
     fn admit(
