@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".trunkline.v1.SubscriptionOptions",
             "::trunkline_api::subscription_options::StoredOptions",
         )
-        .boxed(".trunkline.internal.v1.RecordBody.provenance");
+        .boxed(".trunkline.internal.v1.RecordProperties.provenance");
     codegen::generate(builder, descriptors, INTERNAL)
 }
 

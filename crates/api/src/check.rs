@@ -7,15 +7,17 @@ use std::time::Duration;
 use tonic::Status;
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{
-    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
-    LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
-    PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
-    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
+    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, ENCODED_BATCH_BYTES_MAX,
+    KEY_BYTES_MAX, LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX,
+    PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX, RECORD_BYTES_MAX, RECORD_HEADERS_MAX,
+    RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX, RETENTION_AGE_MIN,
+    RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
 };
 
+use crate::batch::{BatchError, RecordBatch, Records};
 use crate::convert::{duration, timestamp};
 use crate::status::invalid;
-use crate::v1::{AckLevel, LargeMessage, Message, TopicOptions};
+use crate::v1::{AckLevel, Compression, EncodedBatch, LargeMessage, Message, TopicOptions};
 
 /// Checks the number and the total size of the messages in one request.
 ///
@@ -61,7 +63,18 @@ pub fn message(index: usize, message: &Message) -> Result<(), Status> {
 
 /// Checks all fields except the payload. `path` names the message in errors.
 fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status> {
-    let key = message.key.len();
+    if message.binary_key.is_some() && !message.key.is_empty() {
+        return Err(invalid(format!("{path}.binary_key"), "cannot be combined with key"));
+    }
+    if message.null_payload && !message.payload.is_empty() {
+        return Err(invalid(format!("{path}.null_payload"), "cannot be combined with a payload"));
+    }
+    if message.timestamp.is_some_and(|at| timestamp::to_ms(&at).is_none()) {
+        return Err(invalid(format!("{path}.timestamp"), timestamp::INVALID));
+    }
+    let headers = (message.headers.len(), headers_bytes(message));
+    entries(|| format!("{path}.headers"), headers, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
+    let key = message.key_bytes().map_or(0, <[u8]>::len);
     if key > KEY_BYTES_MAX {
         let problem = format!("is {key} bytes long, at most {KEY_BYTES_MAX} are allowed");
         return Err(invalid(format!("{path}.key"), problem));
@@ -127,6 +140,9 @@ pub fn large(large: &LargeMessage, inline_max: u64) -> Result<(), Status> {
     if !message.payload.is_empty() {
         return Err(invalid("large.message.payload", "must be empty: it follows in chunks"));
     }
+    if message.null_payload {
+        return Err(invalid("large.message.null_payload", "cannot be combined with a payload"));
+    }
     fields(message, "large.message")
 }
 
@@ -164,9 +180,57 @@ pub fn payload(index: usize, message: &Message, max: u64, suffix: &str) -> Resul
     Ok(())
 }
 
-/// Returns the size in bytes of a message's payload, key and attributes.
+/// Returns the size in bytes of a message's payload, key, attributes and headers.
 pub fn size(message: &Message) -> usize {
-    message.payload.len() + message.key.len() + pairs_bytes(&message.attributes)
+    let key = message.key_bytes().map_or(0, <[u8]>::len);
+    message.payload.len() + key + pairs_bytes(&message.attributes) + headers_bytes(message)
+}
+
+fn headers_bytes(message: &Message) -> usize {
+    message
+        .headers
+        .iter()
+        .map(|header| header.name.len() + header.value.as_deref().map_or(0, <[u8]>::len))
+        .sum()
+}
+
+/// Checks and opens a batch that its producer has encoded. `payload_bytes_max` is the topic's limit on a payload.
+///
+/// This decompresses the batch, which takes at most
+/// [`DECOMPRESSED_BYTES_MAX`](trunkline_types::limits::DECOMPRESSED_BYTES_MAX).
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with the field and the limit.
+pub fn encoded_batch(batch: &EncodedBatch, payload_bytes_max: u64) -> Result<(RecordBatch, Records), Status> {
+    let bytes = batch.records.len();
+    if bytes > ENCODED_BATCH_BYTES_MAX {
+        let problem = format!("is {bytes} bytes long, at most {ENCODED_BATCH_BYTES_MAX} are allowed");
+        return Err(invalid("batch.records", problem));
+    }
+    let malformed = |error: BatchError| invalid("batch.records", error.to_string());
+    let parsed = RecordBatch::parse(batch.records.clone()).map_err(malformed)?;
+    let (producer_id, first, ttl) = (batch.producer_id.clone(), batch.producer_sequence, batch.ttl);
+    let mut shared = Message { producer_id, producer_sequence: first, ttl, ..Message::default() };
+    fields(&shared, "batch")?;
+    if first > 0 {
+        shared.producer_sequence = first + u64::from(parsed.count() - 1);
+        producer(&shared, "batch")?;
+    }
+    let records = parsed.open().map_err(malformed)?;
+    let value_max = usize::try_from(payload_bytes_max).unwrap_or(usize::MAX).min(PAYLOAD_INLINE_BYTES_MAX);
+    for (index, record) in records.iter().enumerate() {
+        for (amount, max, unit) in [
+            (record.value.map_or(0, <[u8]>::len), value_max, "bytes in its value"),
+            (record.headers().count(), RECORD_HEADERS_MAX, "headers"),
+            (record.size(), RECORD_BYTES_MAX, "bytes"),
+        ] {
+            if amount > max {
+                let problem = format!("has {amount} {unit}, at most {max} are allowed");
+                return Err(invalid(format!("batch.records[{index}]"), problem));
+            }
+        }
+    }
+    Ok((parsed, records))
 }
 
 /// Checks the number of entries in a string map, and the total size of its keys and values. `field` names the
@@ -180,13 +244,18 @@ pub fn pairs(
     count_max: usize,
     bytes_max: usize,
 ) -> Result<(), Status> {
-    if pairs.len() > count_max {
-        return Err(invalid(
-            field(),
-            format!("has {} entries, at most {count_max} are allowed", pairs.len()),
-        ));
+    entries(field, (pairs.len(), pairs_bytes(pairs)), count_max, bytes_max)
+}
+
+fn entries(
+    field: impl Fn() -> String,
+    (count, bytes): (usize, usize),
+    count_max: usize,
+    bytes_max: usize,
+) -> Result<(), Status> {
+    if count > count_max {
+        return Err(invalid(field(), format!("has {count} entries, at most {count_max} are allowed")));
     }
-    let bytes = pairs_bytes(pairs);
     if bytes > bytes_max {
         return Err(invalid(field(), format!("has {bytes} bytes, at most {bytes_max} are allowed")));
     }
@@ -202,6 +271,10 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
     let level = options.default_ack_level;
     if AckLevel::try_from(level).is_err() {
         return Err(invalid("options.default_ack_level", format!("is {level}, which is no ack level")));
+    }
+    if Compression::try_from(options.compression).is_err() {
+        let problem = format!("is {}, which is no compression algorithm", options.compression);
+        return Err(invalid("options.compression", problem));
     }
     if options.message_bytes_max > PAYLOAD_BYTES_MAX {
         let problem = format!("is {}, at most {PAYLOAD_BYTES_MAX} is allowed", options.message_bytes_max);
@@ -262,6 +335,41 @@ mod tests {
     fn with_attributes(count: usize, value: usize) -> Message {
         let attributes = (0..count).map(|n| (format!("{n:04}"), "v".repeat(value))).collect();
         Message { attributes, ..Message::default() }
+    }
+
+    #[test]
+    fn conflicting_record_fields_are_rejected() {
+        let (none, key) = (Message::default, |bytes| Some(bytes::Bytes::from(vec![0xff_u8; bytes])));
+        let before_1970 = Some(prost_types::Timestamp { seconds: -1, nanos: 0 });
+        for (invalid, start) in [
+            (Message { key: "a".to_owned(), binary_key: key(0), ..none() }, "binary_key cannot"),
+            (Message { binary_key: key(1_025), ..none() }, "key is 1025 bytes"),
+            (Message { null_payload: true, ..with_payload(1) }, "null_payload cannot"),
+            (Message { timestamp: before_1970, ..none() }, "timestamp is before"),
+            (Message { headers: vec![crate::v1::Header::default(); 65], ..none() }, "headers has 65"),
+        ] {
+            let error = message(0, &invalid).unwrap_err();
+            assert!(error.message().starts_with(&format!("messages[0].{start}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn encoded_batch_is_checked_after_decompression() {
+        let records = RecordBatch::encode(&[with_payload(1), with_payload(5_000)], 0);
+        let records = records.compress(Compression::Zstd).into_bytes();
+        let batch = EncodedBatch { records, ..EncodedBatch::default() };
+        assert_eq!(encoded_batch(&batch, 5_000).unwrap().1.count(), 2);
+        assert_eq!(
+            encoded_batch(&batch, 4_999).unwrap_err().message(),
+            "batch.records[1] has 5000 bytes in its value, at most 4999 are allowed"
+        );
+        let starting_at = |producer_sequence| EncodedBatch {
+            producer_id: vec![7; 16].into(),
+            producer_sequence,
+            ..batch.clone()
+        };
+        assert!(encoded_batch(&starting_at(PRODUCER_SEQUENCE_MAX - 1), 5_000).is_ok());
+        assert!(is_not_stored(&encoded_batch(&starting_at(PRODUCER_SEQUENCE_MAX), 5_000).unwrap_err()));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::status::invalid;
 
 // Upper estimates of the decoded size of one entry, in bytes. They allow for the spare capacity of the collection.
 const SCALAR_ENTRY_BYTES: usize = 64;
-const MESSAGE_ENTRY_BYTES: usize = 384;
+const MESSAGE_ENTRY_BYTES: usize = 576;
 const MAP_ENTRY_BYTES: usize = 128;
 /// A `BTreeMap` allocates a node for eleven entries when it receives the first.
 const MAP_BYTES: usize = 640;
@@ -177,10 +177,10 @@ mod tests {
             check(push_service::PUSH_STREAM.path(), &request.encode_to_vec()).unwrap() / 1_000
         };
         assert!(2 * size_of::<v1::Message>() <= MESSAGE_ENTRY_BYTES);
-        assert_eq!(estimate(v1::Message { payload: vec![0; 1_000].into(), ..Default::default() }), 384);
-        assert_eq!(estimate(v1::Message { key: "k".repeat(100), ..Default::default() }), 384 + 101);
+        assert_eq!(estimate(v1::Message { payload: vec![0; 1_000].into(), ..Default::default() }), 576);
+        assert_eq!(estimate(v1::Message { key: "k".repeat(100), ..Default::default() }), 576 + 101);
         let attributes = ["a", "b"].map(|name| (name.to_owned(), String::new())).into();
-        assert_eq!(estimate(v1::Message { attributes, ..Default::default() }), 384 + 644 + 132);
+        assert_eq!(estimate(v1::Message { attributes, ..Default::default() }), 576 + 644 + 132);
     }
 
     #[test]

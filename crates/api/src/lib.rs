@@ -7,6 +7,8 @@
 //! - [`status`]: gRPC errors with `google.rpc` details.
 //! - [`cause`]: those details as a type.
 //! - [`retry`]: the classes of errors that decide about retries.
+//! - [`batch`]: the encoding of a batch of messages.
+//! - [`ack_token`]: the part of an ack token that selects messages.
 //! - [`check`]: validation of pushed messages and topic options.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`webhook`]: the same for the option `webhook`, and the parts of its URL.
@@ -15,9 +17,12 @@
 //! - [`convert`]: conversions of durations and timestamps.
 //! - [`trace`]: the trace context of a call or a message.
 
+pub mod ack_token;
+pub mod batch;
 pub mod cause;
 pub mod check;
 pub mod condition;
+mod content;
 pub mod convert;
 mod delay;
 mod descriptors;

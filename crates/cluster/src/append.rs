@@ -1,30 +1,22 @@
 //! The client side of the stores' append protocol, which push servers use for pushes, and pop servers for dead letters,
 //! redrives and restores.
 //!
-//! A client sends records on an Append stream, each with a tag. The store reports each record's progress under that tag,
-//! until it has reached its ack level. The payload of a large message is first sent in chunks, on an [`Upload`].
+//! A client sends batches on an Append stream, with a tag for each record. The store reports the progress of ranges of
+//! tags, until they have reached their ack level. The payload of a large message is first sent in chunks, on an [`Upload`].
 
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_api::status;
 use trunkline_api::v1::AckLevel;
-use trunkline_api::{Message as _, Status};
+use trunkline_api::{Status, status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
-use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId, checksum};
-use trunkline_wire::convert::{chunked_payload, from_producer_seq};
+use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_wire::convert::chunked_payload;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::internal::{Record, RecordBody, UploadRequest, UploadResponse, store_service};
-
-/// Returns the record of a message for `topic`. `dedup_key` is the producer ID and sequence number, if it has them.
-pub fn encode_record(topic: TopicId, body: &RecordBody, dedup_key: Option<ProducerSeq>) -> Record {
-    let body = Bytes::from(body.encode_to_vec());
-    let (producer_id, producer_sequence) = from_producer_seq(dedup_key);
-    Record { topic_id: topic.0, checksum: checksum(&body), body, producer_id, producer_sequence }
-}
+use trunkline_wire::internal::{UploadRequest, UploadResponse, store_service};
 
 /// Returns the time until `deadline` as the `timeout_ms` of a record. It is at least 1, because 0 selects the maximum.
 pub fn timeout_ms(deadline: Instant) -> u32 {
@@ -66,6 +58,19 @@ impl<E> AppendOutcome<E> {
             Kind::Everywhere(everywhere) => Self::Everywhere(everywhere.datacenters),
             Kind::Rejected(rejection) => Self::Rejected(to_error(status::from_message(&rejection))),
         })
+    }
+
+    /// Returns the outcome of a later record, if `self` is that of the first record of a range.
+    #[must_use]
+    pub fn skip(self, records: u64) -> Self {
+        match self {
+            Self::Stored(log, sequence, duplicate) => {
+                Self::Stored(log, sequence.saturating_add(records), duplicate)
+            }
+            Self::Ordered(id) if id.0 > 0 => Self::Ordered(id.saturating_add(records)),
+            Self::Duplicate(Some(id)) if id.0 > 0 => Self::Duplicate(Some(id.saturating_add(records))),
+            same => same,
+        }
     }
 
     /// Returns whether this is the last outcome that a store reports for a record at `level`.
@@ -195,6 +200,13 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn discarded_range_has_no_ids() {
+        let third = |id| AppendOutcome::<()>::Ordered(MessageId(id)).skip(2);
+        assert!(matches!(third(5), AppendOutcome::Ordered(MessageId(7))));
+        assert!(matches!(third(0), AppendOutcome::Ordered(MessageId(0))));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn timeout_is_rounded_up_and_never_zero() {

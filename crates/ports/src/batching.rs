@@ -1,71 +1,79 @@
 //! The policy that decides whether a node sends and writes at once, or in batches.
 //!
-//! Every network frame and every fsync costs a thread wake-up and system calls, whatever its size. A lightly loaded
-//! node can afford that for each message, and gets the lowest latency. A busy node would spend most of its CPU time
-//! on it, so it holds back work that is not urgent until the next *tick* of a fixed schedule.
+//! Every network frame and every fsync costs a thread wake-up and system calls, whatever its size. A machine with idle
+//! cores can afford that for each message, and gets the lowest latency. On a busy machine, a node holds back work that
+//! is not urgent until the next *tick*. Work that is ready together shares a frame or an fsync at any load.
 //!
 //! The policy affects only performance. See `docs/internals/transport-and-batching.md`.
 
-use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The backlog above which the node batches. A shorter burst is still handled at once.
-const BACKLOG_BUSY: Duration = Duration::from_millis(200);
-/// The largest backlog. It limits how long a node keeps batching after its load has dropped.
-const BACKLOG_MAX: Duration = Duration::from_millis(500);
-/// The most messages that one call of [`Batching::record`] counts. Messages that arrive together are already a
-/// batch, so an occasional large batch must not make the node busy.
-const MESSAGES_COUNTED_MAX: u64 = 32;
+/// The machine's load up to which a node does not wait for ticks, in percent.
+const LOAD_IDLE: u32 = 25;
+/// The load from which the interval is at its limit, in percent.
+const LOAD_BUSY: u32 = 65;
 
-/// Measures the load of one node, and tells its components when to flush. Clones share the measurement.
+/// Derives the interval between a node's ticks from the load of its machine. Clones share the measurements.
 ///
-/// The node's service reports the messages that it handles with [`Self::record`]. They fill a leaky bucket, the
-/// *backlog*, which drains at the threshold rate. The node is *busy* while the backlog is high, which means that
-/// messages have recently arrived faster than the threshold. All components of a node flush at the same ticks, so
-/// they share wake-ups, packets and fsyncs.
+/// The interval grows with the load. It is at most half of a round trip to another datacenter, so that batching adds
+/// only a share of the latency that the WAN causes anyway. It is a power of two of milliseconds, so that the ticks of a
+/// longer interval are also ticks of the shorter ones.
 #[derive(Clone, Debug)]
 pub struct Batching {
     origin: Instant,
-    interval: Duration,
-    /// How much one message adds to the backlog, in nanoseconds.
-    message_nanos: u64,
-    /// When the backlog will have drained, in nanoseconds after `origin`.
-    drained_at: Arc<AtomicU64>,
+    interval_max: Duration,
+    measured: Arc<Measurements>,
+}
+
+#[derive(Debug)]
+struct Measurements {
+    load_percent: AtomicU32,
+    /// The shortest round trip so far, or `u64::MAX` before the first.
+    round_trip_micros: AtomicU64,
 }
 
 impl Batching {
-    /// The default rate above which a node batches, in messages per second.
-    pub const DEFAULT_THRESHOLD: NonZeroU32 = NonZeroU32::new(300).expect("not zero");
-    /// The default interval between ticks.
-    pub const DEFAULT_INTERVAL: Duration = Duration::from_millis(16);
+    /// The default limit of the interval between ticks.
+    pub const DEFAULT_INTERVAL_MAX: Duration = Duration::from_millis(16);
 
-    /// Creates a policy that flushes every `interval` while the node handles more than `threshold` messages per
-    /// second.
-    ///
-    /// # Panics
-    /// Panics if `interval` is zero.
-    pub fn new(threshold: NonZeroU32, interval: Duration) -> Self {
-        assert!(!interval.is_zero(), "the batch interval must not be zero");
-        let message_nanos = nanos(Duration::from_secs(1) / threshold.get());
-        Self { origin: Instant::now(), interval, message_nanos, drained_at: Arc::default() }
+    /// Creates a policy whose ticks are at most `interval_max` apart. Below 1 ms, the node never waits for a tick.
+    pub fn new(interval_max: Duration) -> Self {
+        let measured =
+            Measurements { load_percent: AtomicU32::new(0), round_trip_micros: AtomicU64::new(u64::MAX) };
+        Self { origin: Instant::now(), interval_max, measured: Arc::new(measured) }
     }
 
-    /// Adds `messages` that have just arrived together to the node's load.
-    pub fn record(&self, messages: u64) {
-        let now = self.elapsed(Instant::now());
-        let added = messages.min(MESSAGES_COUNTED_MAX) * self.message_nanos;
-        self.drained_at.update(Ordering::Relaxed, Ordering::Relaxed, |drained_at| {
-            (drained_at.max(now) + added).min(now + nanos(BACKLOG_MAX))
-        });
+    /// Sets the share of the machine's CPU time that all processes have recently used, from 0 to 100.
+    pub fn set_load(&self, percent: u32) {
+        self.measured.load_percent.store(percent, Ordering::Relaxed);
     }
 
-    /// Returns whether the node is batching at `now`.
-    pub fn is_busy(&self, now: Instant) -> bool {
-        self.drained_at.load(Ordering::Relaxed) > self.elapsed(now) + nanos(BACKLOG_BUSY)
+    /// Records the duration of an exchange that needed another datacenter. Only the shortest one counts, so it may
+    /// include any queueing.
+    pub fn record_round_trip(&self, duration: Duration) {
+        self.measured.round_trip_micros.fetch_min(micros(duration), Ordering::Relaxed);
+    }
+
+    /// Returns the current interval between ticks, which is the longest that batching delays one step. It is zero while
+    /// the node is not batching.
+    pub fn interval(&self) -> Duration {
+        let load = self.measured.load_percent.load(Ordering::Relaxed).clamp(LOAD_IDLE, LOAD_BUSY);
+        let limit_micros = match self.measured.round_trip_micros.load(Ordering::Relaxed) {
+            u64::MAX => 0,
+            round_trip => round_trip / 2,
+        };
+        let limit_ms = limit_micros.max(1_000).min(micros(self.interval_max)) / 1_000;
+        let ms = limit_ms * u64::from(load - LOAD_IDLE) / u64::from(LOAD_BUSY - LOAD_IDLE);
+        Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent))
+    }
+
+    /// Returns whether the node is batching.
+    pub fn is_busy(&self) -> bool {
+        !self.interval().is_zero()
     }
 
     /// Returns when to flush work that became ready at `now`: the next tick if the node is busy, and `now`
@@ -73,79 +81,60 @@ impl Batching {
     ///
     /// Compare the result with the current time before sleeping, because Tokio's timers round up to a millisecond.
     pub fn flush_at(&self, now: Instant) -> Instant {
-        if self.is_busy(now) { self.next_tick(now) } else { now }
+        if self.is_busy() { self.next_tick(now) } else { now }
     }
 
-    /// Returns the first tick after `now`, whether or not the node is busy.
+    /// Returns the first tick after `now`. A node that is not busy has one every millisecond.
     pub fn next_tick(&self, now: Instant) -> Instant {
-        let interval = nanos(self.interval);
-        now + Duration::from_nanos(interval - self.elapsed(now) % interval)
-    }
-
-    /// Returns the interval between ticks, which is the longest that batching delays one step.
-    pub fn interval(&self) -> Duration {
-        self.interval
-    }
-
-    fn elapsed(&self, now: Instant) -> u64 {
-        nanos(now.saturating_duration_since(self.origin))
+        let interval = micros(self.interval()).max(1_000);
+        let elapsed = micros(now.saturating_duration_since(self.origin));
+        self.origin + Duration::from_micros(elapsed - elapsed % interval + interval)
     }
 }
 
 impl Default for Batching {
     fn default() -> Self {
-        Self::new(Self::DEFAULT_THRESHOLD, Self::DEFAULT_INTERVAL)
+        Self::new(Self::DEFAULT_INTERVAL_MAX)
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+fn micros(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::sleep;
-
     use super::*;
 
-    /// Records `messages` every `period_ms` for two seconds, and returns the share of arrivals during the second
-    /// one at which the node was busy, in percent.
-    async fn busy_percent(batching: &Batching, messages: u64, period_ms: u64) -> u64 {
-        let (arrivals, mut busy) = (1_000 / period_ms, 0);
-        for arrival in 0..2 * arrivals {
-            sleep(Duration::from_millis(period_ms)).await;
-            busy += u64::from(arrival >= arrivals && batching.is_busy(Instant::now()));
-            batching.record(messages);
-        }
-        100 * busy / arrivals
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn batches_only_above_threshold() {
-        // Messages per arrival, milliseconds between arrivals, and the expected share.
-        let table = [(1, 10, 0), (1, 4, 0), (25, 100, 0), (1_000, 200, 0), (1, 2, 100), (8, 16, 100)];
-        for (messages, period_ms, expected) in table {
-            let busy = busy_percent(&Batching::default(), messages, period_ms).await;
-            assert_eq!(busy, expected, "{messages} messages every {period_ms} ms");
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn stops_batching_soon_after_overload() {
+    fn batching(load: u32, round_trips_ms: &[u64]) -> Batching {
         let batching = Batching::default();
-        assert_eq!(busy_percent(&batching, 1_000, 1).await, 100);
-        sleep(BACKLOG_MAX - BACKLOG_BUSY).await;
-        assert_eq!(batching.flush_at(Instant::now()), Instant::now());
+        batching.set_load(load);
+        round_trips_ms.iter().for_each(|ms| batching.record_round_trip(Duration::from_millis(*ms)));
+        batching
     }
 
     #[tokio::test(start_paused = true)]
-    async fn busy_clones_flush_at_the_same_ticks() {
-        let (batching, origin) = (Batching::default(), Instant::now());
+    async fn interval_follows_load_up_to_half_a_round_trip() {
+        let interval_ms =
+            |load, round_trips_ms: &[u64]| batching(load, round_trips_ms).interval().as_millis();
+        assert_eq!(
+            [0, 25, 30, 45, 64, 65, 100].map(|load| interval_ms(load, &[150])),
+            [0, 0, 2, 8, 8, 16, 16]
+        );
+        assert_eq!(interval_ms(100, &[70, 10, 300]), 4);
+        assert_eq!([50, 100].map(|load| interval_ms(load, &[0])), [0, 1]);
+        assert_eq!(interval_ms(100, &[]), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clones_flush_at_the_same_ticks_until_the_load_ends() {
+        let (batching, origin) = (batching(100, &[33]), Instant::now());
         let clone = batching.clone();
-        (0..10).for_each(|_| batching.record(MESSAGES_COUNTED_MAX));
         let at = |ms| origin + Duration::from_millis(ms);
         for (now, tick) in [(0, 16), (1, 16), (15, 16), (16, 32), (40, 48)] {
             assert_eq!(clone.flush_at(at(now)), at(tick), "after {now} ms");
         }
+        batching.set_load(10);
+        assert_eq!(clone.flush_at(at(41)), at(41));
     }
 }

@@ -48,6 +48,16 @@ pub const SUBSCRIPTION_OPTIONS_BYTES_MAX: usize = 3 * KIB + 512;
 pub const BATCH_MESSAGES_MAX: usize = 1_000;
 /// Maximum size of a pushed batch.
 pub const BATCH_BYTES_MAX: usize = 4 * MIB;
+/// Maximum number of records in an encoded batch.
+pub const ENCODED_BATCH_RECORDS_MAX: u32 = 100_000;
+/// Maximum size of an encoded batch that a producer pushes.
+pub const ENCODED_BATCH_BYTES_MAX: usize = 5 * MIB;
+/// Maximum size of the records of an encoded batch after decompression.
+pub const DECOMPRESSED_BYTES_MAX: usize = 16 * MIB;
+/// Maximum total size of the key, value and headers of a record in an encoded batch that a producer pushes.
+pub const RECORD_BYTES_MAX: usize = PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX;
+/// Maximum number of headers of such a record.
+pub const RECORD_HEADERS_MAX: usize = 1_024;
 /// Maximum number of messages that one Pop may request.
 pub const POP_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes that one Pop may request.
@@ -595,6 +605,7 @@ const _: () = assert!(PAYLOAD_BYTES_MAX.div_ceil(PAYLOAD_CHUNK_BYTES as u64) <= 
 // A record that holds the checksums of all its chunks must fit the inline limit.
 const _: () =
     assert!(PAYLOAD_CHUNKS_MAX * 8 + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX < PAYLOAD_INLINE_BYTES_MAX);
+const _: () = assert!(FRAME_BYTES_MAX >= ENCODED_BATCH_BYTES_MAX + 2 * MIB);
 const _: () = assert!(FRAME_BYTES_MAX >= BATCH_BYTES_MAX + BATCH_MESSAGES_MAX * KIB);
 const _: () = assert!(PAGE_BYTES_MAX + 2 * (LABELS_BYTES_MAX + LABELS_MAX * KIB) < FRAME_BYTES_MAX);
 // The events of one entry must fit in a frame, with at most two log IDs and one event run for each of its

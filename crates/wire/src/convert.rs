@@ -12,9 +12,11 @@ mod malformed;
 mod producer_seq;
 mod relative_times;
 mod releases;
+mod stored_batch;
 
 pub use access::permission;
 pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};
 pub use malformed::{Malformed, number};
 pub use producer_seq::{from_producer_seq, producer, producer_seq, producer_seq_run};
+pub use stored_batch::{OpenedBatch, StoredMessage};
 pub use trunkline_api::convert::{duration, timestamp};

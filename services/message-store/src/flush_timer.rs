@@ -29,13 +29,13 @@ impl FlushTimer {
 
     /// Returns whether batched messages must be sent now. Disarms the timer if it has expired.
     pub(crate) fn take_due(&mut self, now: Instant) -> bool {
-        self.next.take_if(|next| *next <= now).is_some() || !self.batching.is_busy(now)
+        self.next.take_if(|next| *next <= now).is_some() || !self.batching.is_busy()
     }
 
     /// Returns when to start a write that is not urgent. On a busy store, that is a quarter of an interval before
     /// a tick, so that the write normally completes in time to be reported at that tick.
     pub(crate) fn write_at(&self, now: Instant) -> Instant {
         let lead = self.batching.interval() / 4;
-        if self.batching.is_busy(now) { self.batching.next_tick(now + lead) - lead } else { now }
+        if self.batching.is_busy() { self.batching.next_tick(now + lead) - lead } else { now }
     }
 }

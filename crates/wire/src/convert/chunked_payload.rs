@@ -5,17 +5,17 @@ use trunkline_types::checksum;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_CHUNKS_MAX};
 
 use super::malformed::Malformed;
-use crate::internal::{ChunkedPayload, RecordBody};
+use crate::internal::{ChunkedPayload, StoredBatch};
 
 impl ChunkedPayload {
-    /// Extracts and validates the description of a large payload (its size, chunk size and checksums) from an
-    /// encoded `RecordBody`. The chunks themselves are stored outside the record.
+    /// Extracts and validates the description of a large payload (its size, chunk size and checksums) from the batch of
+    /// its record. The chunks themselves are stored outside the batch.
     ///
     /// # Errors
-    /// [`Malformed`] if the body cannot be decoded, has no large payload, or fails [`ChunkedPayload::check`].
-    pub fn from_body(body: bytes::Bytes) -> Result<Self, Malformed> {
-        let body = <RecordBody as prost::Message>::decode(body).map_err(|_| Malformed("record.body"))?;
-        let payload = body.large.ok_or(Malformed("record.large"))?;
+    /// [`Malformed`] unless the batch has exactly one record, with a large payload that passes [`ChunkedPayload::check`].
+    pub fn from_batch(batch: &StoredBatch) -> Result<Self, Malformed> {
+        let only = batch.property_runs()?.pop().filter(|_| batch.count == 1);
+        let payload = only.and_then(|(_, properties)| properties.large).ok_or(Malformed("record.large"))?;
         payload.check()?;
         Ok(payload)
     }
@@ -81,9 +81,18 @@ pub fn check_sizes(bytes: u64, chunk_bytes: u32) -> Result<(), Malformed> {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message as _;
+    use trunkline_api::v1::Compression;
+    use trunkline_types::TopicId;
 
     use super::*;
+    use crate::convert::StoredMessage;
+    use crate::internal::RecordProperties;
+
+    fn read(large: Option<ChunkedPayload>, count: usize) -> Result<ChunkedPayload, Malformed> {
+        let properties = RecordProperties { large, ..RecordProperties::default() };
+        let messages = vec![StoredMessage { properties, ..StoredMessage::default() }; count];
+        ChunkedPayload::from_batch(&StoredBatch::encode(TopicId(1), &messages, Compression::Unspecified))
+    }
 
     fn payload(bytes: u64, chunk_bytes: u32, chunks: usize) -> ChunkedPayload {
         ChunkedPayload { bytes, chunk_bytes, checksum: 7, chunks: vec![checksum(b"x"); chunks] }
@@ -103,13 +112,10 @@ mod tests {
             (payload(100_000_000, 1, 0), Err(Malformed("large.chunk_bytes"))),
         ] {
             assert_eq!(payload.check(), expected, "{} by {}", payload.bytes, payload.chunk_bytes);
-            let body = RecordBody { large: Some(payload.clone()), ..RecordBody::default() };
-            let read = ChunkedPayload::from_body(body.encode_to_vec().into());
-            assert_eq!(read, expected.map(|()| payload));
+            assert_eq!(read(Some(payload.clone()), 1), expected.map(|()| payload));
         }
-        let none = RecordBody::default().encode_to_vec();
-        assert_eq!(ChunkedPayload::from_body(none.into()), Err(Malformed("record.large")));
-        assert_eq!(ChunkedPayload::from_body(vec![7].into()), Err(Malformed("record.body")));
+        assert_eq!(read(None, 1), Err(Malformed("record.large")));
+        assert_eq!(read(Some(payload(9, 3, 3)), 2), Err(Malformed("record.large")));
     }
 
     #[test]

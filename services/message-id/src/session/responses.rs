@@ -44,7 +44,7 @@ async fn send_all(
     let mut next_at = Instant::now();
     while let Some(first) = queue.recv().await {
         let now = Instant::now();
-        if now < next_at && batching.is_busy(now) {
+        if now < next_at && batching.is_busy() {
             sleep_until(next_at).await;
         }
         // Yield, so that other groups that applied entries at the same tick can add their events.

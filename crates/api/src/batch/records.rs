@@ -1,0 +1,244 @@
+//! The records of a batch. Numbers are zigzag varints, and a length of -1 means null.
+//!
+//! ```text
+//! record  length, one unused byte, timestamp - base timestamp, offset, key, value, number of headers, header…
+//! header  name, value
+//! ```
+//! Keys, names and values are a length followed by that many bytes.
+
+use bytes::Bytes;
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
+use trunkline_types::limits::PEER_NUMBER_MAX;
+
+use super::{BatchError, HEADER_BYTES};
+use crate::convert::timestamp;
+use crate::v1::{Header, Message};
+
+pub(super) const NO_TIMESTAMP: i64 = -1;
+const NULL: i64 = -1;
+/// The longest varint that Kafka's clients read as a length, an offset or a count.
+const INT_BYTES_MAX: usize = 5;
+
+/// The decompressed records of a batch, with a checked structure. Finds a record by its offset in constant time.
+#[derive(Clone, Debug)]
+pub struct Records {
+    data: Bytes,
+    /// The position of each record in `data`.
+    starts: Vec<u32>,
+    /// `None` if the records have no timestamps.
+    base_timestamp: Option<i64>,
+}
+
+/// One record, borrowed from its batch. Reading it allocates nothing.
+#[derive(Clone, Copy, Debug)]
+pub struct Record<'a> {
+    /// The key, or `None` if it is null.
+    pub key: Option<&'a [u8]>,
+    /// The payload, or `None` if it is null.
+    pub value: Option<&'a [u8]>,
+    /// The producer's timestamp in milliseconds since the Unix epoch, or `None` if it is missing or out of range.
+    pub timestamp_ms: Option<u64>,
+    offset: i64,
+    header_count: i64,
+    headers: &'a [u8],
+}
+
+impl Records {
+    pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Result<Self, BatchError> {
+        let starts = find_starts(&data, count).ok_or(BatchError::Malformed("record"))?;
+        Ok(Self { data, starts, base_timestamp })
+    }
+
+    /// Returns the number of records, which is at least 1.
+    pub fn count(&self) -> u32 {
+        u32::try_from(self.starts.len()).expect("the header has the count in 32 bits")
+    }
+
+    /// Returns the size in bytes that the batch has without compression, including its header.
+    pub fn uncompressed_bytes(&self) -> usize {
+        HEADER_BYTES + self.data.len()
+    }
+
+    /// Returns the record at `offset`, counted from 0.
+    ///
+    /// # Panics
+    /// If `offset` is not below [`Self::count`].
+    pub fn get(&self, offset: u32) -> Record<'_> {
+        let start = self.starts[offset as usize] as usize;
+        Reader(&self.data[start..]).record(self.base_timestamp).expect("`new` has checked the records")
+    }
+
+    /// Returns all records, in order.
+    pub fn iter(&self) -> impl Iterator<Item = Record<'_>> {
+        (0..self.count()).map(move |offset| self.get(offset))
+    }
+
+    /// Returns the record at `offset` as consumers receive it. Its bytes share the batch's buffer.
+    ///
+    /// # Panics
+    /// If `offset` is not below [`Self::count`].
+    pub fn message(&self, offset: u32) -> Message {
+        let (record, share) = (self.get(offset), |bytes: &[u8]| self.data.slice_ref(bytes));
+        let mut message = Message {
+            payload: record.value.map(share).unwrap_or_default(),
+            null_payload: record.value.is_none(),
+            timestamp: record.timestamp_ms.map(timestamp::from_ms),
+            ..Message::default()
+        };
+        match record.key.and_then(text) {
+            Some(key) if !key.is_empty() => message.key = key.to_owned(),
+            _ => message.binary_key = record.key.map(share),
+        }
+        let (mut is_map, mut previous) = (true, None);
+        for (name, value) in record.headers() {
+            let value = value.and_then(text);
+            is_map &= value.is_some() && previous < Some(name);
+            previous = Some(name);
+            match value {
+                Some(value) => message.attributes.insert(name.to_owned(), value.to_owned()),
+                None => message.attributes.remove(name),
+            };
+        }
+        if !is_map {
+            let headers = record.headers();
+            message.headers = headers
+                .map(|(name, value)| Header { name: name.to_owned(), value: value.map(share) })
+                .collect();
+        }
+        message
+    }
+}
+
+impl<'a> Record<'a> {
+    /// Returns the names and values of the headers, in order.
+    pub fn headers(&self) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> + use<'a> {
+        let mut reader = Reader(self.headers);
+        (0..self.header_count).map_while(move |_| reader.header())
+    }
+
+    /// Returns the value that `Message.attributes` has for `name`: that of the last such header, if it is UTF-8.
+    pub fn attribute(&self, name: &str) -> Option<&'a str> {
+        self.headers().filter(|(other, _)| *other == name).last()?.1.and_then(text)
+    }
+
+    /// Returns the size in bytes of the key, the value, and the names and values of the headers.
+    pub fn size(&self) -> usize {
+        let headers: usize = self.headers().map(|(name, value)| name.len() + length(value)).sum();
+        length(self.key) + length(self.value) + headers
+    }
+}
+
+/// Returns the position of each record, or `None` unless `data` consists of `count` valid records.
+fn find_starts(data: &[u8], count: u32) -> Option<Vec<u32>> {
+    let (mut reader, mut starts) = (Reader(data), Vec::with_capacity(data.len().min(count as usize)));
+    for offset in 0..count {
+        starts.push(u32::try_from(data.len() - reader.0.len()).ok()?);
+        let record = reader.record(None)?;
+        let mut headers = Reader(record.headers);
+        for _ in 0..record.header_count {
+            headers.header()?;
+        }
+        if record.offset != i64::from(offset) || record.header_count < 0 || !headers.0.is_empty() {
+            return None;
+        }
+    }
+    reader.0.is_empty().then_some(starts)
+}
+
+/// The unread part of some records. Each method returns `None` if the input is malformed.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn record(&mut self, base_timestamp: Option<i64>) -> Option<Record<'a>> {
+        let mut fields = Reader(self.bytes()??.get(1..)?);
+        let (delta, offset) = (fields.long()?, fields.int()?);
+        let (key, value, header_count) = (fields.bytes()?, fields.bytes()?, fields.int()?);
+        let timestamp_ms = base_timestamp.and_then(|base| u64::try_from(base.checked_add(delta)?).ok());
+        let timestamp_ms = timestamp_ms.filter(|ms| *ms <= PEER_NUMBER_MAX);
+        Some(Record { key, value, timestamp_ms, offset, header_count, headers: fields.0 })
+    }
+
+    fn header(&mut self) -> Option<(&'a str, Option<&'a [u8]>)> {
+        Some((text(self.bytes()??)?, self.bytes()?))
+    }
+
+    /// The inner `None` is null.
+    fn bytes(&mut self) -> Option<Option<&'a [u8]>> {
+        let length = self.int()?;
+        if length == NULL {
+            return Some(None);
+        }
+        let (bytes, rest) = self.0.split_at_checked(usize::try_from(length).ok()?)?;
+        self.0 = rest;
+        Some(Some(bytes))
+    }
+
+    fn int(&mut self) -> Option<i64> {
+        let before = self.0.len();
+        let number = self.long()?;
+        (before - self.0.len() <= INT_BYTES_MAX).then_some(number)
+    }
+
+    fn long(&mut self) -> Option<i64> {
+        let zigzag = decode_varint(&mut self.0).ok()?;
+        Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
+    }
+}
+
+/// Returns the timestamp of `message` in milliseconds since the Unix epoch, or [`NO_TIMESTAMP`].
+pub(super) fn timestamp_of(message: &Message) -> i64 {
+    message.timestamp.as_ref().and_then(timestamp::to_ms).map_or(NO_TIMESTAMP, u64::cast_signed)
+}
+
+/// Appends the record of `message` to `buffer`.
+pub(super) fn write(message: &Message, offset: i64, base_timestamp: i64, buffer: &mut Vec<u8>) {
+    let delta = timestamp_of(message) - base_timestamp;
+    let (key, value) = (message.key_bytes(), (!message.null_payload).then_some(&message.payload[..]));
+    let headers = message.all_headers().map(|(name, value)| [Some(name.as_bytes()), value]);
+    let (header_count, headers_bytes) =
+        headers.clone().fold((0_i64, 0_usize), |(count, bytes), [name, value]| {
+            (count + 1, bytes + field_bytes(name) + field_bytes(value))
+        });
+    let numbers_bytes = number_bytes(delta) + number_bytes(offset) + number_bytes(header_count);
+    put_number(signed(1 + numbers_bytes + field_bytes(key) + field_bytes(value) + headers_bytes), buffer);
+    buffer.push(0);
+    put_number(delta, buffer);
+    put_number(offset, buffer);
+    put_field(key, buffer);
+    put_field(value, buffer);
+    put_number(header_count, buffer);
+    headers.flatten().for_each(|field| put_field(field, buffer));
+}
+
+fn put_field(field: Option<&[u8]>, buffer: &mut Vec<u8>) {
+    put_number(field.map_or(NULL, |bytes| signed(bytes.len())), buffer);
+    buffer.extend_from_slice(field.unwrap_or_default());
+}
+
+fn field_bytes(field: Option<&[u8]>) -> usize {
+    number_bytes(signed(length(field))) + length(field)
+}
+
+fn put_number(number: i64, buffer: &mut Vec<u8>) {
+    encode_varint(zigzag(number), buffer);
+}
+
+fn number_bytes(number: i64) -> usize {
+    encoded_len_varint(zigzag(number))
+}
+
+fn zigzag(number: i64) -> u64 {
+    ((number << 1) ^ (number >> 63)).cast_unsigned()
+}
+
+fn signed(length: usize) -> i64 {
+    (length as u64).cast_signed()
+}
+
+fn length(field: Option<&[u8]>) -> usize {
+    field.map_or(0, <[u8]>::len)
+}
+
+fn text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok()
+}

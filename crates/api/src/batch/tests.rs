@@ -1,0 +1,142 @@
+use std::fmt::Write as _;
+
+use super::*;
+use crate::convert::timestamp;
+use crate::v1::Header;
+
+fn header(name: &str, value: Option<&[u8]>) -> Header {
+    Header { name: name.to_owned(), value: value.map(Bytes::copy_from_slice) }
+}
+
+fn with_payload(payload: impl Into<Bytes>) -> Message {
+    Message { payload: payload.into(), ..Message::default() }
+}
+
+fn decode(bytes: Bytes) -> Result<Vec<Message>, BatchError> {
+    let records = RecordBatch::parse(bytes)?.open()?;
+    Ok((0..records.count()).map(|offset| records.message(offset)).collect())
+}
+
+fn round_trip(messages: &[Message]) -> Vec<Message> {
+    decode(RecordBatch::encode(messages, 5).into_bytes()).unwrap()
+}
+
+/// Returns the batch after `edit`, with a matching length and CRC.
+fn edited(batch: &RecordBatch, edit: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    let mut bytes = batch.as_bytes().to_vec();
+    edit(&mut bytes);
+    RecordBatch::seal(bytes, Compression::Unspecified).into_bytes()
+}
+
+fn sample() -> [Message; 2] {
+    let at = |ms| Some(timestamp::from_ms(ms));
+    [
+        Message {
+            key: "k".to_owned(),
+            headers: vec![header("h", None)],
+            timestamp: at(1_000),
+            ..with_payload("v")
+        },
+        Message { null_payload: true, timestamp: at(999), ..Message::default() },
+    ]
+}
+
+#[test]
+fn encoding_follows_the_kafka_specification() {
+    let mut hex = String::new();
+    RecordBatch::encode(&sample(), 5).as_bytes().iter().for_each(|byte| write!(hex, "{byte:02x}").unwrap());
+    let expected = [
+        "000000000000000000000044ffffffff02cc59a9cb",
+        "00000000000100000000000003e800000000000003e8ffffffffffffffffffffffffffff00000002",
+        "16000000026b0276020268010c000102010100",
+    ];
+    assert_eq!(hex, expected.concat());
+}
+
+#[test]
+fn null_empty_and_binary_fields_survive_every_compression() {
+    let mut messages = sample().to_vec();
+    messages.extend([
+        Message::default(),
+        Message { binary_key: Some(Bytes::new()), ..Message::default() },
+        Message {
+            binary_key: Some(vec![0xff].into()),
+            timestamp: Some(timestamp::from_ms(0)),
+            ..Message::default()
+        },
+        Message { attributes: [(String::new(), String::new())].into(), ..with_payload(vec![7_u8; 70_000]) },
+    ]);
+    for compression in [Compression::Unspecified, Compression::Lz4, Compression::Zstd] {
+        let batch = RecordBatch::encode(&messages, 5).compress(compression);
+        assert_eq!((batch.count(), batch.compression()), (6, compression));
+        assert_eq!(decode(batch.into_bytes()).unwrap(), messages, "{compression:?}");
+    }
+}
+
+#[test]
+fn last_text_header_is_the_attribute() {
+    let headers = vec![
+        header("b", Some(b"1")),
+        header("a", Some(b"2")),
+        header("b", Some(b"3")),
+        header("a", Some(b"\xff")),
+    ];
+    let attribute = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+    let pushed = [Message {
+        headers: headers.clone(),
+        attributes: [attribute("c", "4")].into(),
+        ..Message::default()
+    }];
+    let received = round_trip(&pushed);
+    assert_eq!(received[0].headers, [headers, vec![header("c", Some(b"4"))]].concat());
+    assert_eq!(received[0].attributes, [attribute("b", "3"), attribute("c", "4")].into());
+    assert_eq!(round_trip(&received), received, "a received message can be pushed again");
+    let records = RecordBatch::encode(&pushed, 5).open().unwrap();
+    assert_eq!(["a", "b", "z"].map(|name| records.get(0).attribute(name)), [None, Some("3"), None]);
+}
+
+#[test]
+fn batch_without_timestamps_carries_the_push_time() {
+    let messages = [with_payload("a")];
+    let batch = RecordBatch::encode(&messages, 77);
+    assert_eq!(attributes(batch.as_bytes()), LOG_APPEND_TIME);
+    assert_eq!(u64::from_be_bytes(field(batch.as_bytes(), BASE_TIMESTAMP_AT + 8)), 77);
+    assert_eq!(round_trip(&messages), messages);
+    assert_eq!(batch.clone().compress(Compression::Zstd), batch, "compression would enlarge it");
+}
+
+#[test]
+fn invalid_batches_are_rejected() {
+    let batch = RecordBatch::encode(&sample(), 5);
+    let error = |edit: fn(&mut Vec<u8>)| decode(edited(&batch, edit)).unwrap_err();
+    assert_eq!(error(|bytes| bytes[COUNT_AT + 3] = 0), BatchError::Count(0));
+    assert_eq!(error(|bytes| bytes[COUNT_AT + 3] = 3), BatchError::Malformed("last offset"));
+    assert_eq!(error(|bytes| bytes.push(0)), BatchError::Malformed("record"));
+    assert_eq!(error(|bytes| bytes[HEADER_BYTES + 3] = 2), BatchError::Malformed("record"), "a wrong offset");
+    assert!(matches!(error(|bytes| bytes[ATTRIBUTES_AT + 1] = 0x10), BatchError::Unsupported(_)));
+    let lz4 = RecordBatch::encode(&[with_payload(vec![0_u8; 500])], 5).compress(Compression::Lz4);
+    let linked = edited(&lz4, |bytes| bytes[HEADER_BYTES + 4] &= !0x20);
+    assert_eq!(decode(linked), Err(BatchError::Unsupported("LZ4 with linked blocks")));
+}
+
+#[test]
+fn damage_is_detected_and_never_panics() {
+    let batch = RecordBatch::encode(&sample(), 5);
+    for at in VERSION_AT..batch.as_bytes().len() {
+        assert!(decode(batch.as_bytes().slice(..at)).is_err());
+        for bit in 0..8 {
+            let mut damaged = batch.as_bytes().to_vec();
+            damaged[at] ^= 1 << bit;
+            assert!(decode(damaged.into()).is_err(), "bit {bit} of byte {at}");
+            let _ = decode(edited(&batch, |bytes| bytes[at] ^= 1 << bit));
+        }
+    }
+}
+
+#[test]
+fn decompression_stops_at_its_limit() {
+    let bomb = RecordBatch::encode(&[with_payload(vec![0_u8; DECOMPRESSED_BYTES_MAX])], 5);
+    for compression in [Compression::Lz4, Compression::Zstd] {
+        assert_eq!(bomb.clone().compress(compression).open().unwrap_err(), BatchError::TooLarge);
+    }
+}

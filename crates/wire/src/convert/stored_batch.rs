@@ -1,0 +1,338 @@
+//! Encodes, verifies and opens the batches that stores keep.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use trunkline_api::batch::{HEADER_BYTES, RecordBatch, Records};
+use trunkline_api::{Message as _, v1};
+use trunkline_types::{Checksum, ProducerSeq, TopicId};
+
+use super::malformed::Malformed;
+use super::producer_seq::{from_producer_seq, producer_seq_run};
+use crate::internal::{
+    BatchProperties, ProducerRun, PropertyRun, ReadResponse, RecordProperties, SelectedBatch, StoredBatch,
+};
+
+/// One message with everything that a store keeps about it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct StoredMessage {
+    /// The payload, key, attributes, headers and timestamp. The other fields are not stored.
+    pub content: v1::Message,
+    /// The facts that a server has added.
+    pub properties: RecordProperties,
+    /// The deduplication key.
+    pub producer_seq: Option<ProducerSeq>,
+}
+
+impl StoredBatch {
+    /// Encodes `messages` as one batch. The caller must limit their size.
+    ///
+    /// # Panics
+    /// As [`RecordBatch::encode`], in particular if `messages` is empty.
+    pub fn encode(topic: TopicId, messages: &[StoredMessage], compression: v1::Compression) -> Self {
+        let push_time_ms = messages.last().map_or(0, |last| last.properties.push_time_ms);
+        let records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
+        let uncompressed_bytes = records.as_bytes().len();
+        let properties = messages
+            .chunk_by(|one, next| one.properties == next.properties)
+            .map(|run| PropertyRun { count: narrow(run.len()), properties: Some(run[0].properties.clone()) });
+        let producers = messages
+            .chunk_by(|one, next| one.producer_seq.map(|key| key.plus(1)) == next.producer_seq)
+            .map(|run| (narrow(run.len()), run[0].producer_seq));
+        Self::new(topic, records.compress(compression), uncompressed_bytes, properties.collect(), producers)
+    }
+
+    /// Wraps records that a producer has encoded. All have the same `properties`, and consecutive sequence numbers from
+    /// `first` on. `uncompressed_bytes` comes from [`Records::uncompressed_bytes`].
+    pub fn wrap(
+        topic: TopicId,
+        records: RecordBatch,
+        uncompressed_bytes: usize,
+        properties: RecordProperties,
+        first: Option<ProducerSeq>,
+    ) -> Self {
+        let count = records.count();
+        let properties = vec![PropertyRun { count, properties: Some(properties) }];
+        Self::new(topic, records, uncompressed_bytes, properties, [(count, first)].into_iter())
+    }
+
+    fn new(
+        topic: TopicId,
+        records: RecordBatch,
+        uncompressed_bytes: usize,
+        properties: Vec<PropertyRun>,
+        producers: impl Iterator<Item = (u32, Option<ProducerSeq>)>,
+    ) -> Self {
+        let to_run = |(count, first): (u32, Option<ProducerSeq>)| {
+            let (producer_id, producer_sequence) = from_producer_seq(first);
+            ProducerRun { count, producer_id, producer_sequence }
+        };
+        let mut producers: Vec<ProducerRun> = producers.map(to_run).collect();
+        if producers.iter().all(|run| run.producer_id.is_empty()) {
+            producers.clear();
+        }
+        let mut batch = Self {
+            topic_id: topic.0,
+            checksum: 0,
+            count: records.count(),
+            records: records.into_bytes(),
+            uncompressed_bytes: narrow(uncompressed_bytes),
+            properties: Bytes::new(),
+            producers,
+        };
+        batch.set_properties(properties);
+        batch
+    }
+
+    /// Replaces the properties, and updates the checksum.
+    pub(super) fn set_properties(&mut self, runs: Vec<PropertyRun>) {
+        self.properties = BatchProperties { runs }.encode_to_vec().into();
+        self.checksum = self.compute_checksum();
+    }
+
+    fn compute_checksum(&self) -> u64 {
+        let mut checksum = Checksum::default();
+        checksum.update(&self.count.to_be_bytes());
+        checksum.update(&self.uncompressed_bytes.to_be_bytes());
+        checksum.update(self.records.get(..HEADER_BYTES).unwrap_or_default());
+        checksum.update(&self.properties);
+        checksum.get()
+    }
+
+    /// Verifies the checksum, which reads every byte once, and returns the records without opening them.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the batch is corrupt.
+    pub fn verify(&self) -> Result<RecordBatch, Malformed> {
+        let records = RecordBatch::parse(self.records.clone()).ok();
+        records
+            .filter(|records| records.count() == self.count && self.compute_checksum() == self.checksum)
+            .ok_or(Malformed("batch.checksum"))
+    }
+
+    /// Verifies and decompresses the batch.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the batch is corrupt.
+    pub fn open(&self) -> Result<OpenedBatch, Malformed> {
+        Ok(OpenedBatch {
+            records: self.verify()?.open().map_err(|_| Malformed("batch.records"))?,
+            properties: self.property_runs()?,
+            producers: self.producer_runs()?,
+        })
+    }
+
+    /// Returns the offsets and properties of each run of records with equal properties. The runs cover the batch. Does
+    /// not verify the checksum.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
+    pub fn property_runs(&self) -> Result<Vec<(Range<u32>, RecordProperties)>, Malformed> {
+        let decoded = BatchProperties::decode(self.properties.clone()).ok();
+        let runs = decoded.into_iter().flat_map(|decoded| decoded.runs);
+        self.with_offsets(runs.map(|run| (run.count, run.properties.unwrap_or_default())))
+            .ok_or(Malformed("batch.properties"))
+    }
+
+    /// Returns the offsets and the first deduplication key of each run of records that have consecutive keys, or none.
+    /// The runs cover the batch.
+    ///
+    /// # Errors
+    /// [`Malformed`] if a key is invalid, or the runs do not cover the batch.
+    pub fn producer_runs(&self) -> Result<Vec<(Range<u32>, Option<ProducerSeq>)>, Malformed> {
+        let mut runs = Vec::with_capacity(self.producers.len().max(1));
+        for run in &self.producers {
+            runs.push((
+                run.count,
+                producer_seq_run(&run.producer_id, run.producer_sequence, run.count.into())?,
+            ));
+        }
+        if runs.is_empty() {
+            runs.push((self.count, None));
+        }
+        self.with_offsets(runs.into_iter()).ok_or(Malformed("batch.producers"))
+    }
+
+    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Vec<(Range<u32>, T)>> {
+        let (mut ranges, mut start) = (Vec::new(), 0_u32);
+        for (count, value) in runs {
+            let end = start.checked_add(count).filter(|end| *end > start)?;
+            ranges.push((start..end, value));
+            start = end;
+        }
+        (start == self.count && start > 0).then_some(ranges)
+    }
+
+    /// Returns the stored size in bytes, after compression and without a large payload.
+    pub fn stored_bytes(&self) -> u64 {
+        (self.records.len() + self.properties.len()) as u64
+    }
+
+    /// Returns the share of [`Self::stored_bytes`] of the records at `offsets`. All records count equally, and the shares
+    /// of adjacent ranges add up exactly.
+    pub fn stored_bytes_of(&self, offsets: Range<u32>) -> u64 {
+        let below = |offset: u32| self.stored_bytes() * u64::from(offset) / u64::from(self.count.max(1));
+        below(offsets.end).saturating_sub(below(offsets.start))
+    }
+}
+
+/// A verified and decompressed batch. A method that takes an offset panics unless it is below the batch's count.
+#[derive(Clone, Debug)]
+pub struct OpenedBatch {
+    records: Records,
+    properties: Vec<(Range<u32>, RecordProperties)>,
+    producers: Vec<(Range<u32>, Option<ProducerSeq>)>,
+}
+
+impl OpenedBatch {
+    /// Returns the content of the messages.
+    pub fn records(&self) -> &Records {
+        &self.records
+    }
+
+    /// Returns the properties of the record at `offset`.
+    pub fn properties(&self, offset: u32) -> &RecordProperties {
+        &run_at(&self.properties, offset).1
+    }
+
+    /// Returns the properties if all records have the same ones.
+    pub fn shared_properties(&self) -> Option<&RecordProperties> {
+        (self.properties.len() == 1).then(|| &self.properties[0].1)
+    }
+
+    /// Decodes the record at `offset`. Its bytes share the batch's buffer.
+    pub fn message(&self, offset: u32) -> StoredMessage {
+        let (offsets, first) = run_at(&self.producers, offset);
+        StoredMessage {
+            content: self.records.message(offset),
+            properties: self.properties(offset).clone(),
+            producer_seq: first.map(|first| first.plus(u64::from(offset - offsets.start))),
+        }
+    }
+}
+
+impl SelectedBatch {
+    /// Selects all records of `batch`.
+    pub fn whole(batch: StoredBatch) -> Self {
+        Self { ranges: vec![0, batch.count], batch: Some(batch) }
+    }
+
+    /// Returns the selected ranges of offsets. They are cut off at the end of the batch, even if a peer has sent others.
+    pub fn selected(&self) -> impl Iterator<Item = Range<u32>> + '_ {
+        let count = self.batch.as_ref().map_or(0, |batch| batch.count);
+        self.ranges.as_chunks::<2>().0.iter().map(move |&[start, end]| start.min(count)..end.min(count))
+    }
+
+    /// Returns the number of selected records.
+    pub fn count(&self) -> u64 {
+        self.selected().map(|offsets| offsets.len() as u64).sum()
+    }
+
+    /// Verifies the batch, and decodes the selected records.
+    ///
+    /// # Errors
+    /// [`Malformed`] if the batch is missing or corrupt.
+    pub fn messages(&self) -> Result<Vec<StoredMessage>, Malformed> {
+        let opened = self.batch.as_ref().ok_or(Malformed("batch"))?.open()?;
+        Ok(self.selected().flatten().map(|offset| opened.message(offset)).collect())
+    }
+}
+
+impl ReadResponse {
+    /// Returns the number of messages.
+    pub fn count(&self) -> u64 {
+        self.batches.iter().map(SelectedBatch::count).sum()
+    }
+
+    /// Returns the ID of the last message. The response must have one.
+    pub fn last_id(&self) -> u64 {
+        self.first_id.saturating_add(self.count()).saturating_sub(1)
+    }
+}
+
+fn run_at<T>(runs: &[(Range<u32>, T)], offset: u32) -> &(Range<u32>, T) {
+    &runs[runs.partition_point(|(offsets, _)| offsets.end <= offset)]
+}
+
+fn narrow(number: usize) -> u32 {
+    u32::try_from(number).expect("a batch is smaller than 4 GiB")
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::ProducerId;
+
+    use super::*;
+
+    fn message(push_time_ms: u64, sequence: Option<u64>) -> StoredMessage {
+        StoredMessage {
+            content: v1::Message { payload: vec![7; 100].into(), ..v1::Message::default() },
+            properties: RecordProperties { push_time_ms, ..RecordProperties::default() },
+            producer_seq: sequence.map(|sequence| ProducerSeq { producer: ProducerId([1; 16]), sequence }),
+        }
+    }
+
+    fn sample() -> (Vec<StoredMessage>, StoredBatch) {
+        let messages = vec![
+            message(1, Some(5)),
+            message(2, Some(6)),
+            message(2, Some(8)),
+            message(2, None),
+            message(2, None),
+        ];
+        let batch = StoredBatch::encode(TopicId(1), &messages, v1::Compression::Zstd);
+        (messages, batch)
+    }
+
+    #[test]
+    fn properties_and_producers_are_stored_in_runs() {
+        let (messages, batch) = sample();
+        assert_eq!((batch.property_runs().unwrap().len(), batch.producers.len()), (2, 3));
+        assert_eq!(batch.uncompressed_bytes as usize, batch.open().unwrap().records().uncompressed_bytes());
+        assert_eq!(batch.stored_bytes_of(0..2) + batch.stored_bytes_of(2..5), batch.stored_bytes());
+        assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
+    }
+
+    #[test]
+    fn wrapped_batch_equals_encoded_batch() {
+        for keys in [[None, None], [Some(3), Some(4)]] {
+            let messages = keys.map(|key| message(9, key));
+            let records = RecordBatch::encode(messages.iter().map(|message| &message.content), 9);
+            let (bytes, first) = (records.as_bytes().len(), messages[0].clone());
+            assert_eq!(
+                StoredBatch::wrap(TopicId(1), records, bytes, first.properties, first.producer_seq),
+                StoredBatch::encode(TopicId(1), &messages, v1::Compression::Unspecified)
+            );
+        }
+    }
+
+    #[test]
+    fn selection_stays_within_the_batch() {
+        let (messages, batch) = sample();
+        let selected = SelectedBatch { batch: Some(batch), ranges: vec![1, 2, 4, 99, 7] };
+        assert_eq!(selected.messages().unwrap(), [messages[1].clone(), messages[4].clone()]);
+        assert_eq!(
+            ReadResponse { first_id: 10, batches: vec![selected], ..ReadResponse::default() }.last_id(),
+            11
+        );
+    }
+
+    #[test]
+    fn damage_is_detected() {
+        let flip_last = |bytes: &Bytes| {
+            let mut bytes = bytes.to_vec();
+            *bytes.last_mut().unwrap() ^= 1;
+            Bytes::from(bytes)
+        };
+        let batch = sample().1;
+        for damaged in [
+            StoredBatch { records: flip_last(&batch.records), ..batch.clone() },
+            StoredBatch { properties: flip_last(&batch.properties), ..batch.clone() },
+            StoredBatch { count: 4, ..batch.clone() },
+            StoredBatch { producers: batch.producers[1..].to_vec(), ..batch.clone() },
+            StoredBatch::default(),
+        ] {
+            assert!(damaged.open().is_err(), "{damaged:?}");
+        }
+    }
+}
