@@ -12,7 +12,8 @@
 //! store that accepts a push appends the message to an *origin log*: an append-only log that only this store writes,
 //! and that the bucket's other replicas copy. All topics of the bucket share the log. A message in an origin log is a
 //! *record*, and its position there is its *sequence*. A *run* describes consecutive records of one topic as a unit, as
-//! in run-length encoding.
+//! in run-length encoding. A *batch* is a group of consecutive records that were appended together. Stores write and
+//! replicate only whole batches, and one Raft entry orders all records of a batch.
 //!
 //! A store starts new logs each time its process starts. One such start is an *incarnation*. Small and large payloads
 //! go to separate logs, in two *lanes*. A log has *ended* when its writer stops appending, and is *closed* once its

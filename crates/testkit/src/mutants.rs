@@ -56,7 +56,7 @@ use destroyed_disks::BelievesDestroyedDisks;
 use duplicates::Dedupe;
 use entries::{BrokenConsensus, OrderingBug};
 use lying_disk::LyingDisk;
-use tamper::{Tamper, lock};
+use tamper::{Tamper, edits_appended, lock};
 
 /// How long a [`LyingDisk`] delays its writes.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
@@ -102,8 +102,10 @@ crate::named_enum! {
         TrimForgetsProducers = "forget sequence numbers when their messages expire",
         /// A LOCAL push is acknowledged only after it has been ordered.
         LocalWaitsForOrder = "delay LOCAL acks until the message is ordered",
-        /// A coordinator appends the records of a request in reverse order.
+        /// A coordinator appends the records of a batch in reverse order.
         AppendsOutOfOrder = "append a batch in reverse order",
+        /// An assignment ends inside a batch, so other messages can get IDs before the batch's last record.
+        SplitBatch = "end an assignment inside a batch",
         /// Every failed push is reported as definitely not stored.
         FailuresReportedAsNotStored = "report every failed push as not stored",
         /// Retention uses the leader's wall clock.
@@ -275,7 +277,7 @@ impl MutantHooks {
             Mutant::PositionAsHighWaterMark => Some(Arc::new(delivery::CommitsHighWaterMarks::default())),
             Mutant::PopAcksLastResponse => Some(Arc::new(delivery::AcksLastResponse::default())),
             Mutant::LocalWaitsForOrder => Some(Arc::new(streams::LocalWaitsForOrder)),
-            Mutant::AppendsOutOfOrder => Some(Arc::new(streams::AppendsBackwards)),
+            Mutant::AppendsOutOfOrder => Some(edits_appended(<[_]>::reverse)),
             Mutant::FailuresReportedAsNotStored => Some(Arc::new(streams::ReportsFailuresAsNotStored)),
             Mutant::UnknownTopicTakenForDeleted => {
                 Some(Arc::new(sessions::TakesUnknownForDeleted::default()))
@@ -302,18 +304,18 @@ impl MutantHooks {
             }
             Mutant::WebhookAuthorizedOnce => Some(edits_acquired(|stored| stored.webhook_owner.clear())),
             Mutant::RenewalIgnored => Some(Arc::new(delivery::IgnoresRenewals)),
-            Mutant::RedriveReachesEveryone => Some(Arc::new(delivery::EditsRedrives(|_| None))),
-            Mutant::RedriveSkippedByRecipient => Some(Arc::new(delivery::EditsRedrives(|provenance| {
+            Mutant::RedriveReachesEveryone => Some(delivery::edits_redrives(|_| None)),
+            Mutant::RedriveSkippedByRecipient => Some(delivery::edits_redrives(|provenance| {
                 Some(Provenance { consumer: format!("{}-2", provenance.consumer), ..provenance })
-            }))),
+            })),
             Mutant::FilterLostAtTakeover => Some(edits_acquired(skips::lose_filter_at_takeover)),
             Mutant::IndexCopiedFromTheStart => Some(Arc::new(streams::IgnoresIndexCursors)),
             Mutant::PeerProgressIgnored => Some(Arc::new(streams::DropsPeerProgress)),
             Mutant::RestoreIgnoresOriginalIds => {
-                Some(Arc::new(restore::EditsRestoredRecords(restore::drop_sequence)))
+                Some(restore::edits_restored(|message| message.producer_seq = None))
             }
             Mutant::RestoreLosesCommitTimes => {
-                Some(Arc::new(restore::EditsRestoredRecords(restore::drop_original)))
+                Some(restore::edits_restored(|message| message.properties.restored = None))
             }
             Mutant::RestoreLosesProducers => Some(Arc::new(restore::LosesProducers)),
             Mutant::BackupEndsBeforeDeadLetters => Some(Arc::new(restore::KeepsEarlierLastIds::default())),
@@ -378,6 +380,7 @@ impl PortHooks for MutantHooks {
         let bug = match self.mutant {
             Mutant::EntryAppliedAsWritten => OrderingBug::AppliesAsWritten,
             Mutant::EventsDroppedTooEarly => OrderingBug::DropsEvents,
+            Mutant::SplitBatch => OrderingBug::SplitsBatches,
             Mutant::AgeByTheLeadersClock => OrderingBug::OwnClock,
             Mutant::AgeByTheAgreedClock => OrderingBug::AgreedClock,
             Mutant::CommitTimeNeverGoesBack => OrderingBug::MonotonicCommitTime,

@@ -52,6 +52,8 @@ invariants! {
         "Every error states whether the push was definitely not stored. Such a push is never delivered.";
     EXPLICIT_DELETION = "I10", "explicit deletion",
         "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
+    CONSECUTIVE_IDS = "I11", "consecutive IDs",
+        "The messages of one push request that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
 }
 
 #[cfg(test)]

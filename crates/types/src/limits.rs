@@ -617,6 +617,9 @@ const _: () = assert!(
         + ENTRY_EVENT_RUNS_MAX * 80
         < FRAME_BYTES_MAX
 );
+// I11: `ASSIGNMENT_RUNS_MAX` event runs suffice for any batch, even if six coordinators have each accepted the most
+// ranges of one producer. A range splits a run twice, and each earlier run of the batch can add a range.
+const _: () = assert!(2 * 6 * PRODUCER_RANGES_MAX + 3 * BATCH_MESSAGES_MAX < ASSIGNMENT_RUNS_MAX);
 const _: () = assert!(POP_BYTES_MAX + PAYLOAD_INLINE_BYTES_MAX < FRAME_BYTES_MAX);
 const _: () = assert!(ACKNOWLEDGED_RANGES_MAX as u64 == UNACKNOWLEDGED_MAX + 1);
 const _: () = assert!(DELIVERY_COUNTS_MAX as u64 == UNACKNOWLEDGED_MAX);

@@ -38,7 +38,7 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
         if topic.counter() == 0 {
             return Err(Malformed("run.topic_id"));
         }
-        Ok(Run { topic, count, producer_seq })
+        Ok(Run { topic, count, producer_seq, batch_continues: run.batch_continues })
     };
     Ok(LogReport {
         log: log_id(report.log)?,

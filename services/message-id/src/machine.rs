@@ -143,7 +143,6 @@ impl StateMachine for OrderingMachine {
         }
         if let ApplyResult::Assigned { records } = result {
             self.metrics.records_ordered.inc_by(records);
-            self.ctx.batching.record(records);
         }
         Bytes::from(result.encode())
     }
@@ -177,14 +176,21 @@ fn topic_change(index: u64, entry: &Entry, result: &ApplyResult) -> Option<Metad
             Some(MetadataChange { topic_id: topic.0, topic_deleted: true, ..change })
         }
         (_, ApplyResult::Configured { id, options, accepted: true }) => {
-            let v1::TopicOptions { default_ack_level, message_bytes_max, default_ttl, retention_age, .. } =
-                v1::TopicOptions::decode(&options[..]).unwrap_or_default();
+            let v1::TopicOptions {
+                default_ack_level,
+                message_bytes_max,
+                default_ttl,
+                retention_age,
+                compression,
+                ..
+            } = v1::TopicOptions::decode(&options[..]).unwrap_or_default();
             Some(MetadataChange {
                 topic_id: id.0,
                 default_ack_level,
                 message_bytes_max,
                 default_ttl,
                 retention_age,
+                compression,
                 ..change
             })
         }

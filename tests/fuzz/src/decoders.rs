@@ -4,6 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use trunkline_api::batch::{HEADER_BYTES, RecordBatch};
+use trunkline_api::check;
+use trunkline_api::v1::{Compression, EncodedBatch, Header, Message};
 use trunkline_delivery::position::{self, Positions};
 use trunkline_delivery::token::Token;
 use trunkline_node::map_file::MapFile;
@@ -15,7 +18,7 @@ use trunkline_types::{
     Bucket, ClusterId, ClusterMap, GroupId, Incarnation, Lane, LogId, Node, NodeId, Ordinal, Placement,
 };
 use trunkline_types::{Receipt, Role, Sequence, TopicId};
-use trunkline_wire::internal::ChunkedPayload;
+use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 use crate::input::Input;
 use crate::session::{self, RECORDING};
@@ -205,7 +208,7 @@ fn change_file(directory: &Directory, path: &Path, input: &mut Input<'_>) {
     fs::rename(directory.path().join("documents/changed"), path).expect("the document was saved");
 }
 
-/// Decodes the case as a delivery token, as a receipt, and as the body of a record.
+/// Decodes the case as a delivery token, as a receipt, and as the properties of a large record.
 pub(crate) fn tokens(input: &mut Input<'_>) {
     if let Ok(token) = Token::decode(input.0) {
         let encoded = match token {
@@ -214,7 +217,8 @@ pub(crate) fn tokens(input: &mut Input<'_>) {
         };
         assert_eq!(Token::decode(&encoded), Ok(token));
     }
-    if let Ok(payload) = ChunkedPayload::from_body(input.0.to_vec().into()) {
+    let batch = StoredBatch { count: 1, properties: input.0.to_vec().into(), ..StoredBatch::default() };
+    if let Ok(payload) = ChunkedPayload::from_batch(&batch) {
         assert_eq!(payload.count() as usize, payload.chunks.len());
     }
     let incarnation = Incarnation::default();
@@ -223,5 +227,38 @@ pub(crate) fn tokens(input: &mut Input<'_>) {
     let text = input.mutated(valid.to_text().as_bytes());
     if let Ok(receipt) = Receipt::from_text(&String::from_utf8_lossy(&text)) {
         assert_eq!(receipt.to_text().as_bytes(), text);
+    }
+}
+
+/// Validates a changed batch of a producer, and reads it as a pop server does. The batch gets a matching length and CRC,
+/// because almost no change would pass them.
+pub(crate) fn record_batch(input: &mut Input<'_>) {
+    let header =
+        |value: Option<&'static str>| Header { name: "name".to_owned(), value: value.map(Into::into) };
+    let messages = [
+        Message { payload: vec![7; 200].into(), key: "key".to_owned(), ..Message::default() },
+        Message {
+            null_payload: true,
+            binary_key: Some(vec![0xff].into()),
+            headers: vec![header(Some("value")), header(None)],
+            timestamp: Some(prost_types::Timestamp { seconds: 1, nanos: 0 }),
+            ..Message::default()
+        },
+    ];
+    let compression = [Compression::Unspecified, Compression::Lz4, Compression::Zstd][input.below(3)];
+    let mut bytes = input.mutated(RecordBatch::encode(&messages, 0).compress(compression).as_bytes());
+    if bytes.len() >= HEADER_BYTES {
+        // The offsets are those of the table in `trunkline_api::batch`.
+        let length = u32::try_from(bytes.len() - 12).expect("a case is small");
+        bytes[8..12].copy_from_slice(&length.to_be_bytes());
+        let crc = crc_fast::crc32_iscsi(&bytes[21..]);
+        bytes[17..21].copy_from_slice(&crc.to_be_bytes());
+    }
+    let batch = EncodedBatch { records: bytes.into(), ..EncodedBatch::default() };
+    let Ok((_, records)) = check::encoded_batch(&batch, u64::MAX) else { return };
+    for offset in 0..records.count() {
+        let message = records.message(offset);
+        let pushed_again = RecordBatch::encode([&message], 0).open().expect("an encoded batch is valid");
+        assert_eq!(pushed_again.message(0), message);
     }
 }

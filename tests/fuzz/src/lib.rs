@@ -58,6 +58,7 @@ impl Target {
             "map-file" => Kind::WithoutCluster(decoders::map_file),
             "state-files" => Kind::WithoutCluster(decoders::state_files),
             "tokens" => Kind::WithoutCluster(decoders::tokens),
+            "record-batch" => Kind::WithoutCluster(decoders::record_batch),
             _ => return None,
         }))
     }

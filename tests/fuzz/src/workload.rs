@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost_types::{Duration as WireDuration, FieldMask, Timestamp};
 use trunkline_api::Status;
+use trunkline_api::batch::RecordBatch;
 use trunkline_api::method::Unary;
 use trunkline_api::v1::{self, AckLevel, backup_service, pop_service, push_service, topic_service};
 use trunkline_testkit::{Client, eventually, fixture};
@@ -82,6 +83,16 @@ async fn publish(near: &Client, far: &Client) -> Result<(), Status> {
     drop(requests);
     while responses.next().await?.is_some() {}
     near.fetch(TOPIC, pushed.message_id + 1).await?;
+    let records = RecordBatch::encode(&[message(1), message(2)], 0).compress(v1::Compression::Lz4);
+    let batch = message!(EncodedBatch {
+        records: records.into_bytes(),
+        producer_id: vec![7_u8; 16],
+        producer_sequence: 24_u64
+    });
+    near.call(push_service::PUSH, &message!(PushRequest { topic: TOPIC, batch: batch, ack_level: level }))
+        .await?;
+    near.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from: 1_u64, accept_batches: true }))
+        .await?;
     near.read(TOPIC, 1).await?;
     let from_time = Timestamp { seconds: 1, nanos: 0 };
     far.call(pop_service::READ, &message!(ReadRequest { topic: TOPIC, from_time: from_time })).await.map(drop)

@@ -21,8 +21,9 @@ use crate::services::{Options, PortHooks};
 use crate::simulation::World;
 
 const TOPIC: &str = "archive";
-const MESSAGES: usize = 500;
-/// Each damaged store gets one corrupt record in every group of this many.
+/// Each batch has two messages, and is one row on disk.
+const BATCHES: usize = 500;
+/// Each damaged store gets one corrupt batch in every group of this many.
 const GROUP: usize = 50;
 const INTERVAL: Duration = Duration::from_secs(40);
 const RESTART_INTERVAL: Duration = Duration::from_secs(12);
@@ -46,26 +47,29 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     let client = cluster.clients_everywhere().remove(0);
     client.create_topic(TOPIC).await.expect("there are no faults");
     let message = |number| Message { payload: payload(number).into(), ..Message::default() };
-    let request = PushRequest {
-        topic: TOPIC.to_owned(),
-        messages: (0..MESSAGES).map(message).collect(),
-        ack_level: AckLevel::Everywhere.into(),
-        ..Default::default()
-    };
-    client.call(push_service::PUSH, &request).await.expect("there are no faults");
+    // Concurrent pushes would share a batch.
+    for number in 0..BATCHES {
+        let request = PushRequest {
+            topic: TOPIC.to_owned(),
+            messages: vec![message(number), message(BATCHES + number)],
+            ack_level: AckLevel::Local.into(),
+            ..Default::default()
+        };
+        client.call(push_service::PUSH, &request).await.expect("there are no faults");
+    }
 
     let records =
         *COLUMN_FAMILIES.iter().find(|family| family.name == "records").expect("stores have records");
     let mut stores: Vec<&str> = map.nodes_of(Role::MessageStore).map(|node| node.name.as_str()).collect();
     eventually(INTERVAL, "all stores to have the records", async || {
-        stores.iter().all(|store| cluster.disk(store).len(records) == MESSAGES).then_some(())
+        stores.iter().all(|store| cluster.disk(store).len(records) == BATCHES).then_some(())
     })
     .await;
     sleep(Duration::from_secs(2 + world.random.below(INTERVAL.as_secs()))).await;
     let [stopped, restarting, steady] = [(); 3].map(|()| stores.remove(index(&world.random, stores.len())));
     cluster.crash(stopped);
     for store in [restarting, steady] {
-        for first in (0..MESSAGES).step_by(GROUP) {
+        for first in (0..BATCHES).step_by(GROUP) {
             let damage = if world.random.one_in(2) { Damage::Flipped } else { Damage::Unreadable };
             let part = payload(first + index(&world.random, GROUP));
             assert_eq!(cluster.disk(store).damage(records, part.as_bytes(), damage), 1);
@@ -81,7 +85,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     }
     cluster.assert_alive();
     let violation = |(store, count)| {
-        let description = format!("{store} still has {count} corrupt records after two scrubbing intervals");
+        let description = format!("{store} still has {count} corrupt batches after two scrubbing intervals");
         Violation { invariant: CORRUPTION_IS_REPAIRED, description }.to_string()
     };
     remaining(&cluster).into_iter().filter(|(_, count)| *count > 0).map(violation).collect()

@@ -11,6 +11,7 @@ mod g3_time_recovers;
 mod g5_access_follows_policy;
 mod g7_incremental_catch_up;
 mod i10_explicit_deletion;
+mod i11_consecutive_ids;
 mod i1_durability;
 mod i2_datacenter_redundancy;
 mod i3_total_order;
@@ -122,7 +123,7 @@ const CHANGES_COMPLETE: Invariant = Invariant {
     description: "A change of the placement ends after the faults do. Every replica is then complete, and dropped buckets are deleted.",
 };
 
-const CHECKS: [(Invariant, Check); 17] = [
+const CHECKS: [(Invariant, Check); 18] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -134,6 +135,7 @@ const CHECKS: [(Invariant, Check); 17] = [
     (invariants::REAL_TIME_ORDER, i8b_real_time_order::check),
     (invariants::TRUTHFUL_ERRORS, i9_truthful_errors::check),
     (invariants::EXPLICIT_DELETION, i10_explicit_deletion::check),
+    (invariants::CONSECUTIVE_IDS, i11_consecutive_ids::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),

@@ -2,6 +2,7 @@
 //! all ack modes, readers, and principals whose grants change. They record everything that they observe in the oracle.
 
 mod access;
+mod batches;
 mod consumer;
 mod dead_letters;
 mod ephemeral;
@@ -22,7 +23,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_api::v1::{ReadRequest, ReceiptState, pop_service};
+use trunkline_api::v1::{
+    CreateTopicRequest, GetReceiptRequest, ReadRequest, ReceiptState, TopicOptions, pop_service,
+    push_service, topic_service,
+};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_testkit::{Client, Random, eventually};
 use trunkline_types::ClusterMap;
@@ -110,8 +114,11 @@ impl Load {
         });
         for topic in 0..plan.topics {
             let (client, name) = (&shared.clients[0][0], plan.topic(topic));
+            let compression = batches::random_compression(&shared.random(&name)).into();
+            let options = Some(TopicOptions { compression, ..TopicOptions::default() });
+            let request = CreateTopicRequest { topic: name, options };
             eventually(CREATE_TIMEOUT, "a topic to be created", async || {
-                client.create_topic(&name).await.ok()
+                client.call(topic_service::CREATE_TOPIC, &request).await.ok()
             })
             .await;
         }
@@ -257,12 +264,13 @@ impl Load {
 
     async fn resolve_receipts(&self) {
         let shared = &self.shared;
-        let receipts: Vec<(MessageNumber, String)> = shared.oracle.with(|record| {
+        let receipts: Vec<(MessageNumber, GetReceiptRequest)> = shared.oracle.with(|record| {
             let receipt = |(message, push): (MessageNumber, &crate::oracle::PushAttempt)| match &push.outcome
             {
-                PushOutcome::Acked(acked) if !acked.receipt.is_empty() => {
-                    Some((message, acked.receipt.clone()))
-                }
+                PushOutcome::Acked(acked) if !acked.receipt.is_empty() => Some((
+                    message,
+                    GetReceiptRequest { receipt: acked.receipt.clone(), offset: acked.receipt_offset },
+                )),
                 _ => None,
             };
             record.messages().filter_map(receipt).collect()
@@ -271,13 +279,14 @@ impl Load {
         let datacenters = shared.current_datacenters();
         let mut sampled = BTreeSet::new();
         for _ in 0..RECEIPTS {
-            let Some((message, receipt)) =
+            let Some((message, request)) =
                 random.pick(&receipts).filter(|(message, _)| sampled.insert(*message))
             else {
                 continue;
             };
             let datacenter = datacenters[crate::plan::index(&random, datacenters.len())];
-            if let Ok(response) = shared.clients[datacenter][datacenter].receipt(receipt).await
+            if let Ok(response) =
+                shared.clients[datacenter][datacenter].call(push_service::GET_RECEIPT, request).await
                 && response.state() != ReceiptState::Unspecified
             {
                 shared.oracle.record_receipt(*message, response.state(), response.message_id, datacenter);

@@ -138,17 +138,25 @@ impl Oracle {
         MessageNumber(number)
     }
 
-    /// Records the result that a push server returned for `message`.
-    pub fn record_result(&self, message: MessageNumber, result: &PushResult) {
+    /// Records that these messages are sent in one request, in this order.
+    pub fn record_request(&self, messages: &[MessageNumber]) {
+        if messages.len() > 1 {
+            self.record().requests.push(messages.to_vec());
+        }
+    }
+
+    /// Records the result that a push server returned for `message`, which has `offset` among the result's messages.
+    pub fn record_result(&self, message: MessageNumber, result: &PushResult, offset: u32) {
         let reached =
             if result.error.is_some() { result.reached() } else { AckLevel::None.max(result.reached()) };
-        let id = (result.message_id != 0).then_some(result.message_id);
+        let id = (result.message_id != 0).then(|| result.message_id + u64::from(offset));
         let outcome = match &result.error {
             Some(error) if reached < AckLevel::Local => failure(&trunkline_api::status::from_message(error)),
             _ => PushOutcome::Acked(Acked {
                 reached,
                 id,
                 receipt: result.receipt.clone(),
+                receipt_offset: offset,
                 copies: if result.duplicate {
                     self.copies_of_original(message)
                 } else {

@@ -54,6 +54,8 @@ pub struct Plan {
     pub lasting_failure: LastingFailure,
     /// Whether to use small limits, so that snapshots and index copies are needed within the run.
     pub small_limits: bool,
+    /// Whether the machines are fully loaded, so that nodes wait for ticks.
+    pub is_busy: bool,
     /// The retention of the short-retention topic.
     pub short_retention: Duration,
     /// Whether the [feature workloads](crate::features) run beside the basic load.
@@ -303,6 +305,7 @@ impl Plan {
             fault_duration,
             lasting_failure,
             small_limits,
+            is_busy: random.fork("busy").one_in(2),
             short_retention,
             uses_features: false,
             skewed_clocks: false,
@@ -327,7 +330,7 @@ impl Plan {
 
     /// Returns the service options for the run.
     pub fn options(&self) -> Options {
-        let mut options = Options::default();
+        let mut options = Options { load_percent: if self.is_busy { 100 } else { 0 }, ..Options::default() };
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
         options.push.chunk_bytes = ByteSize(CHUNK_BYTES);
         if self.small_limits {
@@ -502,7 +505,7 @@ impl fmt::Display for Plan {
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers; faults: {}{}; then {}",
+            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers{}; faults: {}{}; then {}",
             datacenters.join(" "),
             groups.0,
             groups.1,
@@ -511,6 +514,7 @@ impl fmt::Display for Plan {
             self.topics,
             self.publishers.len(),
             self.producers.len(),
+            if self.is_busy { ", busy machines" } else { "" },
             kinds.join(", "),
             if self.skewed_clocks { ", skewed clocks" } else { "" },
             match self.lasting_failure {

@@ -26,6 +26,8 @@ pub struct Options {
     pub pop: trunkline_pop::Options,
     /// The endpoints of the pop servers' webhooks.
     pub webhooks: Option<WebhookPorts>,
+    /// The CPU load that every node sees, in percent. At 0, no node waits for a tick.
+    pub load_percent: u32,
 }
 
 pub use trunkline_testkit::{NoHooks, PortHooks};
@@ -52,6 +54,7 @@ pub async fn start(
     storage: Arc<dyn Storage>,
     is_copy: watch::Sender<bool>,
 ) -> Result<Started, String> {
+    ctx.batching.set_load(options.load_percent);
     let ctx = hooks.ctx(ctx);
     let identity = ctx.identity.clone();
     let storage = hooks.storage(&identity, storage);

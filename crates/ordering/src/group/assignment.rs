@@ -7,8 +7,9 @@
 //! assignment  map version << 2 | 2 if a time follows | 1 if a trim follows, [time], [trim], part…
 //! time        commit time, retention time, how far commit time is ahead
 //! part        log number, or 0 and (log ID, predecessor); from; run…
-//! run         topic counter << 2 | 2 if a count follows | 1 if last in the part, [count]; the default count is 1
-//!             Topic counter 0 continues the previous record. Count 0 means that a producer follows.
+//! run         topic counter << 3 | 4 if its batch continues | 2 if a count follows | 1 if last in the part, [count]
+//!             The default count is 1. Topic counter 0 continues the previous record.
+//!             Count 0 means that a producer follows.
 //! producer    producer number << 1 | 1 if a count follows; the ID if the number is 0; sequence; [count]
 //! ```
 //! A part without runs, which only opens its log, is encoded as one run with counter 0 and count 0.
@@ -76,6 +77,8 @@ pub struct PartRun {
     pub kind: RunKind,
     /// The number of records, at least 1.
     pub count: u64,
+    /// As [`Run::batch_continues`](super::Run::batch_continues).
+    pub batch_continues: bool,
 }
 
 /// The topic and producer of the consecutive messages in a [`PartRun`], encoded in as few bytes as possible.
@@ -112,6 +115,7 @@ pub enum ProducerReference {
 
 const WITH_TIME: u64 = 2;
 const WITH_TRIM: u64 = 1;
+const BATCH_CONTINUES: u64 = 4;
 const WITH_COUNT: u64 = 2;
 const LAST: u64 = 1;
 
@@ -151,13 +155,14 @@ fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
     put_run(bytes, *last, LAST)
 }
 
-fn put_run(bytes: Vec<u8>, PartRun { kind, count }: PartRun, last: u64) -> Vec<u8> {
+fn put_run(bytes: Vec<u8>, PartRun { kind, count, batch_continues }: PartRun, last: u64) -> Vec<u8> {
+    let flags = if batch_continues { last | BATCH_CONTINUES } else { last };
     let (topic_counter, producer, sequence) = match kind {
-        RunKind::Continuation => return put_run_header(bytes, 0, last, count),
-        RunKind::Topic(counter) => return put_run_header(bytes, counter, last, count),
+        RunKind::Continuation => return put_run_header(bytes, 0, flags, count),
+        RunKind::Topic(counter) => return put_run_header(bytes, counter, flags, count),
         RunKind::WithProducer { topic_counter, producer, sequence } => (topic_counter, producer, sequence),
     };
-    let mut bytes = put_run_header(bytes, topic_counter, last, 0);
+    let mut bytes = put_run_header(bytes, topic_counter, flags, 0);
     let with_count = u64::from(count != 1);
     bytes = match producer {
         ProducerReference::Number(number) => put(bytes, &(u64::from(number) << 1 | with_count)),
@@ -167,8 +172,8 @@ fn put_run(bytes: Vec<u8>, PartRun { kind, count }: PartRun, last: u64) -> Vec<u
     if count == 1 { bytes } else { put(bytes, &count) }
 }
 
-fn put_run_header(bytes: Vec<u8>, topic_counter: u64, last: u64, count: u64) -> Vec<u8> {
-    let header = topic_counter << 2 | last;
+fn put_run_header(bytes: Vec<u8>, topic_counter: u64, flags: u64, count: u64) -> Vec<u8> {
+    let header = topic_counter << 3 | flags;
     if count == 1 { put(bytes, &header) } else { put(bytes, &(header | WITH_COUNT, count)) }
 }
 
@@ -205,19 +210,22 @@ fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
     loop {
         let header: u64 = take(bytes)?;
         let count = if header & WITH_COUNT > 0 { take(bytes)? } else { 1 };
-        match (header >> 2, count) {
-            (0, 0) => {}
-            (0, count) => runs.push(PartRun { kind: RunKind::Continuation, count }),
-            (topic_counter, 0) => runs.push(take_producer_run(bytes, topic_counter)?),
-            (topic_counter, count) => runs.push(PartRun { kind: RunKind::Topic(topic_counter), count }),
-        }
+        let run = match (header >> 3, count) {
+            (0, 0) => None,
+            (0, count) => Some((RunKind::Continuation, count)),
+            (topic_counter, 0) => Some(take_producer_run(bytes, topic_counter)?),
+            (topic_counter, count) => Some((RunKind::Topic(topic_counter), count)),
+        };
+        let batch_continues = header & BATCH_CONTINUES > 0;
+        runs.extend(run.map(|(kind, count)| PartRun { kind, count, batch_continues }));
         if header & LAST > 0 {
             return Ok(LogPart { log, from, runs });
         }
     }
 }
 
-fn take_producer_run(bytes: &mut &[u8], topic_counter: u64) -> postcard::Result<PartRun> {
+/// Returns the kind and the count of a run that has a producer.
+fn take_producer_run(bytes: &mut &[u8], topic_counter: u64) -> postcard::Result<(RunKind, u64)> {
     let header: u64 = take(bytes)?;
     let producer = match u32::try_from(header >> 1) {
         Ok(0) => ProducerReference::Id(take(bytes)?),
@@ -226,7 +234,7 @@ fn take_producer_run(bytes: &mut &[u8], topic_counter: u64) -> postcard::Result<
     };
     let sequence = take(bytes)?;
     let count = if header & 1 > 0 { take(bytes)? } else { 1 };
-    Ok(PartRun { kind: RunKind::WithProducer { topic_counter, producer, sequence }, count })
+    Ok((RunKind::WithProducer { topic_counter, producer, sequence }, count))
 }
 
 fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> postcard::Result<T> {

@@ -14,7 +14,7 @@ use super::encoding::{node_id, node_ids};
 use super::retention::Retention;
 
 /// The format version, which is the first byte of every encoded entry.
-const FORMAT: u8 = 6;
+const FORMAT: u8 = 7;
 
 /// A command in the Raft log of an [ordering group](crate#ordering), the Raft group that holds topics and assigns their
 /// message IDs. [`GroupState::apply`](super::GroupState::apply) executes it.

@@ -6,7 +6,7 @@ use trunkline_types::{ProducerSeq, TopicId};
 /// has all that is needed to give them IDs.
 ///
 /// The records belong to one topic. They have either no producer, or one producer and consecutive producer sequence
-/// numbers.
+/// numbers. They can belong to several [batches](crate#logs), unless `batch_continues` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// The topic of the records.
@@ -15,13 +15,15 @@ pub struct Run {
     pub count: u64,
     /// The first record's producer ID and producer sequence number, if the records have them.
     pub producer_seq: Option<ProducerSeq>,
+    /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
+    pub batch_continues: bool,
 }
 
 impl Run {
-    /// Returns a run of one record. `producer_seq` is the record's producer ID and producer sequence number, if it
-    /// has them.
+    /// Returns a run of one record that ends its batch. `producer_seq` is the record's producer ID and producer
+    /// sequence number, if it has them.
     pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
-        Self { topic, count: 1, producer_seq }
+        Self { topic, count: 1, producer_seq, batch_continues: false }
     }
 
     /// Returns the producer ID and producer sequence number that the next record must have to extend this run, or
@@ -31,9 +33,13 @@ impl Run {
     }
 
     /// Returns `true` if the messages of `other`, which directly follow those of `self` in the log, can be merged into
-    /// one run with them: they have the same topic and producer, and the next producer sequence numbers.
+    /// one run with them: they have the same topic and producer, and the next producer sequence numbers. A run with
+    /// `batch_continues` is never merged, so that it stays within one batch.
     pub fn continues_with(&self, other: &Self) -> bool {
-        self.topic == other.topic && self.next_producer_seq() == other.producer_seq
+        !self.batch_continues
+            && !other.batch_continues
+            && self.topic == other.topic
+            && self.next_producer_seq() == other.producer_seq
     }
 
     /// Returns the description of the same consecutive messages without the first `count`. `count` must be less than
@@ -42,5 +48,18 @@ impl Run {
     pub fn skip(self, count: u64) -> Self {
         let producer_seq = self.producer_seq.map(|producer_seq| producer_seq.plus(count));
         Self { count: self.count - count, producer_seq, ..self }
+    }
+
+    /// Returns the description of the first `count` messages, where `count` is 1 to `self.count`. If that cuts the run,
+    /// the result counts as the end of a batch.
+    #[must_use]
+    pub fn take(self, count: u64) -> Self {
+        Self { count, batch_continues: self.batch_continues && count == self.count, ..self }
+    }
+
+    /// Returns the topic and the deduplication key of the last message, as [`Self::single`] does.
+    #[must_use]
+    pub fn last(self) -> Self {
+        Self::single(self.topic, self.skip(self.count - 1).producer_seq)
     }
 }

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use trunkline_types::limits::{ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
+use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
-use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
+use trunkline_types::{
+    Bucket, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
+};
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
@@ -31,6 +33,8 @@ use super::topics::{Topic, TopicStart, TopicStatus, TopicTable};
 ///
 /// **Invariant** (I6): of all records with the same topic, producer ID and producer sequence number, only the first to
 /// be processed gets an ID.
+///
+/// **Invariant** (I11): an entry sequences all records of a batch or none, so its new messages get consecutive IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupState {
     layout: GroupLayout,
@@ -366,9 +370,9 @@ impl GroupState {
         records
     }
 
-    /// Sequences the part's unordered records. It stops at an unknown topic or producer, or after producing
-    /// `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded. Appends the
-    /// creation of delay logs to `events`.
+    /// Sequences the part's unordered records. It stops before a batch that has an unknown topic or producer, or that
+    /// could exceed `runs_max` runs. Returns the runs and the log's last record that got an ID or was discarded.
+    /// Appends the creation of delay logs to `events`.
     fn sequence_part(
         &mut self,
         index: u64,
@@ -382,67 +386,90 @@ impl GroupState {
         let mut skip = log.first_unordered - part.from;
         // The record just before the next one to sequence, which may be in the middle of the part.
         let (mut previous, mut ordered) = (log.last, log.first_unordered);
-        for run in &part.runs {
-            let skipped = skip.min(run.count);
-            skip -= skipped;
-            if skipped == run.count {
-                continue;
-            }
-            if sequenced.remaining() == 0 {
-                break;
-            }
-            let Some(run) = self.expand_run(log.log_id.bucket, previous, run, skipped) else { break };
-            if self.topics.create_delay_log(index, run.topic) {
-                let (name, options, retention) = Default::default();
-                events.push(OrderEvent::TopicCreated { topic: run.topic, name, options, retention });
-                sequenced.max -= 1;
-                if sequenced.remaining() == 0 {
-                    break;
+        // Each slice ends with the end of a batch. Its last run can include further batches.
+        'part: for batches in part.runs.split_inclusive(|run| !run.batch_continues) {
+            let runs = self.expand_runs(log.log_id.bucket, previous, batches, &mut skip);
+            let Some(runs) = runs.filter(|runs| sequenced.has_room_for(runs)) else { break };
+            for run in runs {
+                if sequenced.remaining() > 0 && self.topics.create_delay_log(index, run.topic) {
+                    let (name, options, retention) = Default::default();
+                    events.push(OrderEvent::TopicCreated { topic: run.topic, name, options, retention });
+                    sequenced.max -= 1;
                 }
-            }
-            // Stores reject larger sequences and IDs, and sums of them could overflow.
-            let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
-            if run.count > PEER_NUMBER_MAX.saturating_sub(ordered.0.max(next_id)) {
-                break;
-            }
-            let count = match (self.topics.status(run.topic), run.producer_seq) {
-                (TopicStatus::Unknown, _) => break,
-                (TopicStatus::Deleted, _) => {
-                    sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None)
+                let count = self.sequence_run(run, ordered, now, &mut sequenced);
+                ordered += count;
+                if count > 0 {
+                    previous = Some(run.take(count).last());
                 }
-                (TopicStatus::Live, None) => {
-                    let first_id = self
-                        .topics
-                        .assign_ids(run.topic, run.count, now.retention_ms)
-                        .expect("the topic is live");
-                    sequenced.push(run.topic, first_id, run.count, None)
+                if count < run.count {
+                    break 'part;
                 }
-                (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
-                    // **Invariant**: a restored record is numbered with its original ID, and gets that ID or none.
-                    let (count, first_id) =
-                        self.sequence_numbered_run(run, sequence, Some(next_id), &mut sequenced);
-                    assert!(
-                        first_id.is_none_or(|id| id.0 == next_id),
-                        "a restored record must get its original ID"
-                    );
-                    count
-                }
-                (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence })) => {
-                    self.sequence_released_run(run, sequence, &mut sequenced)
-                }
-                (TopicStatus::Live, Some(producer_seq)) => {
-                    self.sequence_producer_run(run, producer_seq, now, &mut sequenced)
-                }
-            };
-            ordered += count;
-            if count > 0 {
-                previous = Some(Run { count: 1, ..run.skip(count - 1) });
-            }
-            if count < run.count {
-                break;
             }
         }
         (sequenced.runs, previous)
+    }
+
+    /// Sequences a run that starts at the sequence `from` of its log. Returns the number of records processed.
+    fn sequence_run(
+        &mut self,
+        run: Run,
+        from: Sequence,
+        now: LastPush,
+        sequenced: &mut SequencedRuns,
+    ) -> u64 {
+        // Stores reject larger sequences and IDs, and sums of them could overflow.
+        let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
+        if sequenced.remaining() == 0 || run.count > PEER_NUMBER_MAX.saturating_sub(from.0.max(next_id)) {
+            return 0;
+        }
+        match (self.topics.status(run.topic), run.producer_seq) {
+            (TopicStatus::Unknown, _) => 0,
+            (TopicStatus::Deleted, _) => sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None),
+            (TopicStatus::Live, None) => {
+                let first_id = self
+                    .topics
+                    .assign_ids(run.topic, run.count, now.retention_ms)
+                    .expect("the topic is live");
+                sequenced.push(run.topic, first_id, run.count, None)
+            }
+            (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RESTORE, sequence })) => {
+                // **Invariant**: a restored record is numbered with its original ID, and gets that ID or none.
+                let (count, first_id) = self.sequence_numbered_run(run, sequence, Some(next_id), sequenced);
+                assert!(
+                    first_id.is_none_or(|id| id.0 == next_id),
+                    "a restored record must get its original ID"
+                );
+                count
+            }
+            (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence })) => {
+                self.sequence_released_run(run, sequence, sequenced)
+            }
+            (TopicStatus::Live, Some(producer_seq)) => {
+                self.sequence_producer_run(run, producer_seq, now, sequenced)
+            }
+        }
+    }
+
+    /// Expands `runs` without their first `skip` records, and subtracts the skipped records from `skip`. Returns `None`
+    /// if any run cannot be expanded, for example because its producer was forgotten after the proposal.
+    fn expand_runs(
+        &self,
+        bucket: Bucket,
+        mut previous: Option<Run>,
+        runs: &[PartRun],
+        skip: &mut u64,
+    ) -> Option<Vec<Run>> {
+        let mut expanded = Vec::new();
+        for run in runs {
+            let skipped = run.count.min(*skip);
+            *skip -= skipped;
+            if skipped < run.count {
+                let run = self.expand_run(bucket, previous, run, skipped)?;
+                previous = Some(run);
+                expanded.push(run);
+            }
+        }
+        Some(expanded)
     }
 
     /// Expands `run` without its first `skipped` records. Returns `None` if its producer or previous record
@@ -462,7 +489,7 @@ impl GroupState {
             }
         };
         let is_valid = producer_seq.is_none_or(|producer_seq| is_valid_range(producer_seq, count));
-        is_valid.then_some(Run { topic, count, producer_seq })
+        is_valid.then_some(Run { topic, count, producer_seq, batch_continues: run.batch_continues })
     }
 
     /// Assigns IDs to the records that are not duplicates. Returns the number of records processed, including
@@ -628,6 +655,17 @@ struct SequencedRuns {
 impl SequencedRuns {
     fn remaining(&self) -> usize {
         self.max.saturating_sub(self.runs.len())
+    }
+
+    /// Returns whether the records of `runs` can be sequenced within the limit.
+    ///
+    /// A record produces at most one run, and the creation of a delay log counts as another. More records than
+    /// [`ASSIGNMENT_RUNS_MAX`] need no more room than that, because only the gaps in a producer's sequence numbers split
+    /// a run, and stores keep those far fewer.
+    fn has_room_for(&self, runs: &[Run]) -> bool {
+        let creations = u64::from(runs.iter().any(|run| run.topic.is_delay_log()));
+        let needed = runs.iter().fold(creations, |sum, run| sum.saturating_add(run.count));
+        needed.min(ASSIGNMENT_RUNS_MAX as u64) <= self.remaining() as u64
     }
 
     /// Appends a run, merging it into the previous one if possible. Returns `count`.

@@ -8,6 +8,8 @@ use trunkline_types::Sequence;
 use crate::group::Run;
 
 /// The topics and producers of a contiguous range of a log's records, run-length encoded and limited in size.
+///
+/// The window and its slices can end inside a batch. The leader then waits for the batch's other runs.
 #[derive(Clone, Debug)]
 pub(super) struct RunWindow {
     start: Sequence,
@@ -71,7 +73,7 @@ impl RunWindow {
     pub(super) fn drop_from(&mut self, bound: Sequence) {
         while let Some((first, run)) = self.runs.back_mut() {
             if *first < bound {
-                run.count = run.count.min(bound - *first);
+                *run = run.take(run.count.min(bound - *first));
                 break;
             }
             self.runs.pop_back();
@@ -96,7 +98,7 @@ impl RunWindow {
                 break;
             }
             let end = (first + run.count).min(until);
-            taken.push(Run { count: end - at, ..run.skip(at - first) });
+            taken.push(run.skip(at - first).take(end - at));
             at = end;
         }
         (taken, at)
@@ -111,7 +113,7 @@ mod tests {
     use super::*;
 
     fn run(topic: u64, count: u64) -> Run {
-        Run { topic: TopicId(topic), count, producer_seq: None }
+        Run { count, ..Run::single(TopicId(topic), None) }
     }
 
     fn single(topic: u64) -> Run {
@@ -132,6 +134,21 @@ mod tests {
         window.push(Sequence(4), run(9, 2));
         assert_eq!(window.slice(Sequence(1), Sequence(5), 10), (vec![run(8, 1), run(9, 1)], Sequence(5)));
         assert_eq!(window.count_below(Sequence(4)), 1);
+    }
+
+    #[test]
+    fn limits_inside_a_batch_keep_it_marked_as_unfinished() {
+        let continuing = Run { batch_continues: true, ..run(7, 2) };
+        let mut window = RunWindow::new(Sequence(1), 3);
+        for (from, run) in [(1, single(7)), (2, continuing), (4, continuing), (6, single(7))] {
+            window.push(Sequence(from), run);
+        }
+        let slice = |window: &RunWindow, from, max| window.slice(Sequence(from), Sequence(7), max);
+        assert_eq!(slice(&window, 1, 2), (vec![single(7), continuing], Sequence(4)));
+        assert_eq!(slice(&window, 4, 9), (vec![continuing], Sequence(6)));
+        window.drop_below(Sequence(2));
+        window.push(Sequence(6), single(7));
+        assert_eq!(slice(&window, 2, 9), (vec![continuing, continuing, single(7)], Sequence(7)));
     }
 
     #[allow(clippy::cast_possible_truncation, reason = "small numbers")]

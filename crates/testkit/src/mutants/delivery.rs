@@ -7,15 +7,14 @@ use bytes::Bytes;
 use trunkline_api::v1::{AckRequest, PopRequest, PopResponse, Provenance, ProvenanceKind, pop_service};
 use trunkline_api::{Message, Status};
 use trunkline_delivery::token::{Token, TokenKey};
-use trunkline_types::{Generation, checksum};
+use trunkline_types::Generation;
 use trunkline_wire::internal::{
-    AcquireRequest, AcquireResponse, AppendRequest, CommitAllRequest, CommitAllResponse, CommitOutcome,
-    CommitRequest, CommitResponse, ForwardPopRequest, ForwardPopResponse, Range, RecordBody,
-    StoredSubscription, commit_outcome, forward_pop_response, pop_peer_service, position_service,
-    store_service,
+    AcquireRequest, AcquireResponse, CommitAllRequest, CommitAllResponse, CommitOutcome, CommitRequest,
+    CommitResponse, ForwardPopRequest, ForwardPopResponse, Range, StoredSubscription, commit_outcome,
+    forward_pop_response, pop_peer_service, position_service,
 };
 
-use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
+use super::tamper::{Tamper, edit, edits_appended, edits_responses, lock};
 
 fn decoded<M: Message + Default>(bytes: &Bytes) -> M {
     M::decode(bytes.clone()).unwrap_or_default()
@@ -216,30 +215,15 @@ impl Tamper for IgnoresRenewals {
 }
 
 /// Replaces or removes the provenance of each redriven message on its way to a store.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct EditsRedrives(pub(super) fn(Provenance) -> Option<Provenance>);
-
-impl Tamper for EditsRedrives {
-    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == store_service::APPEND.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
-    }
-}
-
-impl TamperStream for EditsRedrives {
-    fn request(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |request: &mut AppendRequest| {
-            for record in request.records.iter_mut().filter_map(|append| append.record.as_mut()) {
-                let mut body: RecordBody = decoded(&record.body);
-                if let Some(redrive) =
-                    body.provenance.take_if(|found| found.kind() == ProvenanceKind::Redrive)
-                {
-                    body.provenance = (self.0)(*redrive).map(Box::new);
-                    record.body = body.encode_to_vec().into();
-                    record.checksum = checksum(&record.body);
-                }
+pub(super) fn edits_redrives(change: fn(Provenance) -> Option<Provenance>) -> Arc<dyn Tamper> {
+    edits_appended(move |messages| {
+        for message in messages {
+            let provenance = &mut message.properties.provenance;
+            if let Some(redrive) = provenance.take_if(|found| found.kind() == ProvenanceKind::Redrive) {
+                *provenance = change(*redrive).map(Box::new);
             }
-        })
-    }
+        }
+    })
 }
 
 /// Signs ack tokens again with the current generation, so tokens from before a seek stay valid.

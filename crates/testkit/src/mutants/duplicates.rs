@@ -56,13 +56,13 @@ impl Dedupe {
             if count == 0 {
                 continue;
             }
-            let resolved_run = Run { count, ..resolved_run };
+            let resolved_run = Run { count, batch_continues: run.batch_continues, ..resolved_run };
             // An `Continuation` run continues the previous record, which has already been rewritten.
             let changed = match run.kind {
                 RunKind::Continuation => vec![resolved_run],
                 _ => self.rewrite_run(index, name.node, resolved_run, state),
             };
-            previous = changed.last().map(|last| Run { count: 1, ..last.skip(last.count - 1) });
+            previous = changed.last().map(|last| last.last());
             runs.extend(changed.into_iter().map(explicit));
         }
         (part.from, part.runs) = (ordered, runs);
@@ -119,7 +119,7 @@ fn resolved(
             (topic, Some(ProducerSeq { producer, sequence: sequence + skipped }))
         }
     };
-    Some(Run { topic, count: 1, producer_seq: produced })
+    Some(Run::single(topic, produced))
 }
 
 fn explicit(run: Run) -> PartRun {
@@ -128,7 +128,7 @@ fn explicit(run: Run) -> PartRun {
         let producer = ProducerReference::Id(producer_seq.producer);
         RunKind::WithProducer { topic_counter, producer, sequence: producer_seq.sequence }
     });
-    PartRun { kind, count: run.count }
+    PartRun { kind, count: run.count, batch_continues: run.batch_continues }
 }
 
 /// Returns the run with `salt` mixed into its producer ID.

@@ -11,7 +11,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogReference};
+use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogPart, LogReference};
 use trunkline_ports::{
     Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
 };
@@ -32,6 +32,8 @@ pub(super) enum OrderingBug {
     AppliesAsWritten,
     /// Order events are dropped as soon as they are applied, even if no store has them.
     DropsEvents,
+    /// A proposal leaves out the last record of each log, even if it has others of the same batch.
+    SplitsBatches,
     /// Retention time is the leader's wall clock.
     OwnClock,
     /// Retention time is the wall-clock time that the voters agree on.
@@ -236,6 +238,15 @@ impl BrokenGroup {
     }
 }
 
+/// Removes the last record of `part`, unless it is the only one. The leader then proposes it again.
+fn drop_last_record(part: &mut LogPart) {
+    match &mut part.runs[..] {
+        [.., last] if last.count > 1 => last.count -= 1,
+        [_, _, ..] => part.runs.truncate(part.runs.len() - 1),
+        _ => {}
+    }
+}
+
 impl Group for BrokenGroup {
     fn id(&self) -> GroupId {
         self.inner.id()
@@ -249,6 +260,10 @@ impl Group for BrokenGroup {
         let entry = match (self.bug, Entry::decode(&entry)) {
             (OrderingBug::DropsEvents, Ok(Entry::Assign(mut assignment))) => {
                 assignment.drop_events_through = self.history.applied.load(Ordering::Relaxed);
+                Entry::Assign(assignment).encode().into()
+            }
+            (OrderingBug::SplitsBatches, Ok(Entry::Assign(mut assignment))) => {
+                assignment.logs.iter_mut().for_each(drop_last_record);
                 Entry::Assign(assignment).encode().into()
             }
             (_, Ok(Entry::Assign(mut assignment))) => {

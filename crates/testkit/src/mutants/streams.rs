@@ -9,8 +9,8 @@ use trunkline_api::{Status, status};
 use trunkline_types::NodeId;
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, CopyIndexRequest, RaftFrames, ReplicateResponse, append_result,
-    raft_service, replication_service, store_service,
+    AppendRequest, AppendResponse, AppendResult, CopyIndexRequest, RaftFrames, ReplicateResponse,
+    append_result, raft_service, replication_service, store_service,
 };
 
 use super::tamper::{Tamper, TamperStream, edit};
@@ -107,16 +107,16 @@ impl Tamper for LocalWaitsForOrder {
 
 #[derive(Debug, Default)]
 struct WithholdsStored {
-    /// The "stored" results, by tag, that are withheld until the record is ordered.
-    stored: BTreeMap<u64, append_result::Kind>,
+    /// The "stored" results, by their first tag, that are withheld until that record is ordered.
+    stored: BTreeMap<u64, AppendResult>,
 }
 
 impl TamperStream for WithholdsStored {
     fn request(&mut self, frame: Bytes) -> Bytes {
         edit(frame, |request: &mut AppendRequest| {
-            for record in &mut request.records {
-                if record.level == i32::from(AckLevel::Local) {
-                    record.level = AckLevel::Ordered.into();
+            for batch in &mut request.batches {
+                if batch.level == i32::from(AckLevel::Local) {
+                    batch.level = AckLevel::Ordered.into();
                 }
             }
         })
@@ -127,13 +127,12 @@ impl TamperStream for WithholdsStored {
             let mut results = Vec::new();
             for result in std::mem::take(&mut response.results) {
                 match &result.kind {
-                    Some(stored @ append_result::Kind::Stored(_)) => {
-                        self.stored.insert(result.tag, stored.clone());
+                    Some(append_result::Kind::Stored(_)) => {
+                        self.stored.insert(result.tag, result);
                     }
                     Some(append_result::Kind::Ordered(_)) => {
-                        let mut first = result.clone();
-                        first.kind = self.stored.remove(&result.tag);
-                        results.extend(first.kind.is_some().then_some(first));
+                        let tags = result.tag..result.tag + u64::from(result.count);
+                        results.extend(tags.filter_map(|tag| self.stored.remove(&tag)));
                         results.push(result);
                     }
                     _ => results.push(result),
@@ -141,22 +140,6 @@ impl TamperStream for WithholdsStored {
             }
             response.results = results;
         })
-    }
-}
-
-/// Makes a coordinator append the records of each request in reverse order.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct AppendsBackwards;
-
-impl Tamper for AppendsBackwards {
-    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
-        (path == store_service::APPEND.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
-    }
-}
-
-impl TamperStream for AppendsBackwards {
-    fn request(&mut self, frame: Bytes) -> Bytes {
-        edit(frame, |request: &mut AppendRequest| request.records.reverse())
     }
 }
 

@@ -11,10 +11,14 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use trunkline_api::v1::SubscriptionOptions;
+use trunkline_api::v1::{Compression, SubscriptionOptions};
 use trunkline_api::{Message, Status};
 use trunkline_rpc::{Handler, Router};
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_types::TopicId;
+use trunkline_wire::convert::StoredMessage;
+use trunkline_wire::internal::{
+    AppendRequest, SelectedBatch, StoredBatch, StoredSubscription, store_service,
+};
 
 const QUEUE_MAX: usize = 64;
 
@@ -98,6 +102,38 @@ impl<F: Fn(Bytes) -> Bytes + Send + Sync + 'static> Tamper for EditsResponses<F>
         result: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
         if path == self.path { result.map(&self.change) } else { result }
+    }
+}
+
+/// Returns an interceptor that applies `change` to the messages of each batch on its way to a store.
+pub(super) fn edits_appended(
+    change: impl Fn(&mut [StoredMessage]) + Copy + Send + Sync + 'static,
+) -> Arc<dyn Tamper> {
+    Arc::new(EditsAppended(change))
+}
+
+struct EditsAppended<F>(F);
+
+impl<F: Fn(&mut [StoredMessage]) + Copy + Send + Sync + 'static> Tamper for EditsAppended<F> {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == store_service::APPEND.path()).then(|| Box::new(Self(self.0)) as Box<dyn TamperStream>)
+    }
+}
+
+impl<F: Fn(&mut [StoredMessage]) + Send + 'static> TamperStream for EditsAppended<F> {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut AppendRequest| {
+            for batch in request.batches.iter_mut().filter_map(|tagged| tagged.batch.as_mut()) {
+                let original = SelectedBatch::whole(batch.clone()).messages().expect("a server encoded it");
+                let mut messages = original.clone();
+                (self.0)(&mut messages);
+                // Encoding can change the checksum, which the receipts contain.
+                if messages != original {
+                    *batch =
+                        StoredBatch::encode(TopicId(batch.topic_id), &messages, Compression::Unspecified);
+                }
+            }
+        })
     }
 }
 

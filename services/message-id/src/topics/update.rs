@@ -31,6 +31,7 @@ pub(super) fn merge(
             }
             "declared_lost_below" => merged.declared_lost_below = requested.declared_lost_below,
             "default_ttl" => merged.default_ttl = requested.default_ttl,
+            "compression" => merged.compression = requested.compression,
             other => {
                 return Err(InvalidField::new(
                     "update_mask",
@@ -65,6 +66,8 @@ mod tests {
         assert_eq!(merged(&["retention_bytes", "default_ack_level"]).unwrap(), two_fields);
         let lost = TopicOptions { declared_lost_below: 9, ..current.clone() };
         assert_eq!(merge(current.clone(), &lost, &mask(&["declared_lost_below"])).unwrap(), lost);
+        let compressed = TopicOptions { compression: 2, ..current.clone() };
+        assert_eq!(merge(current.clone(), &compressed, &mask(&["compression"])).unwrap(), compressed);
         let error = merged(&["retention"]).expect_err("no such option");
         assert_eq!(error.to_string(), "update_mask names \"retention\", which is not an option");
     }

@@ -9,6 +9,10 @@ use crate::store::{FakeStore, log_report};
 async fn ordering_costs_four_bytes_per_message() {
     const SECOND_MS: u64 = 1_000;
     let cluster = Cluster::new().await;
+    for voter in &cluster.voters {
+        voter.node.ctx.batching.set_load(100);
+        voter.node.ctx.batching.record_round_trip(Duration::from_millis(33));
+    }
     let topic = cluster.create("nyc", "orders").await.unwrap().topic.unwrap().topic_id;
     let mut stores = Vec::new();
     for datacenter in DATACENTERS {

@@ -15,7 +15,13 @@ const PRODUCER: [u8; 16] = [7; 16];
 
 /// Returns a report of one record from [`PRODUCER`].
 fn producer_report(log: LogId, from: u64, topic_id: u64, producer_sequence: u64) -> LogReport {
-    let run = Run { topic_id, count: 1, producer_id: PRODUCER.to_vec().into(), producer_sequence };
+    let run = Run {
+        topic_id,
+        count: 1,
+        producer_id: PRODUCER.to_vec().into(),
+        producer_sequence,
+        ..Run::default()
+    };
     LogReport { runs: vec![run], ..log_report(log, from, &[(topic_id, 1)]) }
 }
 

@@ -73,8 +73,13 @@ async fn finish_needs_all_messages() {
     assert_eq!(finish(&cluster, topic_id).await.unwrap_err().code(), Code::FailedPrecondition);
     let mut nyc = FakeStore::open(&cluster, "nyc", "nyc", 0).await;
     let mut sea = FakeStore::open(&cluster, "sea", "sea", 0).await;
-    let run =
-        Run { topic_id, count: 2, producer_id: ProducerId::RESTORE.0.to_vec().into(), producer_sequence: 5 };
+    let run = Run {
+        topic_id,
+        count: 2,
+        producer_id: ProducerId::RESTORE.0.to_vec().into(),
+        producer_sequence: 5,
+        ..Run::default()
+    };
     let report = LogReport { runs: vec![run], ..log_report(nyc.log(&cluster), 1, &[(topic_id, 2)]) };
     nyc.report(true, vec![report.clone()]).await;
     sea.report(true, vec![report]).await;

@@ -109,9 +109,10 @@ async fn feed_reports_updates_and_deletions() {
         options: Some(v1::TopicOptions {
             message_bytes_max: 7,
             default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
+            compression: v1::Compression::Zstd.into(),
             ..Default::default()
         }),
-        update_mask: vec!["message_bytes_max".to_owned(), "default_ttl".to_owned()],
+        update_mask: ["message_bytes_max", "default_ttl", "compression"].map(str::to_owned).into(),
     };
     let updated = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap().index;
     let deleted = delete(&cluster, "mci", "orders").await.unwrap().index;
@@ -123,6 +124,7 @@ async fn feed_reports_updates_and_deletions() {
         MetadataChange {
             message_bytes_max: 7,
             default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
+            compression: v1::Compression::Zstd.into(),
             default_ack_level: v1::AckLevel::Local.into(),
             ..change(updated)
         },

@@ -1,10 +1,11 @@
-//! Checks I4 for delayed messages.
+//! Checks I4 and I11 for delayed messages.
 //!
 //! One producer mixes delayed and ordinary messages, and repeats old pushes in any datacenter. The checks are:
 //!
 //! - Every acknowledged message gets exactly one ID, which is the same in every datacenter.
 //! - No message is readable before it is due, unless clocks have jumped.
 //! - A delayed message gets a lower ID than the later ones of its batch, unless they are due earlier.
+//! - The ordinary messages of a batch get consecutive IDs.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use trunkline_api::v1::{AckLevel, Message, ReceivedMessage};
 use trunkline_testkit::Client;
-use trunkline_types::invariants::EVENTUAL_ORDERING;
+use trunkline_types::invariants::{CONSECUTIVE_IDS, EVENTUAL_ORDERING};
 use trunkline_wire::convert::timestamp;
 
 use super::clients::{Clients, PAUSE, USUAL_LAG, ms, push, read};
@@ -91,6 +92,7 @@ impl Delays {
             // Until then, a retry could still be released as a duplicate.
             sleep(Duration::from_millis(DELAY_MS_MAX) + 4 * PAUSE).await;
             self.clients.settle(EVENTUAL_ORDERING, async || Ok(self.check())).await;
+            self.check_consecutive_ids();
         };
         let readers = self.clients.all().iter().zip(&self.seen).map(|(client, seen)| self.read(client, seen));
         tokio::select! { biased; () = phases => {}, _ = join_all(readers) => {} }
@@ -203,6 +205,20 @@ impl Delays {
             }
         }
         findings
+    }
+
+    fn check_consecutive_ids(&self) {
+        let mut last_of_batch = BTreeMap::new();
+        for one in self.seen[0].borrow().iter().filter(|one| one.due_ms().is_none()) {
+            let (index, id) = (one.index(), one.received.message_id);
+            if let Some((before, before_id)) = last_of_batch.insert(index / BATCH_MESSAGES, (index, id))
+                && (before > index || before_id + 1 != id)
+            {
+                let finding =
+                    format!("messages {before} and {index} of one request have the IDs {before_id} and {id}");
+                self.clients.report(CONSECUTIVE_IDS, finding);
+            }
+        }
     }
 
     /// Checks the messages of one reader. Only the reader of a current datacenter must have all of them.

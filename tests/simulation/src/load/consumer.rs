@@ -11,7 +11,7 @@ use trunkline_api::v1::{
 use trunkline_rpc::Sender;
 
 use super::subscriber::{ReceivedDelivery, Subscriber};
-use super::{ERROR_BACKOFF, LoadContext};
+use super::{ERROR_BACKOFF, LoadContext, batches};
 use crate::plan;
 
 /// The subscriber abandons a stream that is idle for this long. This is not an error, because there may be no
@@ -36,7 +36,8 @@ async fn stream(subscriber: &mut Subscriber) -> bool {
     let opened = subscriber.client().open(pop_service::CONSUME).await;
     let Ok((sender, mut receiver)) = opened else { return false };
     let (topic, consumer, client_id) = subscriber.names();
-    let start = Some(ConsumeStart { topic, consumer, client_id, ..ConsumeStart::default() });
+    let accept_batches = subscriber.random.one_in(2);
+    let start = Some(ConsumeStart { topic, consumer, client_id, accept_batches, ..ConsumeStart::default() });
     let first = ConsumeRequest { start, ..credit(CREDIT, CREDIT_BYTES) };
     if sender.send(&first).await.is_err() {
         return false;
@@ -68,17 +69,15 @@ async fn handle_response(
     response: ConsumeResponse,
     sender: &Sender<ConsumeRequest>,
 ) -> bool {
-    let received: Vec<ReceivedDelivery> = response
-        .deliveries
-        .iter()
-        .filter_map(|delivery| subscriber.record_delivery(delivery, None))
-        .collect();
+    let deliveries = batches::single_deliveries(&response.deliveries);
+    let received: Vec<ReceivedDelivery> =
+        deliveries.iter().filter_map(|delivery| subscriber.record_delivery(delivery, None)).collect();
     subscriber.record_expired(&response.expired);
     if received.is_empty() {
         return true;
     }
     let mut request = credit(u32::try_from(received.len()).unwrap_or(0), CREDIT_BYTES / 10);
-    request.credit_bytes = response.deliveries.iter().map(bytes).sum();
+    request.credit_bytes = deliveries.iter().map(bytes).sum();
     let (mut acked, mut nacked) = (Vec::new(), Vec::new());
     for delivery in received {
         match subscriber.random.below(20) {
@@ -96,12 +95,10 @@ async fn handle_response(
                 request.extensions.push(ConsumeExtension { token: delivery.token, deadline });
             }
             2 => {}
-            _ => {
-                request.acks.push(delivery.token.clone());
-                acked.push(delivery);
-            }
+            _ => acked.push(delivery),
         }
     }
+    request.acks = subscriber.tokens(&acked);
     subscriber.record_acks(&acked);
     subscriber.release(&nacked);
     sender.send(&request).await.is_ok()

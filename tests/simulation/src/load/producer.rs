@@ -1,17 +1,18 @@
 //! A producer that exercises deduplication. It pushes every sequence number, out of order, and repeats some
-//! of them: after an error, concurrently or much later, and through other datacenters.
+//! of them: after an error, concurrently or much later, and through other datacenters. Some requests also have the next
+//! sequence numbers, so that a batch can be partly duplicate.
 //!
 //! The oracle treats each attempt as a separate message, so it can tell which attempt got the ID.
 
 use std::sync::Arc;
 
 use futures::future::join;
-use trunkline_api::v1::{self, AckLevel, PushRequest, push_service};
+use trunkline_api::v1::{self, AckLevel};
 use trunkline_testkit::Random;
 use trunkline_types::{ProducerId, ProducerSeq};
 use trunkline_wire::convert::from_producer_seq;
 
-use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
+use super::{ERROR_BACKOFF, LoadContext, batches};
 use crate::oracle::{PushParams, payload};
 use crate::plan::{self, between, index};
 
@@ -85,34 +86,24 @@ impl Producer {
         }
     }
 
-    /// Pushes `sequence` once through `datacenter`. Returns whether the push was acknowledged.
+    /// Pushes `sequence`, and sometimes the following ones, once through `datacenter`. Returns whether all were
+    /// acknowledged.
     async fn attempt(&self, datacenter: usize, sequence: u64) -> bool {
         let levels = [AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere, AckLevel::Local];
         let level = levels[index(&self.random, levels.len())];
-        let producer_seq = Some(ProducerSeq { producer: self.id, sequence });
-        let (topic, publisher) = (self.plan.topic, self.plan.name.clone());
-        let sending =
-            PushParams { datacenter, topic, publisher, stream: None, level, producer_seq, roams: true };
-        let message = self.shared.oracle.start_push(&sending);
-        let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
-        let request = PushRequest {
-            topic: self.shared.plan.topic(topic),
-            messages: vec![with_producer_seq(body, producer_seq)],
-            ack_level: level.into(),
-            ..Default::default()
+        let count = if self.random.one_in(4) { 2 + self.random.below(SHUFFLE_WINDOW - 1) } else { 1 };
+        let topic = self.plan.topic;
+        let start = |sequence| {
+            let producer_seq = Some(ProducerSeq { producer: self.id, sequence });
+            let publisher = self.plan.name.clone();
+            let sending =
+                PushParams { datacenter, topic, publisher, stream: None, level, producer_seq, roams: true };
+            let message = self.shared.oracle.start_push(&sending);
+            let body = v1::Message { payload: payload(message, BYTES).into(), ..v1::Message::default() };
+            (message, with_producer_seq(body, producer_seq))
         };
+        let messages = (sequence..sequence + count).map(start).collect();
         let client = &self.shared.clients[self.plan.datacenter][datacenter];
-        match client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await {
-            Ok(response) => {
-                let Some(result) = response.results.first() else { return false };
-                self.shared.oracle.record_result(message, result);
-                result.error.is_none()
-            }
-            Err(status) => {
-                self.shared.oracle.record_failure(message, &status);
-                tokio::time::sleep(ERROR_BACKOFF).await;
-                false
-            }
-        }
+        batches::push(&self.shared, client, topic, level, messages, &self.random).await
     }
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use trunkline_api::v1::{self, PushRequest, push_service};
+use trunkline_api::v1;
 use trunkline_types::{ProducerId, ProducerSeq};
 
 use super::producer::{random_producer_id, with_producer_seq};
-use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT};
+use super::{ERROR_BACKOFF, LoadContext, batches};
 use crate::oracle::{MessageNumber, PushParams, key_of, payload};
-use crate::plan::{Publisher, between};
+use crate::plan::{Publisher, between, index};
 
 const SMALL_BYTES: usize = 60;
 const LARGE_BYTES: usize = 20_000;
@@ -35,37 +35,29 @@ pub(super) async fn run(shared: Arc<LoadContext>, publisher: Publisher) {
         producer_seq: None,
         roams: false,
     };
-    // Half of the publishers use a producer ID, as the client library does. Their guarantees are the same.
-    let producer = random.one_in(2).then(|| ProducerId(random_producer_id(&random)));
-    let mut pushed = 0;
+    // A publisher has no producer ID, or one as the client library does, or mixes two with messages that have none.
+    // The guarantees are the same.
+    let new_producer =
+        || Some(ProducerSeq { producer: ProducerId(random_producer_id(&random)), sequence: 0 });
+    let mut producers = match random.below(3) {
+        0 => vec![None],
+        1 => vec![new_producer()],
+        _ => vec![None, new_producer(), new_producer()],
+    };
     loop {
         tokio::time::sleep(publisher.interval * u32::try_from(between(&random, 1, 3)).unwrap_or(1) / 2).await;
         if !shared.is_pushing() {
             tokio::time::sleep(ERROR_BACKOFF).await;
             continue;
         }
-        let count = between(&random, 1, publisher.batch_size);
-        let (mut sent, mut messages) = (Vec::new(), Vec::new());
-        for _ in 0..count {
-            pushed += 1;
-            let producer_seq = producer.map(|producer| ProducerSeq { producer, sequence: pushed });
+        let mut messages = Vec::new();
+        for _ in 0..between(&random, 1, publisher.batch_size) {
+            let chosen = index(&random, producers.len());
+            let producer_seq = producers[chosen].map(|last| last.plus(1));
+            producers[chosen] = producer_seq;
             let message = shared.oracle.start_push(&PushParams { producer_seq, ..sending.clone() });
-            messages.push(with_producer_seq(body(&publisher, message, &random), producer_seq));
-            sent.push(message);
+            messages.push((message, with_producer_seq(body(&publisher, message, &random), producer_seq)));
         }
-        let topic = shared.plan.topic(publisher.topic);
-        let request =
-            PushRequest { topic, messages, ack_level: publisher.level.into(), ..Default::default() };
-        match client.call_with_timeout(PUSH_TIMEOUT, push_service::PUSH, &request).await {
-            Ok(response) => {
-                for (message, result) in sent.iter().zip(&response.results) {
-                    shared.oracle.record_result(*message, result);
-                }
-            }
-            Err(status) => {
-                sent.iter().for_each(|message| shared.oracle.record_failure(*message, &status));
-                tokio::time::sleep(ERROR_BACKOFF).await;
-            }
-        }
+        batches::push(&shared, &client, publisher.topic, publisher.level, messages, &random).await;
     }
 }

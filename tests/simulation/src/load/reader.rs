@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use trunkline_api::v1::{ReadRequest, pop_service};
 
-use super::{ERROR_BACKOFF, LoadContext, large};
+use super::{ERROR_BACKOFF, LoadContext, batches, large};
 use crate::plan::index;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,14 +23,19 @@ pub(super) async fn run(shared: Arc<LoadContext>, datacenter: usize) {
             next[topic] = 1 + random.below(next[topic]);
         }
         let (name, from) = (shared.plan.topic(topic), next[topic]);
-        let request = ReadRequest { topic: name, from, max_messages: 100, ..ReadRequest::default() };
+        let request = ReadRequest {
+            topic: name,
+            from,
+            max_messages: 100,
+            accept_batches: random.one_in(2),
+            ..ReadRequest::default()
+        };
         match client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await {
             Ok(response) => {
                 let by = format!("a read in {}", client.name());
-                response
-                    .messages
-                    .iter()
-                    .for_each(|received| shared.oracle.record_received(topic, received, &by));
+                for received in response.messages.iter().flat_map(batches::single_messages) {
+                    shared.oracle.record_received(topic, &received, &by);
+                }
                 if let Some(large_message) =
                     response.messages.iter().find(|received| received.large.is_some())
                 {

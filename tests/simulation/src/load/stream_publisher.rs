@@ -12,14 +12,16 @@ use trunkline_types::{ProducerId, ProducerSeq};
 
 use super::producer::{random_producer_id, with_producer_seq};
 use super::publisher::body;
-use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT, large};
+use super::{ERROR_BACKOFF, LoadContext, PUSH_TIMEOUT, batches, large};
 use crate::oracle::{MessageNumber, PushParams};
-use crate::plan::Publisher;
+use crate::plan::{Publisher, between};
 
-/// Number of messages in a burst, subject to the in-flight limit.
+/// Number of requests in a burst, subject to the in-flight limit.
 const BURST_SIZE: u64 = 4;
-/// Exclusive limit on the gap between messages of a burst. Half of the streams have no gap.
+/// Exclusive limit on the gap between requests of a burst. Half of the streams have no gap.
 const BURST_GAP_MS: u64 = 60;
+/// Maximum number of messages in a request. Most have one.
+const REQUEST_MESSAGES_MAX: usize = 3;
 
 pub(super) async fn run(shared: Arc<LoadContext>, publisher: Publisher) {
     let random = shared.random(&publisher.name);
@@ -63,7 +65,7 @@ async fn run_stream(
     // Half of the streams have their own producer ID. Their guarantees are the same.
     let producer = random.one_in(2).then(|| ProducerId(random_producer_id(random)));
     let has_gaps = random.one_in(2);
-    let mut index = 0_u64;
+    let (mut index, mut requests) = (0_u64, 0_u64);
     let mut next = tokio::time::Instant::now();
     let mut last_activity = next;
     loop {
@@ -77,24 +79,40 @@ async fn run_stream(
             }
             () = tokio::time::sleep_until(next), if may_send => {
                 // The messages of a burst are ordered by one entry, or by several in quick succession.
-                let is_last = (index + 1).is_multiple_of(BURST_SIZE);
+                requests += 1;
+                let is_last = requests.is_multiple_of(BURST_SIZE);
                 let gap = if has_gaps { Duration::from_millis(random.below(BURST_GAP_MS)) } else { Duration::ZERO };
                 next += if is_last { publisher.interval } else { gap };
                 if in_flight.is_empty() {
                     last_activity = tokio::time::Instant::now();
                 }
-                let producer_seq = producer.map(|producer| ProducerSeq { producer, sequence: index + 1 });
-                let message = shared.oracle.start_push(&PushParams { producer_seq, ..sending.clone() });
-                in_flight.insert(index, message);
-                index += 1;
+                let room = (publisher.batch_size - in_flight.len()).min(REQUEST_MESSAGES_MAX);
+                let mut start = || {
+                    let producer_seq = producer.map(|producer| ProducerSeq { producer, sequence: index + 1 });
+                    let message = shared.oracle.start_push(&PushParams { producer_seq, ..sending.clone() });
+                    in_flight.insert(index, message);
+                    index += 1;
+                    (message, producer_seq)
+                };
+                let topic = shared.plan.topic(publisher.topic);
                 if publisher.chunked_one_in.is_some_and(|one_in| random.one_in(one_in)) {
-                    let topic = shared.plan.topic(publisher.topic);
+                    let (message, producer_seq) = start();
                     large::send(&sender, topic, publisher.level, message, producer_seq, random).await?;
                     continue;
                 }
+                let (mut sent, mut messages) = (Vec::new(), Vec::new());
+                let count = if random.one_in(3) { between(random, 1, room) } else { 1 };
+                for _ in 0..count {
+                    let (message, producer_seq) = start();
+                    messages.push(with_producer_seq(body(publisher, message, random), producer_seq));
+                    sent.push(message);
+                }
+                shared.oracle.record_request(&sent);
+                let (messages, batch) = batches::content(messages, random);
                 let request = PushStreamRequest {
-                    topic: shared.plan.topic(publisher.topic),
-                    messages: vec![with_producer_seq(body(publisher, message, random), producer_seq)],
+                    topic,
+                    messages,
+                    batch,
                     ack_level: publisher.level.into(),
                     ..PushStreamRequest::default()
                 };
@@ -115,8 +133,11 @@ fn record_results(
     response: &PushStreamResponse,
 ) {
     for item in &response.results {
-        if let (Some(message), Some(result)) = (in_flight.remove(&item.index), &item.result) {
-            shared.oracle.record_result(message, result);
+        let Some(result) = &item.result else { continue };
+        for offset in batches::offsets(result) {
+            if let Some(message) = in_flight.remove(&(item.index + u64::from(offset))) {
+                shared.oracle.record_result(message, result, offset);
+            }
         }
     }
 }

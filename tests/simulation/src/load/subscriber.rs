@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use trunkline_api::Code;
 use trunkline_api::v1::{
     AckMode, AckRequest, DeadLetterPolicy, Delivery, Earliest, ExpiredRange, ExtendDeadlineRequest,
     GetSubscriptionRequest, Latest, NackRequest, PopRequest, ReceivedMessage, StartPosition,
     SubscribeRequest, SubscriptionOptions, pop_service, start_position,
 };
+use trunkline_api::{Code, ack_token};
 use trunkline_delivery::token::Token;
 use trunkline_testkit::Client;
 
-use super::{ERROR_BACKOFF, LoadContext, dead_letters};
+use super::{ERROR_BACKOFF, LoadContext, batches, dead_letters};
 use crate::oracle::{KeyHold, Mode, ReportedPosition, Subscription};
 use crate::plan::{self, index};
 
@@ -150,11 +150,11 @@ impl Subscriber {
             topic: self.topic(),
             consumer: self.plan.consumer.clone(),
             client_id: self.plan.client_id.clone(),
-            ack_tokens: self.previous.iter().map(|delivery| delivery.token.clone()).collect(),
+            ack_tokens: self.tokens(&self.previous),
             max_messages: 1 + u32::try_from(self.random.below(40)).unwrap_or(0),
             max_bytes: 0,
             wait: WAIT.try_into().ok(),
-            key_shard: None,
+            accept_batches: self.random.one_in(2),
             ..Default::default()
         };
         let requested_at = self.shared.oracle.now();
@@ -167,13 +167,16 @@ impl Subscriber {
         match self.client().call_with_timeout(CALL_TIMEOUT, pop_service::POP, &request).await {
             Ok(response) if self.plan.loses_one_in.is_some_and(|one_in| self.random.one_in(one_in)) => {
                 // Simulate a lost response. The server considers these messages delivered.
-                response.deliveries.iter().for_each(|delivery| self.count_delivery(delivery));
+                batches::single_deliveries(&response.deliveries)
+                    .iter()
+                    .for_each(|delivery| self.count_delivery(delivery));
                 self.previous.clear();
             }
             Ok(response) => {
                 self.record_expired(&response.expired);
-                let deliveries = response.deliveries.iter();
+                let deliveries = batches::single_deliveries(&response.deliveries);
                 self.previous = deliveries
+                    .iter()
                     .filter_map(|delivery| self.record_delivery(delivery, Some(requested_at)))
                     .collect();
             }
@@ -183,6 +186,12 @@ impl Subscriber {
                 self.fail_over().await;
             }
         }
+    }
+
+    /// Returns tokens that settle `deliveries`.
+    pub(super) fn tokens(&self, deliveries: &[ReceivedDelivery]) -> Vec<bytes::Bytes> {
+        let tokens: Vec<_> = deliveries.iter().map(|delivery| delivery.token.clone()).collect();
+        if self.random.one_in(2) { ack_token::merge(&tokens) } else { tokens }
     }
 
     pub(super) fn record_expired(&self, expired: &[ExpiredRange]) {
@@ -238,7 +247,7 @@ impl Subscriber {
         Some(KeyHold {
             dispatcher: token.fencing_token.0,
             key,
-            id: token.id.0,
+            id: delivery.message.as_ref()?.message_id,
             client: self.plan.client_id.clone(),
             requested_at,
             from: now,
@@ -277,7 +286,7 @@ impl Subscriber {
     async fn settle(&mut self) {
         let deliveries = std::mem::take(&mut self.previous);
         let (topic, consumer, _) = self.names();
-        let tokens = deliveries.iter().map(|delivery| delivery.token.clone()).collect();
+        let tokens = self.tokens(&deliveries);
         let (timeout, client) = (CALL_TIMEOUT, self.client().clone());
         let settled = match self.random.below(12) {
             0 if self.plan.mode == Mode::Explicit => {

@@ -12,7 +12,7 @@ use trunkline_api::Message as _;
 use trunkline_ports::storage::Change;
 use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
-use trunkline_wire::internal::{ChunkedPayload, Record, RecordBody};
+use trunkline_wire::internal::{ChunkedPayload, SelectedBatch, StoredBatch};
 
 pub use self::leftovers::leftovers;
 use super::number_of;
@@ -123,12 +123,12 @@ impl Disks {
         disk.watch_disk(move |change| {
             let mut payloads = payloads.lock().unwrap_or_else(PoisonError::into_inner);
             payloads.observe(change);
-            if let Change::Put(ColumnFamily { name: RECORDS, .. }, record_key, value) = change
-                && let Some((message, is_large)) = message_of(value.clone())
-                && (!is_large || payloads.complete.contains(record_key))
-            {
-                *durable.lock().unwrap_or_else(PoisonError::into_inner).entry(message).or_default() |=
-                    bit(store);
+            let Change::Put(ColumnFamily { name: RECORDS, .. }, key, value) = change else { return };
+            let mut durable = durable.lock().unwrap_or_else(PoisonError::into_inner);
+            for (message, is_large) in messages_of(value.clone()) {
+                if !is_large || payloads.complete.contains(key) {
+                    *durable.entry(message).or_default() |= bit(store);
+                }
             }
         });
     }
@@ -199,11 +199,12 @@ impl Disks {
         let disks: Vec<_> = self.disks().iter().map(|(store, disk)| (*store, disk.reopen())).collect();
         for (store, disk) in disks {
             for (key, value) in all_rows(&disk, RECORDS).await {
-                let Some((message, is_large)) = message_of(value) else { continue };
-                if !is_large || has_payload(&disk, &key).await {
-                    let stores = &mut copies.entry(message).or_default().0;
-                    if stores.last() != Some(&store) {
-                        stores.push(store);
+                for (message, is_large) in messages_of(value) {
+                    if !is_large || has_payload(&disk, &key).await {
+                        let stores = &mut copies.entry(message).or_default().0;
+                        if stores.last() != Some(&store) {
+                            stores.push(store);
+                        }
                     }
                 }
             }
@@ -231,12 +232,14 @@ async fn has_payload(disk: &MemoryStorage, record_key: &Bytes) -> bool {
     true
 }
 
-/// Returns the message in a record row, and whether it is a large message.
-fn message_of(row: Bytes) -> Option<(MessageNumber, bool)> {
-    let record = Record::decode(row).ok()?;
-    let body = RecordBody::decode(record.body).ok()?;
-    match body.large {
-        Some(_) => MessageNumber::of_key(&body.key).map(|message| (message, true)),
-        None => number_of(&body.payload).map(|message| (message, false)),
-    }
+/// Returns the messages of the batch in a row of `records`, and whether each is large. A large message is alone in its
+/// batch, so its row of `payloads` has the same key.
+fn messages_of(row: Bytes) -> Vec<(MessageNumber, bool)> {
+    let messages =
+        StoredBatch::decode(row).ok().and_then(|batch| SelectedBatch::whole(batch).messages().ok());
+    let numbered = messages.into_iter().flatten().filter_map(|stored| match stored.properties.large {
+        Some(_) => MessageNumber::of_key(&stored.content.key).map(|message| (message, true)),
+        None => number_of(&stored.content.payload).map(|message| (message, false)),
+    });
+    numbered.collect()
 }

@@ -91,6 +91,8 @@ pub struct Acked {
     pub id: Option<u64>,
     /// The receipt in its text form.
     pub receipt: String,
+    /// The message's offset among those that share the receipt.
+    pub receipt_offset: u32,
     /// The stores that had the message at this moment, except learners. For a duplicate, those of the best-replicated message
     /// with the same deduplication key.
     pub copies: Copies,
@@ -356,6 +358,8 @@ pub struct RunRecord {
     pub deployment: Deployment,
     /// All pushes, indexed by message number.
     pub pushes: Vec<PushAttempt>,
+    /// The messages of each push request that had more than one, in the request's order.
+    pub requests: Vec<Vec<MessageNumber>>,
     /// Streaming publishers that mix large and small payloads. They wait for IDs whenever they change lanes.
     pub lane_changers: BTreeSet<String>,
     /// The messages observed under each ID. More than one is a violation.

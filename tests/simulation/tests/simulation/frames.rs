@@ -3,12 +3,14 @@
 //! (docs/benchmarks/README.md). Run with `-- --nocapture` to print the table.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{interval, sleep};
 use trunkline_api::v1::AckLevel;
 use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
 use trunkline_types::Role;
@@ -121,10 +123,12 @@ fn total(label: &str, rates: &BTreeMap<String, f64>, per: f64) -> f64 {
     total
 }
 
-/// Starts a cluster and returns it with its idle frame rate per second.
+/// Starts a cluster on fully loaded machines, and returns it with its idle frame rate per second.
 async fn idle_cluster(world: &World) -> (Cluster, f64) {
     let map = MapBuilder::three_datacenters().groups(4, 4).build();
-    let cluster = Cluster::start(world, &map).await;
+    let options = Options { load_percent: 100, ..Options::default() };
+    let mut cluster = Cluster::new(world, &map, Arc::new(NoHooks), options);
+    cluster.start_all().await;
     sleep(WARM_UP).await;
     let idle = total("frames per second in an idle cluster", &rates(world, STANDBY_INTERVAL).await, 1.0);
     (cluster, idle)

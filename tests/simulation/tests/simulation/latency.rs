@@ -24,7 +24,7 @@ const MEASURED: Duration = Duration::from_secs(5);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Budget for a push that waits for no other datacenter: two disk writes and two hops.
 const LOCAL_MS: u128 = 10;
-/// Budget on top of the WAN delay, for disk writes and for hops within a datacenter. No node is busy at this load,
+/// Budget on top of the WAN delay, for disk writes and for hops within a datacenter. The machines are idle,
 /// so nothing waits for a tick.
 const BATCHING_MS: u128 = 15;
 

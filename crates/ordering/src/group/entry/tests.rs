@@ -10,11 +10,15 @@ const RETENTION: Retention =
 const PRODUCER: ProducerId = ProducerId([7; 16]);
 
 fn run(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::Topic(topic_counter), count }
+    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false }
 }
 
 fn producer_run(topic_counter: u64, producer: ProducerReference, sequence: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::WithProducer { topic_counter, producer, sequence }, count }
+    PartRun {
+        kind: RunKind::WithProducer { topic_counter, producer, sequence },
+        count,
+        batch_continues: false,
+    }
 }
 
 fn log(ordinal: u32) -> LogId {
@@ -44,36 +48,36 @@ fn golden_bytes() {
     let opening = LogPart { log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
-        PartRun { kind: RunKind::Continuation, count: 1 },
-        PartRun { kind: RunKind::Continuation, count: 4 },
-        producer_run(7, ProducerReference::Number(9), 5, 1),
+        PartRun { kind: RunKind::Continuation, count: 1, batch_continues: false },
+        PartRun { kind: RunKind::Continuation, count: 4, batch_continues: false },
+        PartRun { batch_continues: true, ..producer_run(7, ProducerReference::Number(9), 5, 1) },
         producer_run(7, ProducerReference::Number(9), 6, 2),
         producer_run(7, ProducerReference::Id(PRODUCER), 300, 1),
     ];
     let with_producers = LogPart { log: LogReference::Number(5), from: Sequence(9), runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
     let producer_bytes: Vec<u8> =
-        [&[6, 2, 36, 4, 5, 9][..], &[0, 2, 4, 30, 0, 18, 5, 30, 0, 19, 6, 2, 31, 0, 0], &[7; 16], &[0xac, 2]]
+        [&[7, 2, 36, 4, 5, 9][..], &[0, 2, 4, 62, 0, 18, 5, 58, 0, 19, 6, 2, 59, 0, 0], &[7; 16], &[0xac, 2]]
             .concat();
     let forget =
         Entry::ForgetProducers { map_version: 1, topic: TopicId(7 << 16 | 1), producers: vec![(9, 300)] };
     let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
     let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 11] = [
-        (create, &[6, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0, 1]),
-        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[6, 1, 0x81, 0x80, 28]),
+        (create, &[7, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0, 1]),
+        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[7, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
             &[
-                6, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 31, 2, 6, 0xac, 2, 28,
-                0xa3, 6, 3,
+                7, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 59, 2, 6, 0xac, 2, 56,
+                0xc3, 12, 3,
             ],
         ),
-        (Entry::Assign(opening), &[6, 2, 5, 4, 5, 9, 3, 0]),
-        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[6, 3, 2, 4]),
-        (Entry::CloseLogs { map_version: 1, logs: vec![(6, Sequence(301))] }, &[6, 4, 1, 1, 6, 0xad, 2]),
+        (Entry::Assign(opening), &[7, 2, 5, 4, 5, 9, 3, 0]),
+        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[7, 3, 2, 4]),
+        (Entry::CloseLogs { map_version: 1, logs: vec![(6, Sequence(301))] }, &[7, 4, 1, 1, 6, 0xad, 2]),
         (Entry::Assign(with_producers), &producer_bytes),
-        (forget, &[6, 5, 1, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
+        (forget, &[7, 5, 1, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
         (
             Entry::ConfigureTopic {
                 topic: TopicId(7),
@@ -81,7 +85,7 @@ fn golden_bytes() {
                 options: vec![9],
                 retention: RETENTION,
             },
-            &[6, 6, 7, 8, 1, 9, 0xac, 2, 5, 0, 1],
+            &[7, 6, 7, 8, 1, 9, 0xac, 2, 5, 0, 1],
         ),
         (
             Entry::Trim(Trim {
@@ -90,9 +94,9 @@ fn golden_bytes() {
                 durable_everywhere: 3,
                 topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: MessageId(300) }],
             }),
-            &[6, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
+            &[7, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
-        (Entry::Fence(fence), &[6, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
+        (Entry::Fence(fence), &[7, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
     ];
     for (entry, bytes) in cases {
         assert_eq!(entry.encode(), bytes, "{entry:?}");
@@ -104,17 +108,17 @@ fn golden_bytes() {
 fn restore_entries_keep_their_encoding() {
     let (name, first_id) = ("t".to_owned(), MessageId(300));
     let topic = Entry::RestoreTopic { name, options: vec![9], first_id, counter_min: 5 };
-    assert_eq!(topic.encode(), [6, 9, 1, b't', 1, 9, 0xac, 2, 5]);
+    assert_eq!(topic.encode(), [7, 9, 1, b't', 1, 9, 0xac, 2, 5]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
-    assert_eq!(producers.encode(), [&[6, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+    assert_eq!(producers.encode(), [&[7, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
 }
 
 #[test]
 fn decode_rejects_unknown_and_malformed_entries() {
-    assert_eq!(Entry::decode(&[5, 0, 0]), Err(InvalidEntry::Format(5)));
+    assert_eq!(Entry::decode(&[6, 0, 0]), Err(InvalidEntry::Format(6)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[6, 99]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[6, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[7, 99]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[7, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
 }
 
 /// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every
@@ -172,7 +176,7 @@ fn bytes_per_message_stay_small() {
         let numbered = ProducerReference::Number(60);
         let producer_run = RunKind::WithProducer { topic_counter, producer: numbered, sequence: 20_000 };
         for kind in [plain, if workload.single_topic { RunKind::Continuation } else { producer_run }] {
-            let run = PartRun { kind, count: (messages / logs) as u64 };
+            let run = PartRun { kind, count: (messages / logs) as u64, batch_continues: false };
             let part = LogPart { log: LogReference::Number(number), from: Sequence(from), runs: vec![run] };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
@@ -192,14 +196,17 @@ proptest! {
     fn assignment_encoding_round_trips(
         times in (0u64..1 << 62, any::<Option<u64>>(), any::<u64>()),
         numbers in prop::collection::vec((1..u32::MAX, any::<u64>()), 0..5),
-        runs in prop::collection::vec((1u64..1 << 48, 1..u64::MAX, 0u8..4, any::<u64>(), 1..u32::MAX), 0..9),
+        runs in prop::collection::vec((1u64..1 << 48, 1..u64::MAX, 0u8..8, any::<u64>(), 1..u32::MAX), 0..9),
         ordinal: u32, end: u64, overtaking: bool,
     ) {
-        let runs = runs.into_iter().map(|(topic, count, kind, sequence, number)| match kind {
-            0 => PartRun { kind: RunKind::Continuation, count },
-            1 => run(topic, count),
-            2 => producer_run(topic, ProducerReference::Number(number), sequence, count),
-            _ => producer_run(topic, ProducerReference::Id(PRODUCER), sequence, count),
+        let runs = runs.into_iter().map(|(topic, count, kind, sequence, number)| {
+            let run = match kind / 2 {
+                0 => PartRun { kind: RunKind::Continuation, ..run(topic, count) },
+                1 => run(topic, count),
+                2 => producer_run(topic, ProducerReference::Number(number), sequence, count),
+                _ => producer_run(topic, ProducerReference::Id(PRODUCER), sequence, count),
+            };
+            PartRun { batch_continues: kind % 2 == 1, ..run }
         });
         let runs: Vec<PartRun> = runs.collect();
         let predecessor = Some(Predecessor { ordinal, end: Sequence(end), overtaking });

@@ -3,7 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, OPEN_LOGS_PER_GROUP_MAX, PEER_NUMBER_MAX};
+use trunkline_types::limits::{
+    ASSIGNMENT_RUNS_MAX, BATCH_MESSAGES_MAX, OPEN_LOGS_PER_GROUP_MAX, PEER_NUMBER_MAX,
+    REPORT_RUNS_PER_LOG_MAX,
+};
 use trunkline_types::{LogId, Sequence};
 
 use super::reported_runs::ReportedRuns;
@@ -18,6 +21,9 @@ use crate::group::topics::TopicStatus;
 /// Maximum number of runs that one log adds to an assignment before the next log's turn, so that a backlog
 /// does not delay other logs.
 const PART_RUNS_MAX: usize = 1_024;
+
+// The leader waits for all runs of a batch, so they must fit into the reports and into one part.
+const _: () = assert!(BATCH_MESSAGES_MAX <= PART_RUNS_MAX && PART_RUNS_MAX <= REPORT_RUNS_PER_LOG_MAX);
 
 /// The leader's state for one reported log.
 #[derive(Clone, Debug, Default)]
@@ -128,14 +134,11 @@ impl Assigner {
     ) -> (Vec<LogPart>, Vec<(LogId, Sequence)>) {
         let (mut parts, mut ends) = (Vec::new(), Vec::new());
         let mut budget = ASSIGNMENT_RUNS_MAX;
-        while budget > 0
+        while budget >= PART_RUNS_MAX
             && let Some(log_id) = self.queue.pop_front()
         {
-            let runs_max = budget.min(PART_RUNS_MAX);
-            let Some((part, end)) = self.next_part(state, log_id, orderable_end(&log_id), runs_max) else {
-                continue;
-            };
-            budget -= part.runs.len().clamp(1, budget);
+            let Some((part, end)) = self.next_part(state, log_id, orderable_end(&log_id)) else { continue };
+            budget -= part.runs.len().max(1);
             parts.push(part);
             ends.push((log_id, end));
         }
@@ -148,7 +151,6 @@ impl Assigner {
         state: &GroupState,
         log_id: LogId,
         upto: Sequence,
-        runs_max: usize,
     ) -> Option<(LogPart, Sequence)> {
         let ordered = self.ordered_end(state, &log_id)?;
         let log = self.logs.get_mut(&log_id)?;
@@ -165,18 +167,20 @@ impl Assigner {
             let open = !is_open && !std::mem::replace(&mut log.opening, true);
             return open.then_some((LogPart { log: reference, from, runs: Vec::new() }, from));
         }
-        let reported = log.runs.between(from, upto, runs_max);
+        let reported = log.runs.between(from, upto, PART_RUNS_MAX);
+        let is_full = reported.len() == PART_RUNS_MAX;
+        let reported = whole_batches(&reported);
         let topic_known = |run: &&Run| state.topics().status(run.topic) != TopicStatus::Unknown;
         let known_topics = reported.iter().take_while(topic_known).count();
         if known_topics < reported.len() {
             self.blocked.insert(log_id);
         }
-        let last = reported[..known_topics].last()?;
+        let last_run = reported[..known_topics].last()?;
         let runs = part_runs(state, log.previous_record(state, &log_id, from), &reported[..known_topics]);
         log.proposed = from + runs.iter().map(|run| run.count).sum::<u64>();
         let end = log.proposed;
-        log.last = Some((end, Run { count: 1, ..last.skip(last.count - 1) }));
-        if runs.len() == runs_max {
+        log.last = Some((end, last_run.last()));
+        if is_full {
             self.enqueue(log_id);
         }
         Some((LogPart { log: reference, from, runs }, end))
@@ -237,11 +241,28 @@ impl PendingLog {
     }
 }
 
+/// Returns the leading runs that form whole batches. `runs` starts with a batch.
+///
+/// **Invariant** (I11): a part never ends inside a batch. A durable end is the end of a batch, but a limit on runs can
+/// cut one, here or in a store.
+fn whole_batches(runs: &[Run]) -> &[Run] {
+    match runs.iter().rposition(|run| !run.batch_continues) {
+        Some(last) => &runs[..=last],
+        // No valid batch has this many runs. Waiting for its end would block the log forever.
+        None if runs.len() >= PART_RUNS_MAX => runs,
+        None => &[],
+    }
+}
+
 /// Converts runs to their form in an entry. The first becomes a continuation if it continues the previous
 /// record.
 fn part_runs(state: &GroupState, previous: Option<Run>, runs: &[Run]) -> Vec<PartRun> {
-    let mut parts: Vec<PartRun> =
-        runs.iter().map(|run| PartRun { kind: run_kind(state, run), count: run.count }).collect();
+    let part_run = |run: &Run| PartRun {
+        kind: run_kind(state, run),
+        count: run.count,
+        batch_continues: run.batch_continues,
+    };
+    let mut parts: Vec<PartRun> = runs.iter().map(part_run).collect();
     if let (Some(previous), Some(first), Some(part)) = (previous, runs.first(), parts.first_mut())
         && previous.continues_with(first)
     {

@@ -134,7 +134,7 @@ impl Piece {
                 if between.len() == runs_max {
                     break;
                 }
-                between.push(Run { count, ..run.skip(at.max(from) - at) });
+                between.push(run.skip(at.max(from) - at).take(count));
             }
             at = end;
             if at >= upto {
@@ -153,12 +153,12 @@ mod tests {
     use super::*;
 
     fn runs(pairs: &[(u64, u64)]) -> Vec<Run> {
-        pairs.iter().map(|&(topic, count)| Run { topic: TopicId(topic), count, producer_seq: None }).collect()
+        pairs.iter().map(|&(topic, count)| Run { count, ..Run::single(TopicId(topic), None) }).collect()
     }
 
     fn producer_run(producer: u8, sequence: u64, count: u64) -> Run {
         let producer_seq = Some(ProducerSeq { producer: ProducerId([producer; 16]), sequence });
-        Run { topic: TopicId(1), count, producer_seq }
+        Run { count, ..Run::single(TopicId(1), producer_seq) }
     }
 
     #[test]
@@ -183,6 +183,17 @@ mod tests {
             (vec![], Some(producer_run(7, 3, 1)))
         );
         assert_eq!(log.between(Sequence(3), Sequence(5), 9), [producer_run(7, 3, 1), reported[2]]);
+    }
+
+    #[test]
+    fn runs_of_a_continuing_batch_are_not_merged() {
+        let continuing = |run| Run { batch_continues: true, ..run };
+        let reported = [producer_run(7, 1, 2), continuing(producer_run(7, 3, 2)), producer_run(7, 5, 1)];
+        let mut log = ReportedRuns::default();
+        log.add(Sequence(1), &reported);
+        assert_eq!(log.between(Sequence(1), Sequence(9), 9), reported);
+        assert_eq!(log.between(Sequence(4), Sequence(5), 9), [continuing(producer_run(7, 4, 1))]);
+        assert_eq!(log.between(Sequence(3), Sequence(4), 9), [producer_run(7, 3, 1)]);
     }
 
     #[test]

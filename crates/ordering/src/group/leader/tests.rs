@@ -31,7 +31,7 @@ fn log(node: u64, counter: u32, ordinal: u32) -> LogId {
 }
 
 fn run(topic: u64, count: u64) -> Run {
-    Run { topic: TopicId::new(topic, BUCKET), count, producer_seq: None }
+    Run { count, ..Run::single(TopicId::new(topic, BUCKET), None) }
 }
 
 fn log_report(log: LogId, from: u64, durable_end: u64, runs: &[(u64, u64)]) -> LogReport {

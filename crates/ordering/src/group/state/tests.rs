@@ -35,8 +35,10 @@ fn part_by_number(number: u32, from: u64, runs: &[(u64, u64)]) -> LogPart {
 }
 
 fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
-    let runs =
-        runs.iter().map(|&(counter, count)| PartRun { kind: RunKind::Topic(counter), count }).collect();
+    let runs = runs
+        .iter()
+        .map(|&(counter, count)| PartRun { kind: RunKind::Topic(counter), count, batch_continues: false })
+        .collect();
     LogPart { log, from: Sequence(from), runs }
 }
 

@@ -79,7 +79,7 @@ fn forgotten_log_stays_closed() {
     store.written(log, 3);
     store.catalog.logs_mut().runs_loaded(
         log,
-        &[(Sequence(1), Run { topic: topic(1), count: 2, producer_seq: None })],
+        &[(Sequence(1), Run { count: 2, ..Run::single(topic(1), None) })],
         &mut Vec::new(),
     );
     store.publish();

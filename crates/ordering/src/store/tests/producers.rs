@@ -123,6 +123,6 @@ fn reports_include_deduplication_keys() {
     let mut reports = Reporter::new(GROUP);
     reports.restart(&store.catalog);
     let report = reports.next(&store.catalog).unwrap();
-    let run = |count, produced| Run { topic: topic(1), count, producer_seq: produced };
+    let run = |count, produced| Run { count, ..Run::single(topic(1), produced) };
     assert_eq!(report.logs[0].runs, [run(2, Some(key(1, 1))), run(1, None), run(1, Some(key(1, 4)))]);
 }

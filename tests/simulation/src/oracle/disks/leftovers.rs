@@ -7,7 +7,7 @@ use trunkline_api::Message as _;
 use trunkline_placement::is_replica;
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
-use trunkline_wire::internal::Record;
+use trunkline_wire::internal::StoredBatch;
 
 use super::{PAYLOADS, RECORDS, all_rows};
 
@@ -46,11 +46,8 @@ pub async fn leftovers(
         counts.push((family, topics.filter(|topic| is_foreign(*topic)).count()));
     }
     let records = all_rows(disk, RECORDS).await;
-    let decoded = records.iter().filter_map(|(_, row)| Record::decode(row.clone()).ok());
-    counts.push((
-        RECORDS,
-        decoded.filter(|record| record.topic_id != 0 && is_foreign(record.topic_id)).count(),
-    ));
+    let decoded = records.iter().filter_map(|(_, row)| StoredBatch::decode(row.clone()).ok());
+    counts.push((RECORDS, decoded.filter(|batch| batch.topic_id != 0 && is_foreign(batch.topic_id)).count()));
     let logs = all_rows(disk, LOGS).await;
     // A dropped log leaves a row without a value.
     let dropped: BTreeSet<&[u8]> =

@@ -10,7 +10,7 @@ const TOPIC: TopicId = TopicId(1 << 16);
 
 fn producer_run(sequence: u64, count: u64) -> Run {
     let producer_seq = Some(ProducerSeq { producer: ProducerId([7; 16]), sequence });
-    Run { topic: TOPIC, count, producer_seq }
+    Run { count, ..Run::single(TOPIC, producer_seq) }
 }
 
 fn log_report_of(log: LogId, from: u64, runs: &[Run]) -> LogReport {

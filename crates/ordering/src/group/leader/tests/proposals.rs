@@ -122,3 +122,44 @@ fn backlog_does_not_starve_other_logs() {
     group.commit(&proposal.unwrap());
     assert_eq!((group.ordered(long), group.ordered(short)), (3_001, 2));
 }
+
+/// Returns the runs of a batch in which each of the `records` has a run of its own.
+fn batch(records: usize) -> Vec<Run> {
+    (1..=records).map(|nth| Run { batch_continues: nth < records, ..run(1, 1) }).collect()
+}
+
+/// Reports `runs` from two datacenters, in a new session if they start the log.
+fn report_runs(group: &mut Group, log_id: LogId, from: u64, durable_end: u64, runs: &[Run]) {
+    for store in [1, 3] {
+        let logs = vec![LogReport { runs: runs.to_vec(), ..log_report(log_id, from, durable_end, &[]) }];
+        group.leader.report(&group.state, source(store), Report { session: 1, first: from == 1, logs });
+    }
+}
+
+#[test]
+fn batch_waits_until_all_its_runs_are_reported() {
+    let (mut group, log_id) = (Group::new(), log(1, 1, 1));
+    let runs = [batch(2), batch(3)].concat();
+    report_runs(&mut group, log_id, 1, 6, &runs[..4]);
+    group.assign_all();
+    assert_eq!(group.ordered(log_id), 3);
+    report_runs(&mut group, log_id, 5, 6, &runs[4..]);
+    assert_eq!(parts(&group.assign()), [(3, 3)]);
+}
+
+#[test]
+fn parts_and_assignments_end_with_a_batch() {
+    let mut group = Group::new();
+    report_runs(&mut group, log(1, 1, 1), 1, 18_001, &batch(900).repeat(20));
+    let (first, second) = (parts(&group.assign()), parts(&group.assign()));
+    assert_eq!((first.len(), second.len()), (18, 2));
+    assert_eq!([first, second].concat(), (0..20).map(|nth| (1 + nth * 900, 900)).collect::<Vec<_>>());
+}
+
+#[test]
+fn batch_with_too_many_runs_does_not_block_its_log() {
+    let (mut group, log_id) = (Group::new(), log(1, 1, 1));
+    report_runs(&mut group, log_id, 1, 2_001, &batch(2_000));
+    group.assign_all();
+    assert_eq!(group.ordered(log_id), 2_001);
+}

@@ -26,7 +26,7 @@ fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
     let part = LogPart {
         log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
         from,
-        runs: vec![PartRun { kind: RunKind::Topic(topic_counter), count: 10 }],
+        runs: vec![PartRun { kind: RunKind::Topic(topic_counter), count: 10, batch_continues: false }],
     };
     group.apply(&Entry::Assign(Assignment {
         map_version: 1,

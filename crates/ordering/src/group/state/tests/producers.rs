@@ -16,20 +16,28 @@ fn id(producer: u8) -> ProducerId {
 
 fn producer_run(topic_counter: u64, producer: u8, sequence: u64, count: u64) -> PartRun {
     let producer = ProducerReference::Id(id(producer));
-    PartRun { kind: RunKind::WithProducer { topic_counter, producer, sequence }, count }
+    PartRun {
+        kind: RunKind::WithProducer { topic_counter, producer, sequence },
+        count,
+        batch_continues: false,
+    }
 }
 
 fn numbered_run(number: u32, sequence: u64, count: u64) -> PartRun {
     let producer = ProducerReference::Number(number);
-    PartRun { kind: RunKind::WithProducer { topic_counter: 1, producer, sequence }, count }
+    PartRun {
+        kind: RunKind::WithProducer { topic_counter: 1, producer, sequence },
+        count,
+        batch_continues: false,
+    }
 }
 
 fn continuation(count: u64) -> PartRun {
-    PartRun { kind: RunKind::Continuation, count }
+    PartRun { kind: RunKind::Continuation, count, batch_continues: false }
 }
 
 fn plain(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::Topic(topic_counter), count }
+    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false }
 }
 
 fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
@@ -222,6 +230,39 @@ fn entry_stops_at_run_limit() {
     assert_eq!(group.next_id(1), 2 * many + 1);
 }
 
+fn continuing(run: PartRun) -> PartRun {
+    PartRun { batch_continues: true, ..run }
+}
+
+#[test]
+fn run_limit_stops_only_before_a_batch() {
+    let mut group = Group::new();
+    // With these, the sequence numbers 1 to 8 alternate between duplicates and new messages.
+    group.assign(log_part(1, 1, &[1, 3, 5, 7].map(|sequence| producer_run(1, 7, sequence, 1))));
+    // Opening a log uses up one run, so these leave room for four.
+    let before = ENTRY_EVENT_RUNS_MAX as u64 - 5;
+    let filler: Vec<PartRun> = (0..before).map(|_| producer_run(2, 8, 1, 1)).collect();
+    let one_run = [producer_run(1, 7, 1, 8)];
+    let two_runs = [continuing(producer_run(1, 7, 1, 3)), producer_run(1, 7, 4, 5)];
+    for batch in [&one_run[..], &two_runs[..]] {
+        let mut group = Group { state: group.state.clone(), index: group.index };
+        let part = log_part(2, 1, &[&filler[..], batch].concat());
+        assert_eq!((group.assign(part.clone()), group.next_id(1)), (before, 5));
+        assert_eq!(group.assign(part), 8);
+        let first_ids: Vec<u64> = group.sequenced().iter().map(|run| run.0).collect();
+        assert_eq!(first_ids, [0, 5, 0, 6, 0, 7, 0, 8]);
+    }
+}
+
+#[test]
+fn batch_with_a_forgotten_producer_waits_as_a_whole() {
+    let mut group = Group::new();
+    let ending_with = |last| log_part(1, 1, &[plain(2, 1), continuing(plain(1, 2)), last]);
+    assert_eq!((group.assign(ending_with(numbered_run(9, 1, 1))), group.next_id(1)), (1, 1));
+    assert_eq!(group.assign(ending_with(producer_run(1, 7, 1, 1))), 3);
+    assert_eq!(group.sequenced(), [(1, 2, 0), (3, 1, 1)]);
+}
+
 /// Returns a log's record at `position`. Records come from three producers and two topics, with duplicates
 /// across logs.
 fn content(which: u64, position: u64) -> Run {
@@ -250,8 +291,10 @@ fn part_runs(state: &GroupState, which: u64, from: u64, upto: u64, compact: bool
             RunKind::WithProducer { topic_counter: run.topic.counter(), producer, sequence }
         }
     };
-    let mut encoded: Vec<PartRun> =
-        runs.iter().map(|run| PartRun { kind: kind(run), count: run.count }).collect();
+    let mut encoded: Vec<PartRun> = runs
+        .iter()
+        .map(|run| PartRun { kind: kind(run), count: run.count, batch_continues: false })
+        .collect();
     if compact && from > 1 && content(which, from - 1).continues_with(&runs[0]) {
         encoded[0].kind = RunKind::Continuation;
     }
