@@ -44,7 +44,7 @@ mod unknown;
 #[cfg(test)]
 mod tests;
 
-pub use appends::{AppendStage, AppendUpdate, PendingAppends};
+pub use appends::{AppendProgress, AppendStage, AppendUpdate, PendingAppends};
 pub use backlog::Backlog;
 pub use bucket_state::BucketState;
 pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog};
@@ -55,7 +55,7 @@ pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};
 pub use progress::{LogProgress, StoreProgress};
-pub use purge::{DurableEnds, MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
+pub use purge::{MergePlan, PurgeBatch, PurgePlan, TRIMMED_TOPIC};
 pub use release::{ReleaseFailover, RoundBuilder};
 pub use reports::Reporter;
 pub use rollover::LogRollover;

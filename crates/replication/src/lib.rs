@@ -11,6 +11,8 @@
 //!    | -- acknowledgements, requests -----------> |
 //! ```
 //!
+//! Records travel in whole batches. A follower's position is inside a batch only after it has skipped trimmed records.
+//!
 //! A record crosses the WAN once per datacenter. Its origin sends it to the bucket's *relay* in each other
 //! datacenter, and every store sends all logs to its siblings. If that path fails, sources *announce* the ends
 //! of their logs, and a follower that is behind requests the log from one of them.
@@ -42,4 +44,4 @@ pub use incarnations::IncarnationTracker;
 pub use message::{FollowerOutput, FollowerStatus, LogRequest, SourceOutput};
 pub use source::{Rollback, Source};
 pub use topology::{Holder, PeerStore, Topology};
-pub use view::{LogInfo, RecordCache, StoreView};
+pub use view::{BatchCache, LogInfo, StoreView};

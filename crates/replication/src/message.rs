@@ -1,6 +1,7 @@
 //! The contents of the protocol's messages, independent of their encoding.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use trunkline_types::limits::BACKGROUND_LINGER;
@@ -62,29 +63,29 @@ pub enum FollowerOutput<L> {
 /// An action that a [`Source`](crate::Source) asks its caller to perform: send records or an announcement to
 /// a follower, or load records from disk so that they can be sent later.
 ///
-/// `L` is the caller's key for a log, and `R` is its record type.
+/// `L` is the caller's key for a log, and `B` is its type for a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SourceOutput<L, R> {
+pub enum SourceOutput<L, B> {
     /// Send the durable end of this log.
     Announce(L),
     /// Send the notice that the initial announcements are complete.
     AnnouncementsDone,
-    /// Send consecutive records.
+    /// Send consecutive batches.
     Records {
         /// The log of the records.
         log: L,
-        /// The sequence of the first record.
-        from: Sequence,
-        /// The records. Never empty.
-        records: Vec<R>,
-        /// The approximate encoded size of the records.
+        /// The sequences of the records. The follower may already have passed the start of the first batch.
+        seqs: Range<Sequence>,
+        /// The batches. Never empty.
+        batches: Vec<B>,
+        /// The approximate encoded size of the batches.
         bytes: usize,
     },
-    /// Read records from disk, and pass them to [`Source::on_loaded`](crate::Source::on_loaded).
+    /// Read batches from disk, and pass them to [`Source::on_loaded`](crate::Source::on_loaded).
     Load {
         /// The log to read.
         log: L,
-        /// The first sequence to read.
+        /// A record of the first batch to read.
         from: Sequence,
         /// The log's durable end, at which the read must stop.
         until: Sequence,

@@ -14,19 +14,19 @@ use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequ
 use crate::announcements::Announcements;
 use crate::message::{FollowerStatus, LogRequest, SourceOutput, is_linger_over};
 use crate::topology::{PeerStore, Topology};
-use crate::view::{LogInfo, RecordCache, StoreView};
+use crate::view::{BatchCache, LogInfo, StoreView};
 use crate::window::Window;
 
-/// A follower that is more than this many records behind in a log is catching up on it.
-const FRESH_RECORDS_MAX: u64 = 512;
+/// A follower that is more than this many batches behind in a log is catching up on it.
+const FRESH_BATCHES_MAX: u64 = 512;
 /// The minimum time without acknowledgements after which a follower counts as stalled.
 const STALL_MIN: Duration = Duration::from_millis(200);
-/// The target size of the records in one message. A single larger record is sent alone.
+/// The target size of the batches in one message. The last one can exceed it.
 const MESSAGE_BYTES: usize = 512 << 10;
 /// The target size of one log's records before the next log gets a turn.
 const TURN_BYTES: usize = 128 << 10;
-/// The estimated encoded size of a record without its body.
-const RECORD_OVERHEAD_BYTES: usize = 64;
+/// The estimated encoded size of a batch without its content.
+const BATCH_OVERHEAD_BYTES: usize = 64;
 /// Sending new records pauses while a follower has this many unacknowledged bytes.
 const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of announcements per message.
@@ -47,11 +47,11 @@ pub struct Rollback {
 /// The sending side of replication in one store. It tracks which records each *follower* (a store that replicates
 /// from this one) has, and decides what to send next.
 ///
-/// Input about a follower that is not connected is ignored. `L` is the caller's key for a log, and `R` is its
-/// record type.
+/// Input about a follower that is not connected is ignored. `L` is the caller's key for a log, and `B` is its
+/// type for a batch of records.
 #[derive(Debug)]
-pub struct Source<L, R> {
-    followers: BTreeMap<NodeId, FollowerLink<L, R>>,
+pub struct Source<L, B> {
+    followers: BTreeMap<NodeId, FollowerLink<L, B>>,
     /// The logs that this store currently appends to. Its other logs are only sent as catch-up.
     current_logs: BTreeSet<L>,
     rollbacks: BTreeMap<NodeId, Rollback>,
@@ -63,7 +63,7 @@ pub struct Source<L, R> {
 }
 
 /// Connections.
-impl<L: Copy + Ord, R: Clone> Source<L, R> {
+impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// Creates a source that has no followers.
     ///
     /// A follower that has fallen behind is sent the records that it missed. `catch_up_bytes_max` limits how many
@@ -146,7 +146,7 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 }
 
 /// Messages from followers.
-impl<L: Copy + Ord, R: Clone> Source<L, R> {
+impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// Records how much of `log` the newly connected follower `node` has. `next` is the first sequence that the
     /// follower lacks, so sending will start there.
     pub fn on_cursor(&mut self, node: NodeId, log: L, next: Sequence) {
@@ -244,7 +244,7 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 }
 
 /// Local events.
-impl<L: Copy + Ord, R: Clone> Source<L, R> {
+impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// Notes that this store has started to append pushes to the origin log `log`. `replaced` is the log that it
     /// used before, if any, whose remaining records are now sent with lower priority.
     pub fn on_origin_log_opened(&mut self, log: L, replaced: Option<L>) {
@@ -277,7 +277,7 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
             self.followers.get(&node).is_some_and(|relay| !relay.status.paused.contains(&id.bucket))
         };
         let is_leaving = topology.role(topology.me(), id.bucket) == Some(BucketRole::Leaver);
-        let lacks_source = |follower: &&FollowerLink<L, R>| {
+        let lacks_source = |follower: &&FollowerLink<L, B>| {
             let lacks_relay =
                 id.node == topology.me() && !follower.relay(topology, id).is_some_and(is_receiving);
             let is_cut_off = lacks_relay || follower.status.unreachable.contains(&id.node);
@@ -291,16 +291,16 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
         }
     }
 
-    /// Passes in the records that the caller has read from disk for a [`SourceOutput::Load`], to be sent to the
-    /// follower `node`. They start at sequence `from`. `records` is empty if the first one could not be read.
-    pub fn on_loaded(&mut self, node: NodeId, log: L, from: Sequence, records: Vec<R>) {
+    /// Passes in the batches that the caller has read from disk for a [`SourceOutput::Load`], to be sent to the
+    /// follower `node`. The first one contains the record `from`. `batches` is empty if the first one could not be read.
+    pub fn on_loaded(&mut self, node: NodeId, log: L, from: Sequence, batches: Vec<B>) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         follower.is_loading = false;
-        if records.is_empty() {
+        if batches.is_empty() {
             // Unless the record is trimmed, the follower will switch to another source.
             follower.unqueue(log);
         } else {
-            follower.loaded = Some((log, from, records));
+            follower.loaded = Some((log, from, batches));
         }
     }
 
@@ -391,9 +391,9 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
 }
 
 /// Messages to followers.
-impl<L: Copy + Ord, R: Clone> Source<L, R> {
+impl<L: Copy + Ord, B: Clone> Source<L, B> {
     /// Sets the bytes of old records that [`Self::poll`] may send to learners from now on. It can exceed them by one
-    /// record, and by records that it has requested from disk under an earlier budget.
+    /// batch, and by records that it has requested from disk under an earlier budget.
     pub fn set_old_bytes_budget(&mut self, bytes: usize) {
         self.old_bytes_budget = bytes;
     }
@@ -437,13 +437,13 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
     ///
     /// Appends no records while the follower has too many unacknowledged bytes. For records that are not in
     /// `cache`, appends a request to read them from disk.
-    pub fn poll<C: RecordCache<L, Record = R>>(
+    pub fn poll<C: BatchCache<L, Batch = B>>(
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
         node: NodeId,
         now: Duration,
-        out: &mut Vec<SourceOutput<L, R>>,
+        out: &mut Vec<SourceOutput<L, B>>,
     ) {
         let Some(follower) = self.followers.get_mut(&node) else { return };
         let (logs, is_done) = follower.announcements.take(ANNOUNCEMENTS_MAX);
@@ -457,10 +457,10 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
                 } else {
                     follower.next_fresh(store, cache)
                 };
-                let Some((log, from, records)) = turn else { break };
-                let bytes: usize =
-                    records.iter().map(|record| C::body_bytes(record) + RECORD_OVERHEAD_BYTES).sum();
-                let end = from + records.len() as u64;
+                let Some((log, batches)) = turn else { break };
+                let bytes: usize = batches.iter().map(|batch| C::bytes(batch) + BATCH_OVERHEAD_BYTES).sum();
+                let (from, end) =
+                    (C::sequences(&batches[0]).start, C::sequences(&batches[batches.len() - 1]).end);
                 if follower.cursors.get(&log).is_some_and(Cursor::is_at_old_record) {
                     self.old_bytes_sent += bytes;
                     self.old_bytes_budget = self.old_bytes_budget.saturating_sub(bytes);
@@ -476,7 +476,7 @@ impl<L: Copy + Ord, R: Clone> Source<L, R> {
                 }
                 follower.offer(store, &self.current_logs, log);
                 message_bytes += bytes;
-                out.push(SourceOutput::Records { log, from, records, bytes });
+                out.push(SourceOutput::Records { log, seqs: from..end, batches, bytes });
             }
         }
         // This batch has already lingered, so send the rest immediately.
@@ -525,12 +525,12 @@ impl Cursor {
     }
 }
 
-/// Consecutive records with their log and first sequence.
-type Turn<L, R> = (L, Sequence, Vec<R>);
+/// One or more consecutive batches, with their log.
+type Turn<L, B> = (L, Vec<B>);
 
 /// The state of the stream to one follower.
 #[derive(Debug)]
-struct FollowerLink<L, R> {
+struct FollowerLink<L, B> {
     peer: PeerStore,
     incarnation: Incarnation,
     status: FollowerStatus,
@@ -552,13 +552,13 @@ struct FollowerLink<L, R> {
     old: VecDeque<L>,
     /// Records are being read from disk for this follower.
     is_loading: bool,
-    /// Records that were read from disk and have not been sent yet.
-    loaded: Option<Turn<L, R>>,
+    /// Batches that were read from disk and have not been sent yet, with the position for which they were read.
+    loaded: Option<(L, Sequence, Vec<B>)>,
     announcements: Announcements<L>,
     window: Window<L>,
 }
 
-impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
+impl<L: Copy + Ord, B: Clone> FollowerLink<L, B> {
     fn new(peer: PeerStore, incarnation: Incarnation) -> Self {
         Self {
             peer,
@@ -626,9 +626,12 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
         }
         self.cursors.insert(log, Cursor { is_queued: true, ..cursor });
         let is_superseded = id.node == topology.me() && !current_logs.contains(&log);
+        // If the batches are not cached, each record counts as one.
+        let is_far_behind = accepted_end - cursor.next > FRESH_BATCHES_MAX
+            && store.cached_batches(log, cursor.next).is_none_or(|batches| batches > FRESH_BATCHES_MAX);
         if cursor.is_at_old_record() {
             self.old.push_back(log);
-        } else if is_superseded || accepted_end - cursor.next > FRESH_RECORDS_MAX {
+        } else if is_superseded || is_far_behind {
             self.catch_up.push_back(log);
         } else {
             self.fresh.push_back(log);
@@ -653,17 +656,17 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
     }
 
     /// Returns the next records from the fresh queue, unless the window is full.
-    fn next_fresh<C: RecordCache<L, Record = R>>(
+    fn next_fresh<C: BatchCache<L, Batch = B>>(
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
-    ) -> Option<Turn<L, R>> {
+    ) -> Option<Turn<L, B>> {
         while self.window.bytes() < IN_FLIGHT_BYTES_MAX {
             let log = self.fresh.pop_front()?;
             let Some(next) = self.next_to_send(log) else { continue };
-            let records = cached_records(store, cache, log, next, TURN_BYTES);
-            if !records.is_empty() {
-                return Some((log, next, records));
+            let batches = from_cache(store, cache, log, next, TURN_BYTES);
+            if !batches.is_empty() {
+                return Some((log, batches));
             }
             // The records have left the cache, so read them from disk as catch-up.
             self.catch_up.push_back(log);
@@ -673,20 +676,20 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
 
     /// Returns the next catch-up records, unless their share of the window is full. If they are not in memory,
     /// appends a disk read to `out` instead. Old records come last, and only within `old_bytes_budget`.
-    fn next_catch_up<C: RecordCache<L, Record = R>>(
+    fn next_catch_up<C: BatchCache<L, Batch = B>>(
         &mut self,
         store: &impl StoreView<L>,
         cache: &C,
         bytes_max: usize,
         old_bytes_budget: usize,
-        out: &mut Vec<SourceOutput<L, R>>,
-    ) -> Option<Turn<L, R>> {
+        out: &mut Vec<SourceOutput<L, B>>,
+    ) -> Option<Turn<L, B>> {
         if self.window.catch_up_bytes() >= bytes_max || self.is_loading {
             return None;
         }
-        if let Some((log, from, records)) = self.loaded.take() {
+        if let Some((log, from, batches)) = self.loaded.take() {
             match self.next_to_send(log) {
-                Some(next) if next == from => return Some((log, from, records)),
+                Some(next) if next == from => return Some((log, batches)),
                 // The follower has requested another position in the meantime.
                 Some(_) => self.catch_up.push_back(log),
                 None => {}
@@ -699,9 +702,9 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
                 None => (self.old.pop_front()?, TURN_BYTES.min(old_bytes_budget)),
             };
             let Some(next) = self.next_to_send(log) else { continue };
-            let records = cached_records(store, cache, log, next, bytes);
-            if !records.is_empty() {
-                return Some((log, next, records));
+            let batches = from_cache(store, cache, log, next, bytes);
+            if !batches.is_empty() {
+                return Some((log, batches));
             }
             let until = store.log(log).durable_end;
             if next < until {
@@ -727,19 +730,23 @@ impl<L: Copy + Ord, R: Clone> FollowerLink<L, R> {
     }
 }
 
-/// Returns about `bytes_max` of cached records, starting at `from`.
-fn cached_records<L: Copy, C: RecordCache<L>>(
+/// Returns about `bytes_max` of cached batches, starting with the one that contains the record `from`.
+fn from_cache<L: Copy, C: BatchCache<L>>(
     store: &impl StoreView<L>,
     cache: &C,
     log: L,
     from: Sequence,
     bytes_max: usize,
-) -> Vec<C::Record> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    for seq in from.up_to(store.log(log).accepted_end) {
-        let Some(record) = cache.get(log, seq).filter(|_| bytes < bytes_max) else { break };
-        bytes += C::body_bytes(&record) + RECORD_OVERHEAD_BYTES;
-        records.push(record);
+) -> Vec<C::Batch> {
+    let (mut batches, mut bytes, mut next) = (Vec::new(), 0, from);
+    let end = store.log(log).accepted_end;
+    while next < end
+        && bytes < bytes_max
+        && let Some(batch) = cache.get(log, next)
+    {
+        bytes += C::bytes(&batch) + BATCH_OVERHEAD_BYTES;
+        next = C::sequences(&batch).end;
+        batches.push(batch);
     }
-    records
+    batches
 }

@@ -110,6 +110,11 @@ impl Topology {
         self.role(node, bucket) == Some(BucketRole::Replica)
     }
 
+    /// Returns whether this store is the highest-ranked replica of `bucket` in its datacenter, which readers try first.
+    pub fn is_first_replica(&self, bucket: Bucket) -> bool {
+        self.relay(bucket, self.local_datacenter, &[]) == Some(self.me)
+    }
+
     /// Returns whether `node` is a learner of `bucket`.
     pub fn is_learner(&self, node: NodeId, bucket: Bucket) -> bool {
         self.role(node, bucket) == Some(BucketRole::Learner)

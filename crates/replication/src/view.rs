@@ -1,4 +1,6 @@
-//! Read-only access to the driver's logs and cached records.
+//! Read-only access to the driver's logs and cached batches.
+
+use std::ops::Range;
 
 use trunkline_types::{Bucket, LogId, NodeId, Sequence};
 
@@ -44,16 +46,23 @@ pub trait StoreView<L> {
     /// Returns whether `peer` has reported that it accepts no records of `bucket` now, for example because its disk is
     /// full.
     fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool;
+
+    /// Returns the number of batches of `log` from the one with the record `from` on, or `None` if that one is not
+    /// cached.
+    fn cached_batches(&self, log: L, from: Sequence) -> Option<u64>;
 }
 
-/// The in-memory cache of records, which a store can send to other replicas without reading from disk.
-pub trait RecordCache<L> {
-    /// The driver's record type, which the protocol treats as opaque.
-    type Record;
+/// The in-memory cache of batches, which a store can send to other replicas without reading from disk.
+pub trait BatchCache<L> {
+    /// The driver's type for a batch of records, which the protocol never splits.
+    type Batch;
 
-    /// Returns a record if it is in memory.
-    fn get(&self, log: L, seq: Sequence) -> Option<Self::Record>;
+    /// Returns the batch that contains the record `seq`, if it is in memory.
+    fn get(&self, log: L, seq: Sequence) -> Option<Self::Batch>;
 
-    /// Returns the size of a record's body in bytes.
-    fn body_bytes(record: &Self::Record) -> usize;
+    /// Returns the sequences of a batch's records.
+    fn sequences(batch: &Self::Batch) -> Range<Sequence>;
+
+    /// Returns the size of a batch's content in bytes.
+    fn bytes(batch: &Self::Batch) -> usize;
 }

@@ -440,7 +440,7 @@ pub const APPEND_QUEUE_BYTES_MAX: usize = 64 * MIB;
 pub const GROUP_COMMIT_BYTES_MAX: usize = 8 * MIB;
 /// Default of `message-store.record-cache-bytes`, the size of a store's in-memory cache of recent records.
 /// `docs/internals/storage.md` explains how to choose a size.
-pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 2_304 * MIB;
+pub const RECENT_RECORDS_BYTES_DEFAULT: usize = 1_152 * MIB;
 /// Maximum number of reads that wait for a new message, both in one store and on one stream from a pop server to a
 /// store. Reads of messages that already exist are counted separately, against a limit of the same size.
 pub const READ_WAITERS_MAX: usize = 100_000;

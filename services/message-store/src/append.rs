@@ -1,4 +1,4 @@
-//! The coordinator role: appends records from push servers to the current origin log of their bucket, and
+//! The coordinator role: appends batches from push servers to the current origin log of their bucket, and
 //! sends a result at each ack level that they reach.
 
 pub(crate) mod input;
@@ -6,21 +6,24 @@ mod spans;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::sync::OwnedSemaphorePermit;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends, Run};
+use trunkline_ordering::store::{
+    AppendProgress, AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends,
+};
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, Lane, LogId, NodeId, Ordinal, ProducerSeq, Sequence, TopicId};
+use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
-    Accepted, AppendRecord, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Record,
-    Stored, append_result,
+    Accepted, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Stored, StoredBatch,
+    TaggedBatch, append_result,
 };
 
 use self::input::AppendInput;
@@ -30,16 +33,17 @@ use crate::convert;
 use crate::diverged::DivergedGroups;
 use crate::error::StoreError;
 use crate::layout::Layout;
+use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
 
-/// The maximum number of pushes waiting for a result. Further pushes are rejected.
+/// The maximum number of batches waiting for a result. Further ones are rejected.
 const WAITING_MAX: usize = 1 << 18;
 /// The maximum number of unsent results per stream. A stream that exceeds it is closed.
 const UNSENT_RESULTS_MAX: usize = 1 << 17;
 
-/// Identifies a push by its stream ID and its tag in that stream.
+/// Identifies a push (one batch or barrier) by its stream ID and its first tag in that stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PushId {
     stream: u64,
@@ -110,11 +114,11 @@ impl Coordinator {
                 self.streams
                     .insert(stream, AppendStream { tx, results: Vec::new(), rejected: BTreeMap::new() });
             }
-            AppendInput::Append { stream, records, permit } => {
-                self.append(store, blobs, stream, records, permit)
+            AppendInput::Append { stream, batches, permit } => {
+                self.append(store, blobs, stream, batches, permit)
             }
             AppendInput::BeginUpload { header, reply } => {
-                let admitted = self.admit(store, header.topic, None);
+                let admitted = self.admit(store, header.topic);
                 let _ = reply.send(admitted.and_then(|()| blobs.begin_upload(header)));
             }
         }
@@ -164,21 +168,20 @@ impl Coordinator {
         store: &mut StoreState,
         blobs: &mut Blobs,
         stream: u64,
-        records: Vec<AppendRecord>,
+        batches: Vec<TaggedBatch>,
         permit: OwnedSemaphorePermit,
     ) {
-        self.ctx.batching.record(records.len() as u64);
         let now = store.now();
-        for record in records {
-            let push = PushId { stream, tag: record.tag };
-            let span = self.ctx.traces.child_span(Some(&record.traceparent), "append");
-            if let Err(rejection) = self.append_one(store, blobs, push, record, span.as_ref(), now) {
-                self.metrics.rejected.inc();
+        for append in batches {
+            let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
+            let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
+            if let Err(rejection) = self.append_one(store, blobs, push, append, span.as_ref(), now) {
+                self.metrics.rejected.inc_by(count);
                 let error: Status = rejection.not_stored().into();
                 if let Some(span) = &span {
                     span.fail(&error);
                 }
-                self.queue_result(push, append_result::Kind::Rejected(status::to_message(&error)));
+                self.queue_result(push, 0..count, append_result::Kind::Rejected(status::to_message(&error)));
             }
         }
         store.batcher.expedite();
@@ -190,7 +193,7 @@ impl Coordinator {
         store: &mut StoreState,
         blobs: &mut Blobs,
         push: PushId,
-        append: AppendRecord,
+        append: TaggedBatch,
         span: Option<&Span>,
         now: Duration,
     ) -> Result<(), StoreError> {
@@ -207,68 +210,58 @@ impl Coordinator {
         if let Some(barrier) = append.barrier {
             return self.barrier(store, push, barrier, append.timeout_ms);
         }
-        let record = append.record.ok_or(StoreError::Invalid("record", "is missing"))?;
-        let run = convert::record_run(&record)?;
-        // Order events carry no reserved producer, so the store would never stop tracking its keys.
-        let tracked = run.producer_seq.filter(|key| !key.producer.is_reserved());
-        self.check_push_stream(store, push.stream, run.topic.bucket(), append.push_stream)?;
-        self.admit(store, run.topic, tracked)?;
-        let (log, seq) = match append.upload {
-            0 => self.append_small(store, &record, run, now),
-            upload => self.append_large(store, blobs, &record, run, upload)?,
-        };
-        let duplicate =
-            tracked.is_some_and(|key| store.catalog.producers_mut().record_appended(run.topic, &key));
-        self.metrics.appended.inc();
+        let stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
+        let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
+        self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
+        self.admit(store, topic)?;
+        let (log, first, duplicates) = self.append_batch(store, blobs, stored, append.upload, now)?;
+        self.metrics.appended.inc_by(count);
         match level {
             None => {
                 span.inspect(|span| span.event("accepted"));
-                self.queue_result(push, append_result::Kind::Accepted(Accepted {}));
+                self.queue_result(push, 0..count, append_result::Kind::Accepted(Accepted {}));
             }
             Some(level) => {
                 let deadline = deadline(now, append.timeout_ms);
-                self.wait_for(log, seq, push, level, deadline, duplicate);
+                self.wait_for(log, first..first + count, push, level, deadline, &duplicates);
                 if let Some(span) = span {
-                    self.spans.begin(push, span.clone(), level, deadline);
+                    self.spans.begin(push, count, span.clone(), level, deadline);
                 }
             }
         }
         Ok(())
     }
 
-    fn append_small(
-        &mut self,
-        store: &mut StoreState,
-        record: &Record,
-        run: Run,
-        now: Duration,
-    ) -> (LogNo, Sequence) {
-        let bucket = run.topic.bucket();
-        let log = self.current_log(store, bucket, now);
-        let seq = store.catalog.log(log).accepted_end();
-        store.catalog.logs_mut().accept(log, seq, &[run]);
-        store.add_record(log, seq, record, run, now);
-        if store.layout.datacenters > 1 {
-            self.rollovers[usize::from(bucket.0)].appended(now);
-        }
-        (log, seq)
-    }
-
-    fn append_large(
+    /// Appends a batch to its bucket's current log. `upload` is as in [`TaggedBatch`]. Returns the log, the first
+    /// sequence, and the offsets of the known duplicates.
+    fn append_batch(
         &mut self,
         store: &mut StoreState,
         blobs: &mut Blobs,
-        record: &Record,
-        run: Run,
+        stored: StoredBatch,
         upload: u64,
-    ) -> Result<(LogNo, Sequence), StoreError> {
-        let payload_ref = blobs.claim_upload(upload, record)?;
-        let log = self.current_large_log(store, run.topic.bucket());
-        let seq = store.catalog.log(log).accepted_end();
-        store.catalog.logs_mut().accept(log, seq, &[run]);
-        blobs.add_record(store, log, seq, record, run, payload_ref);
-        self.metrics.payloads_uploaded.inc();
-        Ok((log, seq))
+        now: Duration,
+    ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
+        let (bucket, runs) = (TopicId(stored.topic_id).bucket(), convert::batch_runs(&stored)?);
+        let payload = (upload > 0).then(|| blobs.find_upload(upload, &stored)).transpose()?;
+        // This records the batch's keys, so no check may follow it.
+        let duplicates = store.catalog.producers_mut().try_append(&runs)?;
+        let log = match payload {
+            None => self.current_log(store, bucket, now),
+            Some(_) => self.current_large_log(store, bucket),
+        };
+        let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
+        store.catalog.logs_mut().accept(log, batch.first, &runs);
+        if let Some(payload_ref) = payload {
+            blobs.add_record(store, log, &batch, runs[0], payload_ref);
+            self.metrics.payloads_uploaded.inc();
+        } else {
+            store.add_batch(log, &batch, &runs, now);
+            if store.layout.datacenters > 1 {
+                self.rollovers[usize::from(bucket.0)].appended(now);
+            }
+        }
+        Ok((log, batch.first, duplicates))
     }
 
     /// Handles a barrier. It completes when all records in the current log of its bucket and lane are
@@ -298,33 +291,28 @@ impl Coordinator {
                 return Err(StoreError::Overloaded("too many pushes are waiting for results"));
             }
             Some((log, state)) if state.ordered_end() < state.accepted_end() => {
-                let last = state.accepted_end() - 1;
-                self.wait_for(
-                    log,
-                    last,
-                    push,
-                    AppendStage::Ordered,
-                    deadline(store.now(), timeout_ms),
-                    false,
-                );
+                let (end, deadline) = (state.accepted_end(), deadline(store.now(), timeout_ms));
+                self.wait_for(log, end - 1..end, push, AppendStage::Ordered, deadline, &IntervalSet::new());
             }
-            _ => self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: 0 })),
+            _ => self.queue_result(push, 0..1, append_result::Kind::Ordered(Ordered { message_id: 0 })),
         }
         Ok(())
     }
 
-    /// Registers a push that waits for a record to reach `level`.
+    /// Registers a push that waits for the records `seqs` to reach `level`.
     fn wait_for(
         &mut self,
         log: LogNo,
-        seq: Sequence,
+        seqs: Range<Sequence>,
         push: PushId,
         level: AppendStage,
         deadline: Duration,
-        duplicate: bool,
+        duplicates: &IntervalSet,
     ) {
-        self.appends.entry(log).or_default().push(seq, push, level, deadline, duplicate);
-        self.waiting += 1;
+        let appends = self.appends.entry(log).or_default();
+        let before = appends.len();
+        appends.push(seqs, push, level, deadline, duplicates);
+        self.waiting += appends.len() - before;
     }
 
     /// Checks that this store has been a replica of `bucket` for all earlier records of a client stream.
@@ -350,14 +338,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Checks that a record of this topic may be appended. An unknown topic is allowed, because its order
+    /// Checks that a batch of this topic may be appended. An unknown topic is allowed, because its order
     /// event may still be on its way.
-    fn admit(
-        &self,
-        store: &StoreState,
-        topic: TopicId,
-        producer_seq: Option<ProducerSeq>,
-    ) -> Result<(), StoreError> {
+    fn admit(&self, store: &StoreState, topic: TopicId) -> Result<(), StoreError> {
         if self.shutdown.is_draining() {
             return Err(StoreError::Draining);
         }
@@ -375,8 +358,7 @@ impl Coordinator {
         if self.is_full() {
             return Err(StoreError::Overloaded("too many pushes are waiting for results"));
         }
-        let within_limits = producer_seq.map_or(Ok(()), |key| store.catalog.producers().check(topic, &key));
-        Ok(within_limits?)
+        Ok(())
     }
 
     /// Returns the bucket's current lane 0 log. Opens a new one if there is none or an overtaking log is due.
@@ -476,23 +458,19 @@ impl Coordinator {
         let name = store.catalog.log(log).log_id;
         for result in results {
             self.spans.on_result(&result);
-            match result {
-                AppendUpdate::Stored { push, seq, duplicate } => {
-                    let stored = Stored { log: Some(name.into()), sequence: seq.0, duplicate };
-                    self.queue_result(push, append_result::Kind::Stored(stored));
+            let kind = match result.progress {
+                AppendProgress::Stored { seq, duplicate } => {
+                    append_result::Kind::Stored(Stored { log: Some(name.into()), sequence: seq.0, duplicate })
                 }
-                AppendUpdate::Ordered { push, id } => {
-                    self.queue_result(push, append_result::Kind::Ordered(Ordered { message_id: id.0 }));
-                }
-                AppendUpdate::Duplicate { push } => {
-                    self.queue_result(push, append_result::Kind::Duplicate(Duplicate {}));
-                }
-                AppendUpdate::Everywhere { push } => {
+                AppendProgress::Ordered(id) => append_result::Kind::Ordered(Ordered { message_id: id.0 }),
+                AppendProgress::Duplicate => append_result::Kind::Duplicate(Duplicate {}),
+                AppendProgress::Everywhere => {
                     let datacenters =
                         store.layout.map.datacenters.iter().map(|dc| dc.name.0.clone()).collect();
-                    self.queue_result(push, append_result::Kind::Everywhere(Everywhere { datacenters }));
+                    append_result::Kind::Everywhere(Everywhere { datacenters })
                 }
-            }
+            };
+            self.queue_result(result.push, result.offsets, kind);
         }
     }
 
@@ -537,9 +515,16 @@ impl Coordinator {
         self.waiting = self.appends.values().map(PendingAppends::len).sum();
     }
 
-    fn queue_result(&mut self, push: PushId, kind: append_result::Kind) {
+    /// Queues one result for the records at `offsets` of a push.
+    fn queue_result(&mut self, push: PushId, offsets: Range<u64>, kind: append_result::Kind) {
         if let Some(stream) = self.streams.get_mut(&push.stream) {
-            stream.results.push(AppendResult { tag: push.tag, kind: Some(kind) });
+            let count =
+                u32::try_from(offsets.end - offsets.start).expect("a batch counts its records in 32 bits");
+            stream.results.push(AppendResult {
+                tag: push.tag.wrapping_add(offsets.start),
+                count,
+                kind: Some(kind),
+            });
             self.streams_with_results.insert(push.stream);
         }
     }
@@ -554,7 +539,7 @@ impl Coordinator {
         if let Some(appends) = self.appends.get_mut(&log) {
             let before = appends.len();
             step(appends, &mut results);
-            self.waiting -= before - appends.len();
+            self.waiting = self.waiting + appends.len() - before;
         }
         results
     }

@@ -1,6 +1,8 @@
 //! Tracks large payloads until their records are durable: uploads from push servers, and fetches for
 //! replicated records. Deletes the payloads of dropped records.
 //!
+//! The record of a large payload is alone in its batch.
+//!
 //! This component tracks which payloads exist. Its tasks move the chunks: [`upload`] receives a payload from a
 //! push server, [`fetch`] from another store, and [`serve`] sends it to pop servers and other stores.
 //!
@@ -27,7 +29,7 @@ use trunkline_rpc::{Budget, Reservation};
 use trunkline_types::limits::{PAYLOADS_REPLICATING_MAX, RECORDS_AWAITING_MAX, UPLOADS_MAX};
 use trunkline_types::{BucketRole, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::Malformed;
-use trunkline_wire::internal::{ChunkedPayload, Record};
+use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 use self::fetch::{FetchPlan, PayloadFetcher};
 use self::input::{BlobInput, PayloadLocation, UploadHeader};
@@ -37,6 +39,7 @@ use crate::disk::payloads::{self, PayloadRef};
 use crate::disk::recover::UnsequencedPayloads;
 use crate::disk::rows::OrderedRuns;
 use crate::error::StoreError;
+use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::state::{Effect, StoreState};
 
@@ -46,7 +49,7 @@ const RETRY_CAPACITY_MIN: usize = RECORDS_AWAITING_MAX / 8;
 /// A record that is waiting for its payload, and the store that sent it.
 #[derive(Debug)]
 struct PendingRecord {
-    record: Record,
+    batch: LogBatch,
     run: Run,
     source: NodeId,
 }
@@ -137,8 +140,8 @@ impl Blobs {
 
     /// Returns a record that is waiting for its payload. It can already be sent to followers, which then wait
     /// for the payload too.
-    pub(crate) fn pending_record(&self, log: LogNo, seq: Sequence) -> Option<&Record> {
-        self.awaiting.get(log, seq).map(|pending| &pending.record)
+    pub(crate) fn pending_record(&self, log: LogNo, seq: Sequence) -> Option<&LogBatch> {
+        self.awaiting.get(log, seq).map(|pending| &pending.batch)
     }
 
     /// Registers an upload and returns its payload number. The caller must have admitted the topic.
@@ -162,20 +165,19 @@ impl Blobs {
         PayloadNo::new(self.ctx.identity.incarnation, self.last_counter)
     }
 
-    /// Claims a complete upload for `record`, after checking that the record describes it.
-    pub(crate) fn claim_upload(&mut self, upload: u64, record: &Record) -> Result<PayloadRef, StoreError> {
-        let descriptor = ChunkedPayload::from_body(record.body.clone())?;
+    /// Returns a complete upload, after checking that `batch` describes it. [`Self::add_record`] claims it.
+    pub(crate) fn find_upload(&self, upload: u64, batch: &StoredBatch) -> Result<PayloadRef, StoreError> {
+        let descriptor = ChunkedPayload::from_batch(batch)?;
         let number = PayloadNo(upload);
         let Some(Upload { header, chunks: Some(chunks), .. }) = self.uploads.get(&number) else {
             return Err(StoreError::UnknownUpload);
         };
-        let matches = header.topic.base() == TopicId(record.topic_id).base()
+        let matches = header.topic.base() == TopicId(batch.topic_id).base()
             && (header.bytes, header.chunk_bytes) == (descriptor.bytes, descriptor.chunk_bytes)
             && *chunks == descriptor.chunks;
         if !matches {
             return Err(StoreError::Invalid("record.large", "does not match the upload"));
         }
-        self.uploads.remove(&number);
         Ok(PayloadRef { number, descriptor: Arc::new(descriptor) })
     }
 
@@ -184,15 +186,16 @@ impl Blobs {
         &mut self,
         store: &mut StoreState,
         log: LogNo,
-        seq: Sequence,
-        record: &Record,
+        batch: &LogBatch,
         run: Run,
         payload_ref: PayloadRef,
     ) {
+        let seq = batch.first;
+        self.uploads.remove(&payload_ref.number);
         store.batcher.link_payload(log, seq, &payload_ref);
         store.received.add(run.topic.bucket(), payload_ref.descriptor.bytes);
         store.uncounted.add(run.topic, log, seq, payload_ref.descriptor.bytes);
-        store.add_record(log, seq, record, run, store.now());
+        store.add_batch(log, batch, &[run], store.now());
         // A `LOCAL` push may wait for this record. Its payload has cost several fsyncs, so batching saves little.
         store.batcher.expedite();
         let durable_chunks = Arc::new(watch::Sender::new(payload_ref.descriptor.count()));
@@ -200,29 +203,28 @@ impl Blobs {
         self.in_flight.entry((log, seq)).and_modify(|fetched| fetched.stored = true).or_insert(in_flight);
     }
 
-    /// Returns how many of `records` can be accepted now. For lane 1, validates their payload descriptions
+    /// Returns how many of the consecutive `batches` can be accepted now. For lane 1, validates their payload descriptions
     /// and applies the limit on records waiting for payloads.
-    pub(crate) fn admissible_records(
+    pub(crate) fn admissible_batches(
         &mut self,
         store: &StoreState,
         node: NodeId,
         log: LogNo,
-        from: Sequence,
-        records: &[Record],
+        batches: &[LogBatch],
     ) -> Result<usize, Malformed> {
-        if store.catalog.log(log).log_id.lane != Lane::LARGE {
-            return Ok(records.len());
+        let state = store.catalog.log(log);
+        if state.log_id.lane != Lane::LARGE {
+            return Ok(batches.len());
         }
-        for record in records {
-            ChunkedPayload::from_body(record.body.clone())?;
+        for batch in batches {
+            ChunkedPayload::from_batch(&batch.stored)?;
         }
-        let repeated = usize::try_from(store.catalog.log(log).accepted_end().saturating_since(from))
-            .unwrap_or(usize::MAX);
+        let repeated = batches.partition_point(|batch| batch.first < state.accepted_end());
         let admitted = self.awaiting.capacity(quota(store, node, log)).saturating_add(repeated);
-        if admitted < records.len() {
+        if admitted < batches.len() {
             self.deferred.insert(log, node);
         }
-        Ok(admitted.min(records.len()))
+        Ok(admitted.min(batches.len()))
     }
 
     /// Holds back an accepted record until its payload has been fetched.
@@ -231,18 +233,17 @@ impl Blobs {
         store: &mut StoreState,
         source: NodeId,
         log: LogNo,
-        seq: Sequence,
-        record: Record,
+        batch: LogBatch,
         run: Run,
     ) {
-        let descriptor =
-            ChunkedPayload::from_body(record.body.clone()).expect("checked before it was accepted");
+        let seq = batch.first;
+        let descriptor = ChunkedPayload::from_batch(&batch.stored).expect("checked before it was accepted");
         let payload_ref = PayloadRef { number: self.next_payload_number(), descriptor: Arc::new(descriptor) };
         let durable_chunks = Arc::new(watch::Sender::new(0));
         let in_flight = InFlightPayload { payload_ref, durable_chunks, fetch: None, stored: false };
         self.in_flight.insert((log, seq), in_flight);
         let quota = quota(store, source, log);
-        self.awaiting.push(log, seq, PendingRecord { record, run, source }, quota);
+        self.awaiting.push(log, seq, PendingRecord { batch, run, source }, quota);
         store.mark_grown(log);
         self.fetch_payloads(store);
     }
@@ -272,7 +273,7 @@ impl Blobs {
             if let Some(in_flight) = self.in_flight.get(&(log, seq)) {
                 let payload_ref = in_flight.payload_ref.clone();
                 self.metrics.payloads_replicated.inc();
-                self.add_record(store, log, seq, &pending.record, pending.run, payload_ref);
+                self.add_record(store, log, &pending.batch, pending.run, payload_ref);
             }
         }
         self.request_deferred(store);

@@ -27,9 +27,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use tokio::time::Instant;
 use trunkline_ordering::group::OrderedRun;
-use trunkline_ordering::store::{
-    AcceptResult, BucketState, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite, Run,
-};
+use trunkline_ordering::store::{BucketState, CopiedIndex, CopiedLog, Discarded, IndexRun, LogNo, RowWrite};
 use trunkline_ports::{NodeContext, Storage};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::LOGS_COPIED_LISTED;
@@ -424,27 +422,26 @@ impl CatchUp {
         copied: CopiedRecords,
         permit: OwnedSemaphorePermit,
     ) {
-        let CopiedRecords { log, from, records } = copied;
+        let CopiedRecords { log, batches, .. } = copied;
         let Some(log_no) = store.catalog.logs().find(&log).filter(|_| store.fetches(log.bucket)) else {
             return;
         };
-        // Ignore a malformed batch as if it had not arrived.
-        let Ok(runs) = records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>() else {
-            return;
-        };
+        // Ignore a malformed message as if it had not arrived.
+        let runs: Result<Vec<_>, _> =
+            batches.iter().map(|batch| convert::batch_runs(&batch.stored)).collect();
+        let Ok(runs) = runs else { return };
         // These records have no replication source, so their payloads are requested from all replicas.
         let me = store.me();
-        let Ok(admitted) = blobs.admissible_records(store, me, log_no, from, &records) else { return };
-        if let AcceptResult::New(new) = store.catalog.logs_mut().accept(log_no, from, &runs[..admitted]) {
-            let skip = usize::try_from(new.start - from).unwrap_or(usize::MAX);
-            for (seq, (record, run)) in new.start.up_to(new.end).zip(records.into_iter().zip(runs).skip(skip))
-            {
-                self.metrics.replicated_in.inc();
-                if log.lane == Lane::LARGE {
-                    blobs.await_payload(store, me, log_no, seq, record, run);
-                } else {
-                    store.received.add(log.bucket, record.body.len() as u64);
-                    store.batcher.add_record(log_no, seq, keys::record_value(&record), run);
+        let Ok(admitted) = blobs.admissible_batches(store, me, log_no, &batches) else { return };
+        for (batch, runs) in batches.into_iter().zip(runs).take(admitted) {
+            let Some(new) = store.accept(log_no, &batch, runs) else { break };
+            self.metrics.replicated_in.inc_by(new.iter().map(|run| run.count).sum());
+            match new.first() {
+                None => {}
+                Some(&run) if log.lane == Lane::LARGE => blobs.await_payload(store, me, log_no, batch, run),
+                Some(_) => {
+                    store.received.add(log.bucket, batch.stored.stored_bytes());
+                    store.batcher.add_records(log_no, &batch, keys::batch_value(&batch.stored), &new);
                 }
             }
         }

@@ -4,10 +4,9 @@ use trunkline_api::Message as _;
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
 use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
+use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_types::{GroupId, IntervalSet, LogId, MessageId, NodeId, Sequence, TopicId};
-use trunkline_wire::convert::{
-    Malformed, from_producer_seq, number, producer, producer_seq, producer_seq_run,
-};
+use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer, producer_seq_run};
 use trunkline_wire::internal::{self, order_event, session_request};
 
 pub(crate) fn log_id(log: Option<internal::LogId>) -> Result<LogId, Malformed> {
@@ -145,7 +144,8 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
 
 fn run(run: &Run) -> internal::Run {
     let (producer_id, producer_sequence) = from_producer_seq(run.producer_seq);
-    internal::Run { topic_id: run.topic.0, count: run.count, producer_id, producer_sequence }
+    let Run { topic, count, batch_continues, .. } = *run;
+    internal::Run { topic_id: topic.0, count, producer_id, producer_sequence, batch_continues }
 }
 
 pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
@@ -161,10 +161,23 @@ pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
     }
 }
 
-/// Returns a run of length 1 with the record's topic and deduplication key.
-pub(crate) fn record_run(record: &internal::Record) -> Result<Run, Malformed> {
-    let producer_seq = producer_seq(&record.producer_id, record.producer_sequence)?;
-    Ok(Run::single(TopicId(record.topic_id), producer_seq))
+/// Returns the number of tags that a batch or a barrier takes.
+pub(crate) fn tag_count(append: &internal::TaggedBatch) -> u32 {
+    append.batch.as_ref().map_or(1, |batch| batch.count.max(1))
+}
+
+/// Returns the runs of a batch: at least one, and at most [`BATCH_MESSAGES_MAX`].
+pub(crate) fn batch_runs(batch: &internal::StoredBatch) -> Result<Vec<Run>, Malformed> {
+    if batch.producers.len() > BATCH_MESSAGES_MAX {
+        return Err(Malformed("batch.producers"));
+    }
+    let runs = batch.producer_runs()?.into_iter().map(|(offsets, producer_seq)| Run {
+        topic: TopicId(batch.topic_id),
+        count: u64::from(offsets.end - offsets.start),
+        producer_seq,
+        batch_continues: offsets.end < batch.count,
+    });
+    Ok(runs.collect())
 }
 
 /// Encodes a report of unsequenced records as a session request.
@@ -234,6 +247,20 @@ mod tests {
         };
         let runs = runs.iter().map(run).collect();
         decode_event(order_event::Kind::Ordered(internal::RecordsOrdered { number: 1, from, runs }))
+    }
+
+    #[test]
+    fn only_the_last_run_ends_a_batch() {
+        let runs_of = |counts: &[u32], count| {
+            let run = |&count: &u32| internal::ProducerRun { count, ..internal::ProducerRun::default() };
+            let producers = counts.iter().map(run).collect();
+            let runs =
+                batch_runs(&internal::StoredBatch { count, producers, ..internal::StoredBatch::default() });
+            runs.map(|runs| Vec::from_iter(runs.iter().map(|run| (run.count, run.batch_continues))))
+        };
+        assert_eq!(runs_of(&[], 9), Ok(vec![(9, false)]));
+        assert_eq!(runs_of(&[2, 3, 4], 9), Ok(vec![(2, true), (3, true), (4, false)]));
+        assert_eq!(runs_of(&[1; 1_001], 1_001), Err(Malformed("batch.producers")));
     }
 
     #[test]

@@ -2,8 +2,9 @@
 //!
 //! - [`keys`] defines the format, and [`recover`] loads it at startup.
 //! - [`write_batcher`] collects the worker's writes, and [`loader`] runs its reads in the background.
-//! - [`rows`] and [`payloads`] read and edit rows for any task.
-//! - [`recent`] caches the newest records.
+//! - [`rows`], [`tails`] and [`payloads`] read and edit rows for any task.
+//! - [`recent`] caches the newest batches.
+//! - [`selection`] finds a topic's messages in a batch.
 
 pub(crate) mod keys;
 pub(crate) mod loader;
@@ -12,5 +13,7 @@ pub(crate) mod recent;
 pub(crate) mod recover;
 pub(crate) mod rows;
 pub(crate) mod saved_roles;
+pub(crate) mod selection;
 pub(crate) mod space;
+pub(crate) mod tails;
 pub(crate) mod write_batcher;

@@ -3,6 +3,8 @@
 //! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
 //! and the subscription-position service tracks acknowledgements.
 //!
+//! A store writes, replicates, repairs and returns whole batches of records (`log_batch`). Only `delay` opens them.
+//!
 //! One task, the `worker`, owns all mutable state. It is divided into components, each of which has its own
 //! inputs (`input.rs`) and its own network tasks. A record passes through them in this order:
 //!
@@ -52,6 +54,7 @@ mod flush_timer;
 mod handle;
 mod identity;
 mod layout;
+mod log_batch;
 mod metrics;
 mod options;
 mod publish;

@@ -70,7 +70,7 @@ impl Metrics {
                 &metrics.index_copies,
             ),
             ("wan_bytes_sent", "Bytes of records sent to followers in other datacenters", &metrics.wan_bytes),
-            ("writes", "Batches written to disk, each with at most one fsync", &metrics.writes),
+            ("writes", "Writes to disk, each with at most one fsync", &metrics.writes),
             ("written_bytes", "Bytes of records written", &metrics.written_bytes),
             ("cache_reads", "Reads served from memory", &metrics.reads),
             ("disk_reads", "Reads served from disk", &metrics.cold_reads),
@@ -104,7 +104,7 @@ impl Metrics {
         registry.register("buckets_deleting", help, metrics.buckets_deleting.clone());
         let help = "Buckets that the map no longer assigns to this store, and that it keeps because it was never drained";
         registry.register("buckets_stranded", help, metrics.buckets_stranded.clone());
-        let help = "Appended records whose push is waiting for its ack level";
+        let help = "Appended batches whose push is waiting for its ack level";
         registry.register("pushes_waiting", help, metrics.pushes_waiting.clone());
         registry.register(
             "logs_open",

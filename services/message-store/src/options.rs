@@ -11,7 +11,8 @@ use trunkline_types::limits::RECENT_RECORDS_BYTES_DEFAULT;
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
     /// The size of the cache of recent records, shared by all logs. Readers and followers are served
-    /// from it without disk access. Default: 2,304 MiB.
+    /// from it without disk access. A store keeps only the last five seconds of a bucket that another store of its
+    /// datacenter serves. Default: 1,152 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub record_cache_bytes: ByteSize,
     /// The maximum bytes of old records in flight to one replica that is catching up. The limit keeps old

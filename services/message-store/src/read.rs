@@ -18,13 +18,15 @@ mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trunkline_api::Message as _;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_IN_FLIGHT_BYTES_MAX};
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, TaggedRead};
 
 use self::disk_permits::DiskReadPermits;
@@ -41,6 +43,8 @@ use crate::stream_queue::StreamTx;
 /// Disk reads start only while fewer bytes than this are in flight. The rest of the window is reserved for
 /// reads from memory.
 const FROM_DISK_BYTES_MAX: u64 = READS_IN_FLIGHT_BYTES_MAX / 2;
+/// How long after a read the store expects further reads of its bucket.
+const READERS_EXPECTED_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct ReadStream {
@@ -95,6 +99,8 @@ pub(crate) struct Readers {
     wake: Arc<Notify>,
     streams: BTreeMap<u64, ReadStream>,
     waiting: WaitingReads,
+    /// When a read of each bucket last arrived on a stream.
+    read_at: BTreeMap<Bucket, Duration>,
 }
 
 impl Readers {
@@ -104,7 +110,13 @@ impl Readers {
         metrics: Metrics,
         wake: Arc<Notify>,
     ) -> Self {
-        Self { ctx, diverged, metrics, wake, streams: BTreeMap::new(), waiting: WaitingReads::default() }
+        let (streams, waiting, read_at) = Default::default();
+        Self { ctx, diverged, metrics, wake, streams, waiting, read_at }
+    }
+
+    /// Returns whether a pop server has recently read a topic of `bucket` here.
+    pub(crate) fn was_read(&self, bucket: Bucket, now: Duration) -> bool {
+        self.read_at.get(&bucket).is_some_and(|at| now < *at + READERS_EXPECTED_FOR)
     }
 
     pub(crate) fn on_input(
@@ -118,6 +130,10 @@ impl Readers {
             ReadInput::Reads { stream, reads, cancelled, received_bytes } => {
                 if self.streams.contains_key(&stream) {
                     self.update_stream(stream, &cancelled, received_bytes);
+                    let now = store.now();
+                    for read in reads.iter().filter_map(|tagged| tagged.read.as_ref()) {
+                        self.read_at.insert(TopicId(read.topic_id).bucket(), now);
+                    }
                     reads.into_iter().for_each(|read| self.add_read(store, is_copying, stream, read));
                 }
             }
@@ -127,6 +143,9 @@ impl Readers {
             }
             ReadInput::Times { query, reply } => drop(reply.send(lookup::times(store, query, is_copying))),
             ReadInput::Locate { log, reply } => drop(reply.send(lookup::locate(store, &log))),
+            ReadInput::IsDurable { log, seq, reply } => {
+                let _ = reply.send(seq < store.catalog.logs().durable_end(log));
+            }
             ReadInput::LocateMessage { topic, id, reply } => {
                 let checked = lookup::check_replica(store, topic);
                 drop(reply.send(checked.map(|()| lookup::locate_message(store, topic, id))))
@@ -341,7 +360,7 @@ impl Readers {
             .map(|()| lookup::read(store, &self.metrics, &request));
         let (counted_bytes, disk_permit) = match &lookup {
             Ok(ReadLookup::Ready(found)) => {
-                (found.records.iter().map(|record| record.body.len() as u64).sum(), None)
+                (found.batches.iter().map(|batch| batch.encoded_len() as u64).sum(), None)
             }
             Ok(ReadLookup::Cold { .. }) => match disk_permits.and_then(DiskReadPermits::try_acquire) {
                 // Count the maximum size, because the actual size is not known yet.

@@ -1,4 +1,4 @@
-//! Repairs an unreadable or corrupt record or payload chunk by fetching it from another replica and writing it
+//! Repairs an unreadable or corrupt batch or payload chunk by fetching it from another replica and writing it
 //! back. The repairs that reads start run one at a time, and those of the scrubber have a fixed concurrency, so that
 //! a badly damaged disk overloads neither this store nor its peers.
 
@@ -18,17 +18,19 @@ use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Batch, ColumnFamily, NodeContext, ScanLimit, Storage};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
 use trunkline_types::limits::REPAIRS_WAITING_MAX;
-use trunkline_types::{LogId, MessageId, Sequence, TopicId, checksum};
+use trunkline_types::{LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::internal::replication_service::FETCH_RECORD;
-use trunkline_wire::internal::{FetchRecordRequest, Record, RecordAddress};
+use trunkline_wire::internal::{FetchRecordRequest, FetchRecordResponse, RecordAddress};
 
 use self::input::{RepairInput, RunOnDisk};
 use crate::blobs::fetch;
 use crate::disk::keys::{self, LogRow, PayloadNo};
 use crate::disk::payloads::{self, PayloadOwners, PayloadRef};
 use crate::disk::rows;
+use crate::disk::tails::{self, Tail};
 use crate::error::RepairError;
 use crate::handle::WorkerHandle;
+use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::read::input::ReadInput;
 use crate::state::StoreState;
@@ -36,16 +38,16 @@ use crate::state::StoreState;
 /// The number of lost records to remember, so that each is logged once. Beyond this, a record may be logged
 /// again.
 const LOST_MAX: usize = 1_024;
-/// The number of concurrent repairs of [`Repairer::repair_all`]. They share fsyncs, and each holds about 1 MiB at most.
+/// The number of concurrent repairs of [`Repairer::repair_all`]. They share fsyncs, and each holds one batch or chunk.
 const BULK_IN_FLIGHT_MAX: usize = 64;
-/// A background repair also checks this many of the records that follow, because damage usually affects neighbors.
+/// A background repair also checks this many of the batches that follow, because damage usually affects neighbors.
 const NEIGHBORS_MAX: usize = 1_024;
-/// That check ends after this many consecutive records that are not corrupt.
+/// That check ends after this many consecutive batches that are not corrupt.
 const INTACT_NEIGHBORS_MAX: usize = 64;
 /// How long a series of repairs skips a replica that has failed.
 const OUTAGE: Duration = Duration::from_secs(10);
 
-/// A record or a chunk on this store's disk.
+/// A batch, named by its last record, or a chunk on this store's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Item {
     Record { log: u32, seq: u64 },
@@ -86,7 +88,7 @@ impl Outages {
     }
 }
 
-/// Repairs records and payload chunks. Cheap to clone.
+/// Repairs batches and payload chunks. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Repairer(Arc<Inner>);
 
@@ -122,20 +124,20 @@ impl Repairer {
         Self(Arc::new(Inner { ctx, handle, storage, metrics, waiting, background, background_turn, lost }))
     }
 
-    /// Repairs a record, and returns it once it is durable again.
-    pub(crate) async fn repair(&self, log: LogNo, seq: Sequence) -> Result<Record, RepairError> {
+    /// Repairs the batch of a record, and returns it once it is durable again.
+    pub(crate) async fn repair(&self, log: LogNo, seq: Sequence) -> Result<LogBatch, RepairError> {
         let inner = &*self.0;
         let _permit = inner.waiting.try_acquire().map_err(|_| RepairError::Busy)?;
         let mut lost = inner.lost.lock().await;
         // Another task may have repaired the record while this one waited for the lock.
-        if let Ok(Some(record)) = rows::read_intact(&*inner.storage, log, seq).await {
-            return Ok(record);
+        if let Ok(Some(batch)) = rows::read_intact(&*inner.storage, log, seq).await {
+            return Ok(batch);
         }
-        match inner.restore_record((log, seq), &Outages::default()).await {
-            Ok((record, from)) => {
+        match inner.restore_batch((log, seq), &Outages::default()).await {
+            Ok((batch, from)) => {
                 tracing::warn!(log = log.0, %seq, %from, "repaired an unreadable record from another replica");
                 lost.remove(&(log, seq));
-                Ok(record)
+                Ok(batch)
             }
             Err(RepairError::Lost) => {
                 if !lost.contains(&(log, seq)) {
@@ -163,7 +165,7 @@ impl Repairer {
         below.is_ok_and(|below| id < below)
     }
 
-    /// Starts repairing a record that another store is copying, and the corrupt records that follow it, in a background
+    /// Starts repairing a batch that another store is copying, and the corrupt batches that follow it, in a background
     /// task.
     pub(crate) fn in_background(&self, log: LogNo, seq: Sequence) {
         let repairer = self.clone();
@@ -181,9 +183,9 @@ impl Repairer {
         let _turn = inner.background_turn.lock().await;
         let neighbors = async { self.repair_all(&inner.corrupt_after(log, seq).await).await };
         let (first, neighbors) = futures::join!(self.repair(log, seq), neighbors);
-        let records = neighbors.iter().filter(|(_, result)| result.is_ok()).count();
-        if records > 0 {
-            tracing::warn!(log = log.0, after = %seq, records, "repaired further unreadable records from other replicas");
+        let batches = neighbors.iter().filter(|(_, result)| result.is_ok()).count();
+        if batches > 0 {
+            tracing::warn!(log = log.0, after = %seq, batches, "repaired further unreadable records from other replicas");
         }
         first?;
         // The record may have been rewritten before a follower began to wait for it.
@@ -253,15 +255,18 @@ impl Repairer {
 }
 
 impl Inner {
-    /// Returns the corrupt records that closely follow the record `seq`.
+    /// Returns the corrupt batches that closely follow that of the record `seq`.
     async fn corrupt_after(&self, log: LogNo, seq: Sequence) -> Vec<Item> {
-        let (mut corrupt, mut intact) = (Vec::new(), 0);
-        for seq in seq.saturating_add(1).up_to(Sequence::MAX).take(NEIGHBORS_MAX) {
-            if rows::is_corrupt(&*self.storage, log, seq).await {
-                corrupt.push(Item::Record { log: log.0, seq: seq.0 });
-                intact = 0;
-            } else {
+        let (mut corrupt, mut intact, mut next) = (Vec::new(), 0, seq);
+        for nth in 0..=NEIGHBORS_MAX {
+            let row = rows::first_row(&*self.storage, log, rows::possible_keys(next)).await;
+            let Ok(Some((last, batch))) = row else { break };
+            next = last + 1;
+            if batch.is_some() {
                 intact += 1;
+            } else if nth > 0 {
+                corrupt.push(Item::Record { log: log.0, seq: last.0 });
+                intact = 0;
             }
             if intact == INTACT_NEIGHBORS_MAX {
                 break;
@@ -286,7 +291,7 @@ impl Inner {
         match item {
             Item::Record { log, seq } => {
                 let (log, seq) = (LogNo(log), Sequence(seq));
-                let Err(error) = self.restore_record((log, seq), outages).await else { return Ok(()) };
+                let Err(error) = self.restore_batch((log, seq), outages).await else { return Ok(()) };
                 let is_intact = matches!(rows::read_intact(storage, log, seq).await, Ok(Some(_)));
                 if is_intact && error != RepairError::Deleted { Ok(()) } else { Err(error) }
             }
@@ -302,20 +307,20 @@ impl Inner {
         }
     }
 
-    /// Fetches a record and writes it. Returns it, and the address of the replica that provided it.
-    async fn restore_record(
+    /// Fetches the batch of a record and writes it. Returns it, and the address of the replica that provided it.
+    async fn restore_batch(
         &self,
         at: (LogNo, Sequence),
         outages: &Outages,
-    ) -> Result<(Record, Arc<str>), RepairError> {
+    ) -> Result<(LogBatch, Arc<str>), RepairError> {
         let (log, replicas) = self.replicas(at).await?;
-        let (record, from) = self.fetch(log, at.1, &replicas, outages).await?;
-        // Read the order again, because the record may have got its ID and expired during the fetch.
-        let order = self.order(at).await;
-        let rewrite = |reply| RepairInput::Rewrite { log, at, order, record: record.clone(), reply };
+        let (batch, from) = self.fetch(log, at.1, &replicas, outages).await?;
+        // Read the order again, because the records may have got their IDs and expired during the fetch.
+        let order = self.order((at.0, batch.last())).await;
+        let rewrite = |reply| RepairInput::Rewrite { log, log_no: at.0, order, batch: batch.clone(), reply };
         self.handle.request(rewrite).await.map_err(|_| RepairError::Deleted)?;
-        self.metrics.repaired.inc();
-        Ok((record, from))
+        self.metrics.repaired.inc_by(batch.stored.count.into());
+        Ok((batch, from))
     }
 
     /// Fetches a chunk and writes it. Returns it, and the address of the replica that provided it.
@@ -370,23 +375,27 @@ impl Inner {
         let (key, value) =
             self.storage.scan_reverse(keys::ORDERS, from, to, ScanLimit::rows(1)).await.ok()?.pop()?;
         let (first, run) = (keys::decode_record_key(&key)?.1, keys::decode_ordered_run(&value)?);
-        let marker =
-            if run.is_discarded() { self.storage.get(keys::DISCARDED, key).await.ok()? } else { None };
-        Some(Box::new(RunOnDisk {
-            first,
-            run,
-            discarded: marker.and_then(|value| keys::decode_discarded(&value)),
-        }))
+        let mut order = RunOnDisk { first, run, discarded: None, tail_of: None };
+        if run.is_discarded() && seq < first + run.count {
+            let marker = self.storage.get(keys::DISCARDED, key).await.ok()?;
+            order.discarded = marker.and_then(|value| keys::decode_discarded(&value));
+            order.tail_of = match tails::of_record(&*self.storage, log, seq, None).await.ok()? {
+                Tail::None => None,
+                Tail::After(message) => Some(message),
+                Tail::Unknown => return None,
+            };
+        }
+        Some(Box::new(order))
     }
 
-    /// Returns an intact copy of a record and the address of the replica that provided it.
+    /// Returns an intact copy of a record's batch and the address of the replica that provided it.
     async fn fetch(
         &self,
         log: LogId,
         sequence: Sequence,
         replicas: &[Arc<str>],
         outages: &Outages,
-    ) -> Result<(Record, Arc<str>), RepairError> {
+    ) -> Result<(LogBatch, Arc<str>), RepairError> {
         let mut unreachable = false;
         for address in replicas {
             if outages.contains(address) {
@@ -399,8 +408,8 @@ impl Inner {
             let until = CallOptions::until(Instant::now() + self.ctx.process.failure_timeout());
             match self.ctx.network.call(&peer, FETCH_RECORD, &request, until).await {
                 Ok(response) => {
-                    if let Some(record) = response.record.filter(|record| is_intact(record, log)) {
-                        return Ok((record, address.clone()));
+                    if let Some(batch) = intact_batch(response, log, sequence) {
+                        return Ok((batch, address.clone()));
                     }
                 }
                 Err(status) => {
@@ -453,8 +462,12 @@ impl Inner {
     }
 }
 
-fn is_intact(record: &Record, log: LogId) -> bool {
-    checksum(&record.body) == record.checksum && TopicId(record.topic_id).bucket() == log.bucket
+/// Returns the batch of a response, if it is intact and contains the record `seq` of `log`.
+fn intact_batch(response: FetchRecordResponse, log: LogId, seq: Sequence) -> Option<LogBatch> {
+    let batch = LogBatch { first: Sequence(response.from), stored: response.batch? };
+    let has_record = (Sequence::FIRST..=seq).contains(&batch.first) && seq < batch.end();
+    let is_intact = TopicId(batch.stored.topic_id).bucket() == log.bucket && batch.stored.verify().is_ok();
+    (has_record && is_intact).then_some(batch)
 }
 
 /// Runs a step of a repair on the worker.
@@ -464,9 +477,9 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
             let is_kept = is_kept(store, &log, seq, order.as_deref());
             let _ = reply.send(is_kept.then(|| store.topology().source_addresses(log.bucket)));
         }
-        RepairInput::Rewrite { log, at: (log_no, seq), order, record, reply } => {
-            if is_kept(store, &log, seq, order.as_deref()) {
-                store.batcher.rewrite(log_no, seq, &record, (log, reply));
+        RepairInput::Rewrite { log, log_no, order, batch, reply } => {
+            if is_kept(store, &log, batch.last(), order.as_deref()) {
+                store.batcher.rewrite(log_no, &batch, (log, reply));
             }
         }
         RepairInput::Repaired(log) => {
@@ -477,12 +490,14 @@ pub(crate) fn on_input(store: &mut StoreState, input: RepairInput) {
     }
 }
 
-/// Returns `false` if a formerly durable record has expired, or was dropped with its bucket or because it lay beyond
-/// its log's end. Such a record must not be written, because nothing would delete it again.
+/// Returns `false` if a formerly durable record has expired together with the earlier messages of its batch, or was
+/// dropped with its bucket or because it lay beyond its log's end. Its batch must not be written then, because nothing
+/// would delete it again.
 fn is_kept(store: &StoreState, log: &LogId, seq: Sequence, order: Option<&RunOnDisk>) -> bool {
     let is_trimmed = order.is_some_and(|order| {
         let markers = order.discarded.map(|marker| (order.first, marker)).into_iter().collect();
         store.catalog.first_to_keep(seq, &[(order.first, order.run)], &markers) > seq
+            && order.tail_of.is_none_or(|(topic, id)| store.catalog.is_expired(topic, id))
     });
     !is_trimmed
         && store.catalog.holds(log.bucket)

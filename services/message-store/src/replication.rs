@@ -7,37 +7,42 @@
 mod backlogs;
 pub(crate) mod input;
 mod messages;
+mod round_trip;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use thiserror::Error;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
+use trunkline_api::Message as _;
 use trunkline_ordering::group::Predecessor;
-use trunkline_ordering::store::{AcceptResult, LogNo, LogState, Run};
+use trunkline_ordering::store::{LogNo, LogState};
 use trunkline_ports::NodeContext;
 use trunkline_replication::{
-    Follower, FollowerOutput, IncarnationTracker, LogOwner, RecordCache, Rollback, SkipClaim, Source,
+    BatchCache, Follower, FollowerOutput, IncarnationTracker, LogOwner, Rollback, SkipClaim, Source,
     SourceChange, SourceOutput, Topology,
 };
 use trunkline_rpc::process::TaskGuard;
-use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence};
+use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
-    DurableAck, LogRecords, LogSkip, Record, ReplicateRequest, ReplicateResponse, ReplicationStatus,
+    DurableAck, LogRecords, LogSkip, ReplicateRequest, ReplicateResponse, ReplicationStatus,
     replicate_rejected,
 };
 
 use self::backlogs::Backlogs;
 use self::input::{ReplicationInput, SkipResult};
+use self::round_trip::RoundTripTimer;
 use crate::blobs::Blobs;
 use crate::copy_limit::CopyLimit;
 use crate::disk::keys::PeerProgress;
 use crate::disk::loader::{FollowerRead, LoadPurpose};
-use crate::disk::recent::RecentRecords;
+use crate::disk::recent::RecentBatches;
 use crate::disk::rows::OrderedRuns;
 use crate::handle::WorkerHandle;
+use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
 use crate::repair::Repairer;
 use crate::state::{Effect, StoreState};
@@ -59,6 +64,7 @@ struct FollowerConnection {
     /// Trimmed ranges to send with the next message.
     skips: Vec<LogSkip>,
     backlogs: Backlogs,
+    round_trip: RoundTripTimer,
 }
 
 /// The task that keeps a stream from one peer open.
@@ -80,21 +86,25 @@ enum FollowerError {
     RolledBack(Rollback),
 }
 
-/// The records that can be sent from memory: the cached ones, and those that wait for their payloads.
-struct MemoryRecords<'a> {
-    recent: &'a RecentRecords,
+/// The batches that can be sent from memory: the cached ones, and those that wait for their payloads.
+struct MemoryBatches<'a> {
+    recent: &'a RecentBatches,
     blobs: &'a Blobs,
 }
 
-impl RecordCache<LogNo> for MemoryRecords<'_> {
-    type Record = Record;
+impl BatchCache<LogNo> for MemoryBatches<'_> {
+    type Batch = LogBatch;
 
-    fn get(&self, log: LogNo, seq: Sequence) -> Option<Record> {
+    fn get(&self, log: LogNo, seq: Sequence) -> Option<LogBatch> {
         self.recent.get(log, seq).or_else(|| self.blobs.pending_record(log, seq).cloned())
     }
 
-    fn body_bytes(record: &Record) -> usize {
-        record.body.len()
+    fn sequences(batch: &LogBatch) -> Range<Sequence> {
+        batch.sequences()
+    }
+
+    fn bytes(batch: &LogBatch) -> usize {
+        batch.stored.encoded_len()
     }
 }
 
@@ -106,7 +116,7 @@ pub(crate) struct Replication {
     metrics: Metrics,
     /// The incarnations of other stores observed in log IDs and on replication streams.
     incarnations: IncarnationTracker,
-    source: Source<LogNo, Record>,
+    source: Source<LogNo, LogBatch>,
     followers: BTreeMap<NodeId, FollowerConnection>,
     /// The size of one disk read of a follower's backlog. It is a fraction of the bytes that may be in flight.
     backlog_read_bytes: usize,
@@ -117,7 +127,7 @@ pub(crate) struct Replication {
     missing_on_connect: u64,
     tasks: BTreeMap<NodeId, DialTask>,
     /// Buffers for the output of the state machines. They are empty between flushes.
-    source_output: Vec<SourceOutput<LogNo, Record>>,
+    source_output: Vec<SourceOutput<LogNo, LogBatch>>,
     follower_output: Vec<FollowerOutput<LogNo>>,
 }
 
@@ -250,7 +260,10 @@ impl Replication {
     pub(crate) fn forget(&mut self, store: &StoreState, log: LogNo) {
         self.source.forget(log, store.now());
         self.follower.forget(log);
-        self.followers.values_mut().for_each(|follower| follower.backlogs.forget(log));
+        for follower in self.followers.values_mut() {
+            follower.backlogs.forget(log);
+            follower.round_trip.forget(log);
+        }
     }
 
     /// Sends the messages that are due, as far as the streams have capacity.
@@ -385,22 +398,22 @@ impl Replication {
         self.source.on_origin_log_opened(log, replaced);
     }
 
-    /// Handles records that were read from disk for a follower. `damaged` means that the next record is
+    /// Handles batches that were read from disk for a follower. `damaged` means that the next one is
     /// missing or corrupt.
-    pub(crate) fn on_records_loaded(
+    pub(crate) fn on_batches_loaded(
         &mut self,
         store: &mut StoreState,
         read: FollowerRead,
-        records: Vec<Record>,
+        batches: Vec<LogBatch>,
         damaged: bool,
     ) {
         if damaged {
             // The record may have been trimmed instead of damaged.
-            let from = read.from + records.len() as u64;
+            let from = batches.last().map_or(read.from, LogBatch::end);
             store.loader.orders(read.log, from, LoadPurpose::Serve(FollowerRead { from, ..read }));
         }
         if self.follower_connection(read.node, read.stream).is_some() {
-            self.source.on_loaded(read.node, read.log, read.from, records);
+            self.source.on_loaded(read.node, read.log, read.from, batches);
         }
     }
 
@@ -464,10 +477,8 @@ impl Replication {
             store.emit(Effect::RemoteFollowerConnected(node));
         }
         self.source.connect(&peer, incarnation);
-        self.followers.insert(
-            node,
-            FollowerConnection { connection, skips: Vec::new(), backlogs: Backlogs::default() },
-        );
+        let (skips, backlogs, round_trip) = Default::default();
+        self.followers.insert(node, FollowerConnection { connection, skips, backlogs, round_trip });
     }
 
     fn on_follower_frame(
@@ -559,7 +570,13 @@ impl Replication {
     ) -> Result<(), FollowerError> {
         let (name, end) = (convert::log_id(ack.log)?, Sequence(number(ack.end, "end")?));
         let Some(log) = store.catalog.logs().find(&name) else { return Ok(()) };
-        self.source.on_ack(node, log, end, store.now());
+        let now = store.now();
+        self.source.on_ack(node, log, end, now);
+        if let Some(follower) = self.followers.get_mut(&node)
+            && let Some(round_trip) = follower.round_trip.on_ack(log, end, now)
+        {
+            self.ctx.batching.record_round_trip(round_trip);
+        }
         for other in ack.other_datacenters {
             let end = Sequence(number(other.end, "other_datacenters.end")?);
             if let Some(datacenter) = store.layout.datacenter_index(&other.datacenter)
@@ -594,12 +611,12 @@ impl Replication {
     fn flush_followers(&mut self, store: &mut StoreState, blobs: &Blobs, is_tick: bool) {
         let now = store.now();
         self.source.set_old_bytes_budget(self.copy_limit.budget());
-        for (&node, FollowerConnection { connection, skips, backlogs }) in &mut self.followers {
+        for (&node, FollowerConnection { connection, skips, backlogs, round_trip }) in &mut self.followers {
             while (self.source.is_due(node, now, is_tick) || !skips.is_empty())
                 && connection.tx.has_capacity()
             {
-                let records = MemoryRecords { recent: &store.recent, blobs };
-                self.source.poll(store, &records, node, now, &mut self.source_output);
+                let cache = MemoryBatches { recent: &store.recent, blobs };
+                self.source.poll(store, &cache, node, now, &mut self.source_output);
                 let mut frame =
                     ReplicateResponse { skips: std::mem::take(skips), ..ReplicateResponse::default() };
                 let mut frame_bytes = 0;
@@ -609,8 +626,13 @@ impl Replication {
                             frame.ends.push(messages::announcement(store.catalog.log(log)))
                         }
                         SourceOutput::AnnouncementsDone => frame.announced = true,
-                        SourceOutput::Records { log, from, records, bytes } => {
-                            frame.records.push(messages::records(store.catalog.log(log), from, records));
+                        SourceOutput::Records { log, seqs, batches, bytes } => {
+                            let state = store.catalog.log(log);
+                            let is_new = state.log_id.node == store.me() && seqs.end > state.durable_end();
+                            if is_new && !store.topology().is_local(node) {
+                                round_trip.start(log, seqs.end, now);
+                            }
+                            frame.records.push(messages::records(state, seqs.start, batches));
                             frame_bytes += bytes as u64;
                         }
                         SourceOutput::Load { log, from, until, bytes } => {
@@ -626,7 +648,7 @@ impl Replication {
                                     bytes.max(self.backlog_read_bytes.min(limit)),
                                 );
                             } else {
-                                store.loader.records(read, until, bytes);
+                                store.loader.batches(read, until, bytes);
                             }
                         }
                     }
@@ -799,41 +821,41 @@ impl Replication {
         sent: LogRecords,
     ) -> Result<(), Malformed> {
         let (name, from) = (convert::log_id(sent.log)?, convert::sequence(sent.from, "from")?);
-        let end = from + sent.records.len() as u64;
+        let batches = LogBatch::series(from, sent.batches);
+        let end = batches.last().map_or(from, LogBatch::end);
         let Some(log) = self.open_log(store, name, convert::predecessor(sent.predecessor)) else {
             self.acknowledge_if_unneeded(store, node, name, end);
             return Ok(());
         };
-        let runs = sent.records.iter().map(convert::record_run).collect::<Result<Vec<Run>, _>>()?;
-        if runs.iter().any(|run| run.topic.bucket() != name.bucket) {
-            return Err(Malformed("record.topic_id"));
+        let runs =
+            batches.iter().map(|batch| convert::batch_runs(&batch.stored)).collect::<Result<Vec<_>, _>>()?;
+        if batches.iter().any(|batch| TopicId(batch.stored.topic_id).bucket() != name.bucket) {
+            return Err(Malformed("batch.topic_id"));
         }
         self.source.advance_cursor(node, counter, log, end);
-        let admitted = blobs.admissible_records(store, node, log, from, &sent.records)?;
-        if admitted == 0 && !sent.records.is_empty() {
+        let admitted = blobs.admissible_batches(store, node, log, &batches)?;
+        if admitted == 0 && !batches.is_empty() {
             return Ok(()); // Too many records are waiting for payloads.
         }
-        let AcceptResult::New(new) = store.catalog.logs_mut().accept(log, from, &runs[..admitted]) else {
-            self.follower.on_gap(store, node, log);
-            return Ok(());
-        };
-        let (repeated, now) = (usize::try_from(new.start - from).unwrap_or(usize::MAX), store.now());
-        for (seq, (record, run)) in
-            new.start.up_to(new.end).zip(sent.records.into_iter().zip(runs).skip(repeated))
-        {
-            if name.lane == Lane::LARGE {
-                blobs.await_payload(store, node, log, seq, record, run);
-            } else {
-                store.add_record(log, seq, &record, run, now);
+        let (before, now) = (store.catalog.log(log).accepted_end(), store.now());
+        for (batch, runs) in batches.into_iter().zip(runs).take(admitted) {
+            let Some(new) = store.accept(log, &batch, runs) else {
+                self.follower.on_gap(store, node, log);
+                return Ok(());
+            };
+            match new.first() {
+                None => {}
+                Some(&run) if name.lane == Lane::LARGE => blobs.await_payload(store, node, log, batch, run),
+                Some(_) => store.add_batch(log, &batch, &new, now),
             }
         }
-        self.metrics.replicated_in.inc_by(new.end - new.start);
-        self.ctx.batching.record(new.end - new.start);
+        let accepted = store.catalog.log(log).accepted_end() - before;
+        self.metrics.replicated_in.inc_by(accepted);
         if node == name.node && self.follower.is_awaited(store.topology(), name) {
             store.batcher.expedite();
         }
         if let Some(SourceChange { previous }) =
-            self.follower.on_records(store, node, log, new.is_empty(), now)
+            self.follower.on_records(store, node, log, accepted == 0, now)
         {
             let topology = store.topology();
             let (origin, incarnation) = (name.node, name.incarnation.counter);

@@ -87,7 +87,7 @@ impl StoreService for Server {
         let mut response = self.rpc.complete_read(&request, lookup).await?;
         if context.caller.is_node_without(Role::Pop) {
             // Push nodes call this method for a topic's range of IDs, and must not see its messages.
-            response.records.clear();
+            response.batches.clear();
         }
         Ok(response)
     }
@@ -210,8 +210,8 @@ impl ReplicationService for Server {
         catchup::logs::serve(&self.rpc, requests, responses).await
     }
 
-    /// Returns a record to another store that is repairing it. If the local copy is corrupt too, returns no
-    /// record and starts no repair.
+    /// Returns a record's batch to another store that is repairing it. If the local copy is corrupt too, returns no
+    /// batch and starts no repair.
     async fn fetch_record(
         &self,
         _: CallContext,
@@ -220,10 +220,12 @@ impl ReplicationService for Server {
         self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         let (log, seq) = (convert::log_id(request.log)?, Sequence(number(request.sequence, "sequence")?));
         let location = self.rpc.locate(log).await?.filter(|location| seq < location.durable);
-        let record = match location {
+        let found = match location {
             Some(location) => rows::read_intact(&*self.rpc.storage, location.log, seq).await?,
             None => None,
         };
-        Ok(FetchRecordResponse { record })
+        Ok(found
+            .map(|batch| FetchRecordResponse { from: batch.first.0, batch: Some(batch.stored) })
+            .unwrap_or_default())
     }
 }

@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_ordering::group::{OrderedRun, Predecessor};
-use trunkline_ordering::store::{Catalog, CatalogEffect, IndexRun, LogNo, RowWrite, Run, StagedChange};
+use trunkline_ordering::store::{
+    AcceptResult, Catalog, CatalogEffect, IndexRun, LogNo, RowWrite, Run, StagedChange, TopicIndex,
+};
 use trunkline_ports::Storage;
 use trunkline_replication::{LogInfo, StoreView, Topology};
-use trunkline_types::{Bucket, BucketRole, LogId, NodeId, Sequence, TopicId};
-use trunkline_wire::internal::Record;
+use trunkline_types::{Bucket, BucketRole, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use crate::change::received::ReceivedBytes;
 use crate::disk::loader::Loader;
-use crate::disk::recent::RecentRecords;
+use crate::disk::recent::RecentBatches;
+use crate::disk::selection::Selection;
 use crate::disk::space::MessageSpace;
 use crate::disk::write_batcher::WriteBatcher;
 use crate::layout::Layout;
+use crate::log_batch::LogBatch;
 use crate::retention::uncounted::UncountedBytes;
 
 /// A consequence of one component's step that concerns another component. The worker routes all effects, in
@@ -62,7 +65,7 @@ pub(crate) enum Effect {
 pub(crate) struct StoreState {
     pub(crate) layout: Layout,
     pub(crate) catalog: Catalog,
-    pub(crate) recent: RecentRecords,
+    pub(crate) recent: RecentBatches,
     pub(crate) batcher: WriteBatcher,
     pub(crate) loader: Loader,
     /// The disk is too full to copy the buckets of which this store is a learner.
@@ -95,7 +98,7 @@ impl StoreState {
         Self {
             layout,
             catalog,
-            recent: RecentRecords::new(cache_bytes),
+            recent: RecentBatches::new(cache_bytes),
             batcher: WriteBatcher::new(storage.clone()),
             loader: Loader::new(storage.clone()),
             received: ReceivedBytes::default(),
@@ -169,14 +172,46 @@ impl StoreState {
         log
     }
 
-    /// Adds an accepted record to the cache and to the next write. `now` is [`Self::now`], which callers read once
-    /// per batch.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, record: &Record, run: Run, now: Duration) {
-        let value = self.recent.push(log, seq, record, now);
-        self.batcher.add_record(log, seq, value, run);
-        self.uncounted.add(run.topic, log, seq, record.body.len() as u64);
-        self.received.add(run.topic.bucket(), record.body.len() as u64);
+    /// Accepts a batch from another store, whose runs are `runs`. Returns the runs of its new records, which the caller
+    /// must write, or `None` if the batch would leave a gap.
+    ///
+    /// Only a part of a batch is new if this store has skipped its first records.
+    pub(crate) fn accept(&mut self, log: LogNo, batch: &LogBatch, mut runs: Vec<Run>) -> Option<Vec<Run>> {
+        let AcceptResult::New(new) = self.catalog.logs_mut().accept(log, batch.first, &runs) else {
+            return None;
+        };
+        if new.is_empty() {
+            return Some(Vec::new());
+        }
+        let mut known = new.start - batch.first;
+        runs.retain_mut(|run| {
+            let skipped = known.min(run.count);
+            known -= skipped;
+            let is_new = skipped < run.count;
+            if is_new {
+                *run = run.skip(skipped);
+            }
+            is_new
+        });
+        Some(runs)
+    }
+
+    /// Adds an accepted batch to the cache and to the next write. `runs` describe its new records. `now` is
+    /// [`Self::now`], which callers read once for many batches.
+    pub(crate) fn add_batch(&mut self, log: LogNo, batch: &LogBatch, runs: &[Run], now: Duration) {
+        let (topic, bytes) = (TopicId(batch.stored.topic_id), batch.stored.stored_bytes());
+        let value = self.recent.push(log, batch, now);
+        self.batcher.add_records(log, batch, value, runs);
+        self.uncounted.add(topic, log, batch.last(), bytes);
+        self.received.add(topic.bucket(), bytes);
         self.mark_grown(log);
+    }
+
+    /// Selects the readable messages from the ID `from` to the end of its batch, if they are in memory.
+    pub(crate) fn select_cached(&self, topic: &TopicIndex, from: MessageId) -> Option<Selection> {
+        let run = topic.find(from)?;
+        let batch = self.recent.get(run.log, run.seq_of(from))?;
+        Selection::new(run.log, batch, from..topic.watermark() + 1, |id| topic.find(id))
     }
 
     /// Removes the ordered and durable records of `topic` from [`Self::uncounted`]. Call it when the topic's size
@@ -252,6 +287,16 @@ impl StoreState {
         }
     }
 
+    /// Evicts the batches that no reader is likely to need. `has_readers` returns whether this store has recently served
+    /// a read of a bucket. Called once a second.
+    pub(crate) fn evict_unread(&mut self, has_readers: impl Fn(Bucket) -> bool) {
+        let (now, topology, logs) = (self.now(), &self.layout.topology, self.catalog.logs());
+        let is_served = |bucket| topology.is_first_replica(bucket) || has_readers(bucket);
+        for topic in self.recent.expire(now, |log| logs.durable_end(log), is_served) {
+            self.forget_cold_runs(topic);
+        }
+    }
+
     /// Drops the topic's index runs whose records have left the cache. Called after an eviction, and when
     /// messages become readable, because those may have been evicted earlier.
     pub(crate) fn forget_cold_runs(&mut self, topic: TopicId) {
@@ -303,5 +348,9 @@ impl StoreView<LogNo> for StoreState {
 
     fn has_paused(&self, peer: NodeId, bucket: Bucket) -> bool {
         self.paused_by_peers.get(&peer).is_some_and(|buckets| buckets.contains(&bucket))
+    }
+
+    fn cached_batches(&self, log: LogNo, from: Sequence) -> Option<u64> {
+        self.recent.count_from(log, from)
     }
 }

@@ -318,11 +318,12 @@ impl Worker {
         match loaded {
             LoadResult::Index { topic, runs } => store.on_index_loaded(topic, runs),
             LoadResult::Runs { log, runs } => store.on_runs_loaded(log, &runs),
-            LoadResult::Records { read, records, damaged } => {
-                self.replication.on_records_loaded(store, read, records, damaged)
+            LoadResult::Batches { read, batches, damaged } => {
+                self.replication.on_batches_loaded(store, read, batches, damaged)
             }
             LoadResult::PurgePage(page) => self.purger.purge_page(store, &page),
-            LoadResult::Discarded(page) => self.purger.purge_discarded(store, page),
+            LoadResult::Discarded(page) => self.purger.select_discarded(store, page),
+            LoadResult::DiscardedRecords(records) => self.purger.purge_discarded(store, records),
             LoadResult::MergePage(page) => {
                 self.purger.merge_page(store, &page, self.catch_up.index_version())
             }
@@ -332,8 +333,8 @@ impl Worker {
                 LoadPurpose::Serve(read) => self.replication.on_record_missing(store, read, &orders),
             },
             LoadResult::Chunks { topic, chunks } => self.sizes.on_chunks_loaded(store, topic, chunks),
-            LoadResult::Sizes { topic, from, bytes } => {
-                self.sizes.on_sizes_loaded(store, topic, from, &bytes)
+            LoadResult::Sizes { topic, from, sizes } => {
+                self.sizes.on_sizes_loaded(store, topic, from, &sizes)
             }
             LoadResult::Failed(error) => {
                 tracing::error!(%error, "a read failed");
@@ -483,6 +484,8 @@ impl Worker {
         self.replication.update_paused(&self.store);
         self.sizes.each_second(&mut self.store);
         self.route_effects();
+        let now = self.store.now();
+        self.store.evict_unread(|bucket| self.readers.was_read(bucket, now));
         self.purger.each_second(&self.store);
         self.schedulers.update(&mut self.store);
         self.publish();

@@ -1,14 +1,17 @@
 //! Tracks the pushes to one origin log that are still waiting for a response, and decides when to
 //! acknowledge each. `LogState::stored_end` computes how much of the log is durable on two stores.
+//!
+//! A push is one batch. It is tracked as one range of records, which is split only where their outcomes differ.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
-use trunkline_types::{MessageId, Sequence};
+use trunkline_types::{IntervalSet, MessageId, Sequence};
 
 use crate::group::OrderedRun;
 
-/// The ack level of a push: the last stage of its message for which the store must send a response.
+/// The ack level of a push: the last stage of its messages for which the store must send a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AppendStage {
     /// Ack level `LOCAL`: the message is fsynced on two stores.
@@ -19,43 +22,45 @@ pub enum AppendStage {
     Everywhere,
 }
 
-/// A response that the store must send for a push. A push gets one response for each stage (stored, ordered,
-/// durable everywhere) up to its ack level. `T` is the caller's handle for the push.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AppendUpdate<T> {
-    /// The record is durable on two stores.
-    Stored {
-        /// The push to respond to.
-        push: T,
-        /// The record's position in the store's [origin log](crate#logs).
-        seq: Sequence,
-        /// Whether the record is already known to be a duplicate. If `false`, it may still turn out to be
-        /// one.
-        duplicate: bool,
-    },
-    /// The record has got a message ID or was discarded.
-    Ordered {
-        /// The push to respond to.
-        push: T,
-        /// The message ID, or [`OrderedRun::DISCARDED`] if the record was discarded because its topic is deleted.
-        id: MessageId,
-    },
-    /// The record is durable in every datacenter.
-    Everywhere {
-        /// The push to respond to.
-        push: T,
-    },
-    /// The record was discarded as a duplicate. This is the final response. The original message's status
-    /// must be looked up separately.
-    Duplicate {
-        /// The push to respond to.
-        push: T,
-    },
+/// A response that the store must send for consecutive records of a push. A record gets one response for each stage
+/// (stored, ordered, durable everywhere) up to its ack level. `T` is the caller's handle for the push.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppendUpdate<T> {
+    /// The push to respond to.
+    pub push: T,
+    /// The offsets of the records in the push's batch.
+    pub offsets: Range<u64>,
+    /// The stage that they have reached.
+    pub progress: AppendProgress,
 }
 
+/// The stage that consecutive records of a push have reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AppendProgress {
+    /// The records are durable on two stores.
+    Stored {
+        /// The first record's position in the store's [origin log](crate#logs).
+        seq: Sequence,
+        /// Whether the records are already known to be duplicates. If `false`, they may still turn out to be.
+        duplicate: bool,
+    },
+    /// The records have got consecutive IDs from this one on. It is [`OrderedRun::DISCARDED`] if they were discarded for
+    /// another reason than being duplicates, for example because their topic is deleted.
+    Ordered(MessageId),
+    /// The records are durable in every datacenter.
+    Everywhere,
+    /// The records were discarded as duplicates. This is the final response. The status of the original messages must be
+    /// looked up separately.
+    Duplicate,
+}
+
+/// Consecutive records of one push that are in the same state.
 #[derive(Clone, Copy, Debug)]
-struct PendingAppend<T> {
-    seq: Sequence,
+struct PendingRange<T> {
+    /// The sequence of the batch's first record.
+    base: Sequence,
+    start: Sequence,
+    end: Sequence,
     push: T,
     level: AppendStage,
     deadline: Duration,
@@ -69,7 +74,8 @@ struct PendingAppend<T> {
 /// level. It decides when each push gets a response. `T` is the caller's handle for a push.
 #[derive(Clone, Debug)]
 pub struct PendingAppends<T> {
-    waiting: VecDeque<PendingAppend<T>>,
+    /// Sorted by their starts, and also by their ends.
+    waiting: VecDeque<PendingRange<T>>,
     /// The exclusive ends up to which the log is known to be durable on two stores, and in every datacenter.
     stored: Sequence,
     everywhere: Sequence,
@@ -82,8 +88,8 @@ impl<T> Default for PendingAppends<T> {
 }
 
 impl<T: Copy> PendingAppends<T> {
-    /// Returns the number of tracked pushes. A push gets one response for each stage up to its ack level (see
-    /// [`AppendUpdate`]), and is tracked at least until it has had them all or has expired.
+    /// Returns the number of tracked ranges of records. A push is one range, unless only some of its records are
+    /// discarded. A range is tracked at least until it has had all its responses or has expired.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
@@ -93,27 +99,47 @@ impl<T: Copy> PendingAppends<T> {
         self.waiting.is_empty()
     }
 
-    /// Returns `true` if a push whose message lies before position `end` of the log is still waiting for a response.
+    /// Returns `true` if a record before position `end` of the log is still waiting for a response.
     pub fn has_pending_below(&self, end: Sequence) -> bool {
-        self.waiting.front().is_some_and(|first| first.seq < end)
+        self.waiting.front().is_some_and(|first| first.start < end)
     }
 
-    /// Starts to track a push whose message the store has appended to the log at position `seq`, which must be higher
-    /// than all earlier ones.
+    /// Starts to track a push that waits for the log's records `seqs`. They must follow those of all earlier pushes, or
+    /// be only the last record of the previous one.
     ///
     /// `push` is the caller's handle, and `level` is the requested ack level. [`Self::expire`] drops the push after
-    /// `deadline`. `duplicate` is `true` if the message is already known to be a duplicate.
-    pub fn push(&mut self, seq: Sequence, push: T, level: AppendStage, deadline: Duration, duplicate: bool) {
-        self.waiting.push_back(PendingAppend {
-            seq,
-            push,
-            level,
-            deadline,
-            duplicate,
-            stored: false,
-            ordered: false,
-            done: false,
-        });
+    /// `deadline`. `duplicates` has the offsets of the records that are already known to be duplicates.
+    pub fn push(
+        &mut self,
+        seqs: Range<Sequence>,
+        push: T,
+        level: AppendStage,
+        deadline: Duration,
+        duplicates: &IntervalSet,
+    ) {
+        let (base, mut start) = (seqs.start, seqs.start);
+        let mut add = |end: Sequence, duplicate: bool| {
+            if start < end {
+                self.waiting.push_back(PendingRange {
+                    base,
+                    start,
+                    end,
+                    push,
+                    level,
+                    deadline,
+                    duplicate,
+                    stored: false,
+                    ordered: false,
+                    done: false,
+                });
+                start = end;
+            }
+        };
+        for offsets in duplicates.iter() {
+            add(base + offsets.start, false);
+            add(base + offsets.end, true);
+        }
+        add(seqs.end, false);
     }
 
     /// Notes that the messages before position `end` of the log are fsynced on two stores. Appends the push responses
@@ -122,7 +148,7 @@ impl<T: Copy> PendingAppends<T> {
         if end <= self.stored {
             return;
         }
-        let range = self.range(self.stored, end);
+        let range = self.ending_in(self.stored, end);
         self.stored = end;
         for waiting in self.waiting.range_mut(range) {
             waiting.respond_stored(responses);
@@ -133,23 +159,23 @@ impl<T: Copy> PendingAppends<T> {
     /// Notes that some messages have got their IDs, or were discarded. `runs` holds the results for the messages from
     /// position `from` of the log on. Appends the push responses that are now due to `responses`.
     pub fn ordered(&mut self, from: Sequence, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
-        let mut seq = from;
-        for run in runs {
-            let range = self.range(seq, seq + run.count);
-            let everywhere = self.everywhere;
-            for waiting in self.waiting.range_mut(range) {
+        let mut start = from;
+        self.split_at(from);
+        for runs in runs.chunk_by(have_one_outcome) {
+            let (run, end) = (runs[0], start + runs.iter().map(|run| run.count).sum::<u64>());
+            self.split_at(end);
+            let (range, everywhere) = (self.ending_in(start, end), self.everywhere);
+            for waiting in self.waiting.range_mut(range).filter(|waiting| !waiting.done) {
                 if run.is_duplicate() {
                     waiting.respond_duplicate(responses);
-                    continue;
-                }
-                let id = if run.is_discarded() {
-                    OrderedRun::DISCARDED
+                } else if run.is_discarded() {
+                    waiting.respond_ordered(OrderedRun::DISCARDED, everywhere, responses);
                 } else {
-                    run.first_id + (waiting.seq - seq)
-                };
-                waiting.respond_ordered(id, everywhere, responses);
+                    let id = run.first_id + (waiting.start - start);
+                    waiting.respond_ordered(id, everywhere, responses);
+                }
             }
-            seq += run.count;
+            start = end;
         }
         self.drop_done();
     }
@@ -160,11 +186,11 @@ impl<T: Copy> PendingAppends<T> {
         if end <= self.everywhere {
             return;
         }
-        let range = self.range(self.everywhere, end);
+        let range = self.ending_in(self.everywhere, end);
         self.everywhere = end;
         for waiting in self.waiting.range_mut(range) {
             if waiting.ordered && !waiting.done {
-                responses.push(AppendUpdate::Everywhere { push: waiting.push });
+                responses.push(waiting.update(AppendProgress::Everywhere));
                 waiting.done = true;
             }
         }
@@ -184,9 +210,24 @@ impl<T: Copy> PendingAppends<T> {
             .retain(|waiting| !waiting.done && waiting.deadline > now && !is_cancelled(&waiting.push));
     }
 
-    fn range(&self, from: Sequence, to: Sequence) -> std::ops::Range<usize> {
-        let at = |seq| self.waiting.partition_point(|waiting| waiting.seq < seq);
-        at(from)..at(to)
+    /// Returns the indexes of the ranges whose last record is in `from..to`.
+    fn ending_in(&self, from: Sequence, to: Sequence) -> Range<usize> {
+        self.count_below(from)..self.count_below(to)
+    }
+
+    /// Returns the number of ranges that lie entirely below `seq`.
+    fn count_below(&self, seq: Sequence) -> usize {
+        self.waiting.partition_point(|waiting| waiting.end <= seq)
+    }
+
+    /// Splits the unfinished range that has records on both sides of `seq`, if there is one.
+    fn split_at(&mut self, seq: Sequence) {
+        let at = self.count_below(seq);
+        if let Some(range) = self.waiting.get_mut(at).filter(|range| range.start < seq && !range.done) {
+            let rest = PendingRange { start: seq, ..*range };
+            range.end = seq;
+            self.waiting.insert(at + 1, rest);
+        }
     }
 
     fn drop_done(&mut self) {
@@ -196,12 +237,25 @@ impl<T: Copy> PendingAppends<T> {
     }
 }
 
-impl<T: Copy> PendingAppend<T> {
+/// Returns whether one response can cover the records of two adjacent runs.
+fn have_one_outcome(run: &OrderedRun, next: &OrderedRun) -> bool {
+    if run.is_discarded() {
+        next.is_discarded() && run.is_duplicate() == next.is_duplicate()
+    } else {
+        run.first_id + run.count == next.first_id
+    }
+}
+
+impl<T: Copy> PendingRange<T> {
+    fn update(&self, progress: AppendProgress) -> AppendUpdate<T> {
+        AppendUpdate { push: self.push, offsets: self.start - self.base..self.end - self.base, progress }
+    }
+
     fn respond_stored(&mut self, responses: &mut Vec<AppendUpdate<T>>) {
         if self.stored || self.done {
             return;
         }
-        responses.push(AppendUpdate::Stored { push: self.push, seq: self.seq, duplicate: self.duplicate });
+        responses.push(self.update(AppendProgress::Stored { seq: self.start, duplicate: self.duplicate }));
         self.stored = true;
         self.done = self.level == AppendStage::Stored;
     }
@@ -210,7 +264,7 @@ impl<T: Copy> PendingAppend<T> {
         self.duplicate = true;
         self.respond_stored(responses);
         if !self.done {
-            responses.push(AppendUpdate::Duplicate { push: self.push });
+            responses.push(self.update(AppendProgress::Duplicate));
             self.done = true;
         }
     }
@@ -222,11 +276,11 @@ impl<T: Copy> PendingAppend<T> {
         if self.done || self.ordered {
             return;
         }
-        responses.push(AppendUpdate::Ordered { push: self.push, id });
+        responses.push(self.update(AppendProgress::Ordered(id)));
         self.ordered = true;
         self.done = self.level == AppendStage::Ordered;
-        if !self.done && self.seq < everywhere {
-            responses.push(AppendUpdate::Everywhere { push: self.push });
+        if !self.done && self.end <= everywhere {
+            responses.push(self.update(AppendProgress::Everywhere));
             self.done = true;
         }
     }
@@ -236,6 +290,7 @@ impl<T: Copy> PendingAppend<T> {
 mod tests {
     use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 
+    use super::AppendProgress::{Duplicate, Everywhere};
     use super::*;
 
     const LATE: Duration = Duration::from_secs(60);
@@ -244,15 +299,32 @@ mod tests {
         OrderedRun { topic: TopicId(1), first_id: MessageId(first_id), count, producer_seq: None }
     }
 
-    fn stored(push: char, seq: u64) -> AppendUpdate<char> {
-        AppendUpdate::Stored { push, seq: Sequence(seq), duplicate: false }
+    fn duplicates(count: u64) -> OrderedRun {
+        let producer_seq = Some(ProducerSeq { producer: ProducerId([1; 16]), sequence: 4 });
+        OrderedRun { producer_seq, ..run(0, count) }
+    }
+
+    fn stored(seq: u64, duplicate: bool) -> AppendProgress {
+        AppendProgress::Stored { seq: Sequence(seq), duplicate }
+    }
+
+    fn ordered(id: u64) -> AppendProgress {
+        AppendProgress::Ordered(MessageId(id))
+    }
+
+    fn update(push: char, offsets: Range<u64>, progress: AppendProgress) -> AppendUpdate<char> {
+        AppendUpdate { push, offsets, progress }
+    }
+
+    fn one(push: char, progress: AppendProgress) -> AppendUpdate<char> {
+        update(push, 0..1, progress)
     }
 
     fn three_pushes() -> PendingAppends<char> {
-        let mut appends = PendingAppends::default();
-        appends.push(Sequence(1), 'a', AppendStage::Stored, LATE, false);
-        appends.push(Sequence(3), 'b', AppendStage::Ordered, LATE, false);
-        appends.push(Sequence(4), 'c', AppendStage::Everywhere, LATE, false);
+        let (mut appends, none) = (PendingAppends::default(), IntervalSet::new());
+        appends.push(Sequence::range(1..2), 'a', AppendStage::Stored, LATE, &none);
+        appends.push(Sequence::range(3..4), 'b', AppendStage::Ordered, LATE, &none);
+        appends.push(Sequence::range(4..5), 'c', AppendStage::Everywhere, LATE, &none);
         appends
     }
 
@@ -261,19 +333,14 @@ mod tests {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
         appends.stored(Sequence(4), &mut out);
         appends.stored(Sequence(4), &mut out);
-        assert_eq!(out, [stored('a', 1), stored('b', 3)]);
+        assert_eq!(out, [one('a', stored(1, false)), one('b', stored(3, false))]);
         out.clear();
         appends.everywhere(Sequence(9), &mut out);
         assert_eq!(out, [], "Everywhere is not sent before Ordered");
         appends.ordered(Sequence(1), &[run(7, 2), run(0, 1), run(20, 2)], &mut out);
         assert_eq!(
             out,
-            [
-                AppendUpdate::Ordered { push: 'b', id: MessageId(0) },
-                stored('c', 4),
-                AppendUpdate::Ordered { push: 'c', id: MessageId(20) },
-                AppendUpdate::Everywhere { push: 'c' },
-            ]
+            [one('b', ordered(0)), one('c', stored(4, false)), one('c', ordered(20)), one('c', Everywhere)]
         );
         assert!(appends.is_empty());
     }
@@ -286,28 +353,56 @@ mod tests {
         appends.everywhere(Sequence(4), &mut out);
         assert_eq!(out, []);
         appends.everywhere(Sequence(5), &mut out);
-        assert_eq!(out, [AppendUpdate::Everywhere { push: 'c' }]);
+        assert_eq!(out, [one('c', Everywhere)]);
     }
 
     #[test]
     fn duplicate_response_is_final() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.push(Sequence(5), 'd', AppendStage::Stored, LATE, true);
+        appends.push(Sequence::range(5..6), 'd', AppendStage::Stored, LATE, &std::iter::once(0..1).collect());
         appends.stored(Sequence(2), &mut out);
-        let producer_seq = Some(ProducerSeq { producer: ProducerId([1; 16]), sequence: 4 });
-        appends.ordered(Sequence(1), &[OrderedRun { producer_seq, ..run(0, 3) }, run(8, 1)], &mut out);
+        appends.ordered(Sequence(1), &[duplicates(3), run(8, 1)], &mut out);
         appends.stored(Sequence(9), &mut out);
         appends.everywhere(Sequence(9), &mut out);
         assert_eq!(
             out,
             [
-                stored('a', 1),
-                AppendUpdate::Stored { push: 'b', seq: Sequence(3), duplicate: true },
-                AppendUpdate::Duplicate { push: 'b' },
-                stored('c', 4),
-                AppendUpdate::Ordered { push: 'c', id: MessageId(8) },
-                AppendUpdate::Stored { push: 'd', seq: Sequence(5), duplicate: true },
-                AppendUpdate::Everywhere { push: 'c' },
+                one('a', stored(1, false)),
+                one('b', stored(3, true)),
+                one('b', Duplicate),
+                one('c', stored(4, false)),
+                one('c', ordered(8)),
+                one('d', stored(5, true)),
+                one('c', Everywhere),
+            ]
+        );
+        assert!(appends.is_empty());
+    }
+
+    #[test]
+    fn batch_is_split_only_at_duplicates() {
+        let (mut appends, mut out) = (PendingAppends::default(), Vec::new());
+        let known = std::iter::once(0..2).collect();
+        appends.push(Sequence::range(11..21), 'a', AppendStage::Everywhere, LATE, &known);
+        // A barrier waits for the batch's last record.
+        appends.push(Sequence::range(20..21), 'b', AppendStage::Ordered, LATE, &IntervalSet::new());
+        appends.stored(Sequence(21), &mut out);
+        let runs = [duplicates(2), run(5, 1), run(6, 2), duplicates(1), duplicates(1), run(8, 3)];
+        appends.ordered(Sequence(11), &runs, &mut out);
+        appends.everywhere(Sequence(21), &mut out);
+        assert_eq!(
+            out,
+            [
+                update('a', 0..2, stored(11, true)),
+                update('a', 2..10, stored(13, false)),
+                one('b', stored(20, false)),
+                update('a', 0..2, Duplicate),
+                update('a', 2..5, ordered(5)),
+                update('a', 5..7, Duplicate),
+                update('a', 7..10, ordered(8)),
+                one('b', ordered(10)),
+                update('a', 2..5, Everywhere),
+                update('a', 7..10, Everywhere),
             ]
         );
         assert!(appends.is_empty());

@@ -705,8 +705,17 @@ impl Catalog {
         markers: &BTreeMap<Sequence, Discarded>,
     ) -> Sequence {
         let mut at = from;
-        for (seq, run) in orders.iter().filter(|(seq, run)| *seq + run.count > from) {
-            let trimmed_end = *seq + self.trimmed_count(run, markers.get(seq));
+        for (nth, (seq, run)) in orders.iter().enumerate().filter(|(_, (seq, run))| *seq + run.count > from) {
+            let mut trimmed_end = *seq + self.trimmed_count(run, markers.get(seq));
+            // Discarded records are deleted early if the later messages of their batch expire first.
+            if run.is_discarded() && trimmed_end == *seq {
+                let later = orders[nth..].iter().map(|(_, later)| later).find(|later| !later.is_discarded());
+                if later.is_some_and(|later| {
+                    later.topic == run.topic && self.is_expired(run.topic, later.first_id)
+                }) {
+                    trimmed_end += run.count;
+                }
+            }
             if *seq > at || trimmed_end <= at {
                 break;
             }
@@ -716,6 +725,12 @@ impl Catalog {
             }
         }
         at
+    }
+
+    /// Returns `true` if the message `id` of `topic` may be deleted from disk, because it is trimmed or its topic is
+    /// deleted in every datacenter.
+    pub fn is_expired(&self, topic: TopicId, id: MessageId) -> bool {
+        self.trimmed_count(&OrderedRun { topic, first_id: id, count: 1, producer_seq: None }, None) > 0
     }
 
     /// Returns the number of the run's leading records that may be deleted. `discarded` is the run's discard

@@ -6,6 +6,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use thiserror::Error;
 use trunkline_types::access::{AccessPolicy, PrincipalName};
@@ -14,6 +15,8 @@ use trunkline_types::limits::{
     RANGES_PER_PRODUCER, REDRIVE_PRODUCERS_MAX,
 };
 use trunkline_types::{Bucket, IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
+
+use crate::group::Run;
 
 /// The number of a topic's producers without an owner that are exempt from [`REDRIVE_PRODUCERS_MAX`].
 const REDRIVE_PRODUCERS_RESERVED: u64 = 4;
@@ -37,9 +40,10 @@ impl ProducerSequences {
         1 + (self.range_count() / RANGES_PER_PRODUCER) as u64
     }
 
-    /// Returns whether `sequence` is in a range or next to one, so that it opens no gap.
-    fn touches(&self, sequence: u64) -> bool {
-        let touches = |set: &IntervalSet| (sequence - 1..=sequence + 1).any(|near| set.contains(near));
+    /// Returns whether `sequences` overlap a range or are next to one, so that they open no gap.
+    fn touches(&self, sequences: Range<u64>) -> bool {
+        let near = sequences.start - 1..sequences.end + 1;
+        let touches = |set: &IntervalSet| set.gaps(near.clone()).next() != Some(near.clone());
         touches(&self.sequenced) || touches(&self.appended)
     }
 }
@@ -164,13 +168,54 @@ impl ProducerTracker {
         })
     }
 
-    /// Checks that a push stays within the limits on deduplication state. `key` holds its producer ID and producer
-    /// sequence number. The limits are on producers per topic, per principal and per store, and on gaps between the
-    /// numbers that one producer has used. A push that adds nothing to [`Self::count`] passes the first three.
+    /// Notes that this store accepts a batch with these `runs`, unless that would exceed a limit on deduplication state.
+    /// Returns the offsets of the records that are known to be duplicates, because a message with their key already has
+    /// an ID.
+    ///
+    /// The limits are on producers per topic, per principal and per store, and on gaps between the numbers that one
+    /// producer has used. A batch that adds nothing to [`Self::count`] passes the first three.
     ///
     /// # Errors
-    /// Returns the [`ProducerLimitError`] for the limit that the record would exceed.
-    pub fn check(&self, topic: TopicId, key: &ProducerSeq) -> Result<(), ProducerLimitError> {
+    /// Returns the [`ProducerLimitError`] for the limit that the batch would exceed. Nothing has changed then.
+    pub fn try_append(&mut self, runs: &[Run]) -> Result<IntervalSet, ProducerLimitError> {
+        let (mut duplicates, mut added, mut end) = (IntervalSet::new(), Vec::new(), 0);
+        for run in runs {
+            let offset = end;
+            end += run.count;
+            // Order events carry no reserved producer, so the store would never stop tracking its keys.
+            let Some(first) = run.producer_seq.filter(|key| !key.producer.is_reserved()) else { continue };
+            if let Err(error) = self.check_run(run.topic, &first, run.count) {
+                for (topic, producer, sequences) in added {
+                    self.remove_appended(topic, producer, sequences);
+                }
+                return Err(error);
+            }
+            duplicates.insert(offset..end);
+            self.edit(run.topic, first.producer, |state| {
+                for new in state.sequenced.gaps(first.sequence..first.sequence + run.count) {
+                    duplicates.remove(new.start - first.sequence + offset..new.end - first.sequence + offset);
+                    added
+                        .extend(state.appended.gaps(new.clone()).map(|gap| (run.topic, first.producer, gap)));
+                    state.appended.insert(new);
+                }
+            });
+        }
+        Ok(duplicates)
+    }
+
+    /// Removes sequence numbers that were appended, and their producer if it has no others.
+    fn remove_appended(&mut self, topic: TopicId, producer: ProducerId, sequences: Range<u64>) {
+        let has_no_ids = self.edit(topic, producer, |state| {
+            state.appended.remove(sequences);
+            state.sequenced.is_empty()
+        });
+        if has_no_ids {
+            self.forget(topic.base(), &producer);
+        }
+    }
+
+    /// Checks `count` consecutive sequence numbers from `key` on against the limits.
+    fn check_run(&self, topic: TopicId, key: &ProducerSeq, count: u64) -> Result<(), ProducerLimitError> {
         let owner = key.producer.owner();
         // Generated producer IDs get half of each limit, so that they cannot crowd out explicitly configured producers.
         let divisor: u64 = if key.producer.is_generated() { 2 } else { 1 };
@@ -178,7 +223,7 @@ impl ProducerTracker {
         if let Some(state) = self.get(topic, &key.producer) {
             let ranges = state.range_count();
             let has_room = ranges < PRODUCER_RANGES_MAX && !(ranges + 1).is_multiple_of(RANGES_PER_PRODUCER);
-            if has_room || state.touches(key.sequence) {
+            if has_room || state.touches(key.sequence..key.sequence + count) {
                 return Ok(());
             }
             if ranges >= PRODUCER_RANGES_MAX {
@@ -205,18 +250,6 @@ impl ProducerTracker {
             return Err(ProducerLimitError::Store(limit));
         }
         Ok(())
-    }
-
-    /// Notes that this store has accepted a push with the producer ID and producer sequence number in `key`. Returns
-    /// `true` if the push is known to be a duplicate, because a message with that key already has an ID.
-    pub fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
-        self.edit(topic, key.producer, |state| {
-            let is_sequenced = state.sequenced.contains(key.sequence);
-            if !is_sequenced {
-                state.appended.insert(key.sequence..key.sequence + 1);
-            }
-            is_sequenced
-        })
     }
 
     /// Returns `true` if this store has accepted pushes from `producer` that have neither got a message ID nor been
@@ -312,6 +345,21 @@ mod tests {
         ProducerSeq { producer: ProducerId(u128::from(producer).to_be_bytes()), sequence }
     }
 
+    impl ProducerTracker {
+        fn check(&self, topic: TopicId, key: &ProducerSeq) -> Result<(), ProducerLimitError> {
+            self.check_run(topic, key, 1)
+        }
+
+        /// Appends one record, and returns whether it is known to be a duplicate.
+        fn record_appended(&mut self, topic: TopicId, key: &ProducerSeq) -> bool {
+            !self.try_append(&[Run::single(topic, Some(*key))]).unwrap().is_empty()
+        }
+    }
+
+    fn run(first: ProducerSeq, count: u64) -> Run {
+        Run { count, ..Run::single(TOPIC, Some(first)) }
+    }
+
     fn principal(name: &str) -> Principal {
         Principal::new(name.parse().unwrap(), false)
     }
@@ -335,8 +383,7 @@ mod tests {
         topic: TopicId,
         key: ProducerSeq,
     ) -> Result<(), ProducerLimitError> {
-        producers.check(topic, &key)?;
-        producers.record_appended(topic, &key);
+        producers.try_append(&[Run::single(topic, Some(key))])?;
         producers.record_sequenced(topic, key, 1);
         Ok(())
     }
@@ -418,6 +465,26 @@ mod tests {
                 "{topic} {producer_seq:?}"
             );
         }
+    }
+
+    #[test]
+    fn batch_reports_the_offsets_of_its_duplicates() {
+        let mut producers = ProducerTracker::default();
+        producers.record_sequenced(TOPIC, key(1, 1), 2);
+        producers.record_sequenced(TOPIC, key(1, 5), 1);
+        let runs = [Run::single(TOPIC, None), run(key(1, 1), 5), run(key(1, 2), 2)];
+        assert_eq!(Vec::from_iter(producers.try_append(&runs).unwrap().iter()), [1..3, 5..7]);
+    }
+
+    #[test]
+    fn rejected_batch_changes_nothing() {
+        let (mut producers, alice) = (with_quota(Some(4)), principal("alice"));
+        push(&mut producers, TOPIC, key_of(&alice, 0, 1)).unwrap();
+        let runs = Vec::from_iter((0..5).map(|nth| run(key_of(&alice, nth, 2), 10)));
+        assert_eq!(producers.try_append(&runs), Err(ProducerLimitError::Principal(4)));
+        assert_eq!(producers.count(), 1);
+        assert!(!producers.has_unsequenced(TOPIC, &key_of(&alice, 0, 1).producer));
+        assert_eq!(producers.try_append(&runs[..4]), Ok(IntervalSet::new()));
     }
 
     #[test]

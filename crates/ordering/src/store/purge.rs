@@ -23,7 +23,7 @@ pub const TRIMMED_TOPIC: TopicId = TopicId(0);
 /// of a record that is written in the meantime, and the payload would then never be deleted. The store therefore takes
 /// this snapshot before the read, and deletes only the records that the snapshot covers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DurableEnds(BTreeMap<LogNo, Sequence>);
+pub(super) struct DurableEnds(BTreeMap<LogNo, Sequence>);
 
 impl DurableEnds {
     pub(super) fn new(ends: BTreeMap<LogNo, Sequence>) -> Self {

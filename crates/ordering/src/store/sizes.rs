@@ -101,14 +101,28 @@ impl SizeTracker {
         self.next
     }
 
-    /// Adds the topic's next `count` messages, which have a total size of `bytes`.
-    pub fn add(&mut self, count: u64, bytes: u64) {
+    /// Adds the topic's next `count` messages, which have a total size of `bytes`. They count as equally large.
+    pub fn add(&mut self, mut count: u64, mut bytes: u64) {
+        while count > 0 {
+            let full = self.full_chunk_bytes();
+            let filled = self.chunks.back().map(|last| last.bytes).filter(|filled| *filled < full);
+            let room = full - filled.unwrap_or(0);
+            let taken = if bytes <= room { count } else { scale(count, room - 1, bytes) + 1 };
+            let share = scale(bytes, taken, count);
+            self.add_to_one_chunk(taken, share, full);
+            (count, bytes) = (count - taken, bytes - share);
+        }
+    }
+
+    fn full_chunk_bytes(&self) -> u64 {
+        match self.limit {
+            0 => (self.bytes / CHUNKS_PER_TOPIC).max(CHUNK_BYTES_MIN),
+            limit => (limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX),
+        }
+    }
+
+    fn add_to_one_chunk(&mut self, count: u64, bytes: u64, full: u64) {
         let is_approximate = self.limit == 0;
-        let full = if is_approximate {
-            (self.bytes / CHUNKS_PER_TOPIC).max(CHUNK_BYTES_MIN)
-        } else {
-            (self.limit / CHUNKS_PER_LIMIT).clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
-        };
         let first = self.next;
         self.next += count;
         self.bytes += bytes;
@@ -198,6 +212,14 @@ mod tests {
         assert_eq!(sizes.excess_below(), excess_below);
         sizes.set_limit(512 * KIB);
         assert!(sizes.excess_below() > excess_below);
+    }
+
+    #[test]
+    fn batch_is_divided_among_chunks() {
+        let [mut singly, mut at_once] = [0; 2].map(|_| SizeTracker::new(1 << 20, MessageId(1)));
+        (0..2_000).for_each(|_| singly.add(1, KIB));
+        at_once.add(2_000, 2_000 * KIB);
+        assert_eq!(at_once.take_unsaved(), singly.take_unsaved());
     }
 
     #[test]

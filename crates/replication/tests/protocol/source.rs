@@ -6,10 +6,10 @@ use trunkline_replication::{FollowerStatus, LogRequest, Rollback, Source, Source
 use trunkline_types::BucketRole::{Learner, Leaver, Replica};
 use trunkline_types::{Bucket, Lane, NodeId, Sequence};
 
-use crate::store::{BACKUP, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms};
+use crate::store::{BACKUP, Batch, INCARNATION, ME, RELAY, SIBLING, Store, THIRD, log_id, ms};
 use Part::{Announce, Load, Records};
 
-type TestSource = Source<NodeId, usize>;
+type TestSource = Source<NodeId, Batch>;
 
 /// A [`SourceOutput`] without its details.
 #[derive(Debug, PartialEq, Eq)]
@@ -44,8 +44,8 @@ fn drain(source: &mut TestSource, store: &Store, node: NodeId) -> Vec<Part> {
                 SourceOutput::AnnouncementsDone => {}
                 SourceOutput::Announce(log) => parts.push(Announce(log)),
                 SourceOutput::Load { log, from, until, .. } => parts.push(Load(log, from.0..until.0)),
-                SourceOutput::Records { log, from, records, .. } => {
-                    let end = from.0 + records.len() as u64;
+                SourceOutput::Records { log, seqs, .. } => {
+                    let (from, end) = (seqs.start, seqs.end.0);
                     match parts.last_mut() {
                         Some(Records(last, range)) if (*last, range.end) == (log, from.0) => range.end = end,
                         _ => parts.push(Records(log, from.0..end)),
@@ -118,13 +118,33 @@ fn window_pauses_sending_until_acknowledged() {
         ("lane 1 has no window", Lane::LARGE, 101, 1..101, vec![]),
     ] {
         let mut store = Store::with_log(ME, end);
-        store.record_bytes = 1 << 20;
+        store.batch_bytes = 1 << 20;
         store.logs.values_mut().for_each(|log| log.id.lane = lane);
         let mut source = source(&store, &[RELAY]);
         assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, first)], "{name}");
         source.on_ack(RELAY, ME, Sequence(2), ms(0));
         assert_eq!(drain(&mut source, &store, RELAY), after_ack, "{name}");
     }
+}
+
+#[test]
+fn few_large_batches_are_not_catch_up() {
+    let mut store = Store::with_log(ME, 100_001);
+    (store.batch_records, store.batch_bytes) = (1_000, 1 << 20);
+    assert_eq!(drain(&mut source(&store, &[RELAY]), &store, RELAY), [Records(ME, 1..16_001)]);
+}
+
+#[test]
+fn position_inside_a_batch_gets_the_whole_batch() {
+    let mut store = Store::with_log(THIRD, 31);
+    (store.batch_records, store.cached_from) = (10, 11);
+    let mut source = source(&store, &[RELAY]);
+    request(&mut source, &store, RELAY, THIRD, 5, false);
+    assert_eq!(drain(&mut source, &store, RELAY), [Announce(THIRD), Load(THIRD, 5..31)]);
+    source.on_loaded(RELAY, THIRD, Sequence(5), vec![store.batch(5)]);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(THIRD, 1..31)]);
+    request(&mut source, &store, RELAY, THIRD, 15, false);
+    assert_eq!(drain(&mut source, &store, RELAY), [Records(THIRD, 11..31)]);
 }
 
 #[test]
@@ -148,9 +168,9 @@ fn evicted_records_are_loaded_from_disk() {
     let mut source = source(&store, &[RELAY]);
     assert_eq!(drain(&mut source, &store, RELAY), [Load(ME, 1..9)]);
     request(&mut source, &store, RELAY, ME, 3, false);
-    source.on_loaded(RELAY, ME, Sequence(1), vec![100; 4]);
+    source.on_loaded(RELAY, ME, Sequence(1), (1..5).map(|seq| store.batch(seq)).collect());
     assert_eq!(drain(&mut source, &store, RELAY), [Load(ME, 3..9)], "the cursor has moved");
-    source.on_loaded(RELAY, ME, Sequence(3), vec![100; 2]);
+    source.on_loaded(RELAY, ME, Sequence(3), (3..5).map(|seq| store.batch(seq)).collect());
     assert_eq!(drain(&mut source, &store, RELAY), [Records(ME, 3..9)]);
 }
 
@@ -275,7 +295,7 @@ fn roles_decide_who_is_served() {
 #[test]
 fn only_old_records_of_a_learner_are_limited() {
     let mut store = Store::with_log(ME, 11).with_roles(&[(SIBLING, Learner)]);
-    store.record_bytes = 936;
+    store.batch_bytes = 936;
     let mut source = source(&store, &[SIBLING]);
     request(&mut source, &store, SIBLING, ME, 1, false);
     assert_eq!(drain(&mut source, &store, SIBLING), [Announce(ME)]);

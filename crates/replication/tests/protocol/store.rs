@@ -1,9 +1,10 @@
 //! An in-memory store in a cluster of three datacenters with two stores each, and one bucket.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
-use trunkline_replication::{Holder, LogInfo, PeerStore, RecordCache, StoreView, Topology};
+use trunkline_replication::{BatchCache, Holder, LogInfo, PeerStore, StoreView, Topology};
 use trunkline_types::{Bucket, BucketRole, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 /// The store under test, which is the relay of its datacenter.
@@ -51,13 +52,17 @@ pub(crate) fn topology(roles: &[(NodeId, BucketRole)]) -> Topology {
     Topology::new(ME, 0, holders[1..].iter().map(peer).collect(), vec![holders])
 }
 
-/// Logs are keyed by their origin. A record is represented by its size.
+/// The sequences and the size of a batch.
+pub(crate) type Batch = (Range<Sequence>, usize);
+
+/// Logs are keyed by their origin. All batches are equal.
 pub(crate) struct Store {
     topology: Topology,
     pub(crate) logs: BTreeMap<NodeId, LogInfo>,
     /// The durable end that a peer (second) has reported for a log (first), in incarnation 1.
     pub(crate) acks: BTreeMap<(NodeId, NodeId), u64>,
-    pub(crate) record_bytes: usize,
+    pub(crate) batch_records: u64,
+    pub(crate) batch_bytes: usize,
     /// Records below this sequence are only on disk.
     pub(crate) cached_from: u64,
     /// The peers that have paused the bucket.
@@ -71,7 +76,8 @@ impl Store {
             topology: topology(&[]),
             logs: BTreeMap::new(),
             acks: BTreeMap::new(),
-            record_bytes: 100,
+            batch_records: 1,
+            batch_bytes: 100,
             cached_from: 1,
             paused: Vec::new(),
         };
@@ -88,6 +94,12 @@ impl Store {
         let (id, end) = (log_id(origin), Sequence(end));
         self.logs
             .insert(origin, LogInfo { id, accepted_end: end, durable_end: end, closed: None, ended: false });
+    }
+
+    /// Returns the batch that contains the record `seq`.
+    pub(crate) fn batch(&self, seq: u64) -> Batch {
+        let first = seq - (seq - 1) % self.batch_records;
+        (Sequence::range(first..first + self.batch_records), self.batch_bytes)
     }
 
     pub(crate) fn peer(&self, node: NodeId) -> &PeerStore {
@@ -119,16 +131,25 @@ impl StoreView<NodeId> for Store {
     fn has_paused(&self, peer: NodeId, _: Bucket) -> bool {
         self.paused.contains(&peer)
     }
+
+    fn cached_batches(&self, log: NodeId, from: Sequence) -> Option<u64> {
+        (from.0 >= self.cached_from)
+            .then(|| (self.logs[&log].accepted_end - from).div_ceil(self.batch_records))
+    }
 }
 
-impl RecordCache<NodeId> for Store {
-    type Record = usize;
+impl BatchCache<NodeId> for Store {
+    type Batch = Batch;
 
-    fn get(&self, _: NodeId, seq: Sequence) -> Option<usize> {
-        (seq.0 >= self.cached_from).then_some(self.record_bytes)
+    fn get(&self, _: NodeId, seq: Sequence) -> Option<Batch> {
+        (seq.0 >= self.cached_from).then(|| self.batch(seq.0))
     }
 
-    fn body_bytes(record: &usize) -> usize {
-        *record
+    fn sequences(batch: &Batch) -> Range<Sequence> {
+        batch.0.clone()
+    }
+
+    fn bytes(batch: &Batch) -> usize {
+        batch.1
     }
 }

@@ -1,7 +1,7 @@
 //! The inputs of the coordinator.
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use trunkline_wire::internal::{AppendRecord, AppendResponse};
+use trunkline_wire::internal::{AppendResponse, TaggedBatch};
 
 use crate::blobs::input::UploadHeader;
 use crate::disk::keys::PayloadNo;
@@ -13,8 +13,8 @@ use crate::stream_queue::StreamTx;
 pub(crate) enum AppendInput {
     /// A push server opened an append stream.
     Opened { stream: u64, tx: StreamTx<AppendResponse> },
-    /// Appends records. `permit` holds their queue capacity until they are durable.
-    Append { stream: u64, records: Vec<AppendRecord>, permit: OwnedSemaphorePermit },
+    /// Appends verified batches. `permit` holds their queue capacity until they are durable.
+    Append { stream: u64, batches: Vec<TaggedBatch>, permit: OwnedSemaphorePermit },
     /// Registers an upload and returns its payload number.
     BeginUpload { header: UploadHeader, reply: oneshot::Sender<Result<PayloadNo, StoreError>> },
 }

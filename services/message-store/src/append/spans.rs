@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trunkline_api::status;
-use trunkline_ordering::store::{AppendStage, AppendUpdate};
+use trunkline_ordering::store::{AppendProgress, AppendStage, AppendUpdate};
 use trunkline_ports::Span;
 
 #[derive(Debug)]
@@ -12,6 +12,8 @@ struct OpenSpan {
     span: Span,
     level: AppendStage,
     deadline: Duration,
+    /// The number of records that have not had their final result.
+    unfinished: u64,
 }
 
 /// The spans of pushes that still wait for their final result, by push. Empty while tracing is off.
@@ -25,23 +27,26 @@ impl<P: Ord> PushSpans<P> {
         Self { waiting: BTreeMap::new() }
     }
 
-    /// Keeps `span` open until the push reaches `level` or `deadline` passes.
-    pub(super) fn begin(&mut self, push: P, span: Span, level: AppendStage, deadline: Duration) {
-        self.waiting.insert(push, OpenSpan { span, level, deadline });
+    /// Keeps `span` open until the push's `count` records reach `level`, or `deadline` passes.
+    pub(super) fn begin(&mut self, push: P, count: u64, span: Span, level: AppendStage, deadline: Duration) {
+        self.waiting.insert(push, OpenSpan { span, level, deadline, unfinished: count });
     }
 
     /// Adds a result to the push's span as an event. The final result ends the span.
     pub(super) fn on_result(&mut self, result: &AppendUpdate<P>) {
-        let (push, level, event) = match result {
-            AppendUpdate::Stored { push, .. } => (push, AppendStage::Stored, "stored"),
-            AppendUpdate::Ordered { push, .. } => (push, AppendStage::Ordered, "ordered"),
-            AppendUpdate::Everywhere { push } => (push, AppendStage::Everywhere, "everywhere"),
-            AppendUpdate::Duplicate { push } => (push, AppendStage::Everywhere, "duplicate"),
+        let Some(waiting) = self.waiting.get_mut(&result.push) else { return };
+        let (level, event) = match result.progress {
+            AppendProgress::Stored { .. } => (AppendStage::Stored, "stored"),
+            AppendProgress::Ordered(_) => (AppendStage::Ordered, "ordered"),
+            AppendProgress::Everywhere => (AppendStage::Everywhere, "everywhere"),
+            AppendProgress::Duplicate => (AppendStage::Everywhere, "duplicate"),
         };
-        let Some(waiting) = self.waiting.get(push) else { return };
         waiting.span.event(event);
         if level >= waiting.level {
-            self.waiting.remove(push);
+            waiting.unfinished = waiting.unfinished.saturating_sub(result.offsets.end - result.offsets.start);
+        }
+        if waiting.unfinished == 0 {
+            self.waiting.remove(&result.push);
         }
     }
 

@@ -1,18 +1,16 @@
-//! The network side of an `Append` stream. Applies admission control, passes a push server's records to the
+//! The network side of an `Append` stream. Applies admission control, passes a push server's batches to the
 //! worker, and sends back the results.
 
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_api::{Status, status};
+use trunkline_api::{Message as _, Status, status};
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Receiver, Responder};
-use trunkline_types::checksum;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, AppendResult, Record, append_result,
-};
+use trunkline_wire::internal::{AppendRequest, AppendResponse, AppendResult, TaggedBatch, append_result};
 
 use crate::append::input::AppendInput;
+use crate::convert;
 use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::stream_queue::StreamRx;
@@ -32,7 +30,7 @@ pub(crate) async fn serve(
     rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
     tokio::select! {
         biased;
-        ended = receive_appends(rpc, stream, first.records, &mut requests, &responses) => ended,
+        ended = receive_appends(rpc, stream, first.batches, &mut requests, &responses) => ended,
         ended = send_results(&mut rx, &responses) => ended,
     }
 }
@@ -40,56 +38,54 @@ pub(crate) async fn serve(
 async fn receive_appends(
     rpc: &RpcContext,
     stream: u64,
-    first: Vec<AppendRecord>,
+    first: Vec<TaggedBatch>,
     requests: &mut Receiver<AppendRequest>,
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
-    let mut records = first;
+    let mut batches = first;
     loop {
-        if !records.is_empty() {
-            admit_records(rpc, stream, records, responses).await?;
+        if !batches.is_empty() {
+            admit(rpc, stream, batches, responses).await?;
         }
         match requests.next().await? {
-            Some(request) => records = request.records,
+            Some(request) => batches = request.batches,
             None => return Ok(()),
         }
     }
 }
 
-/// Applies admission control and queues the records for the worker. A record rejected here was neither
+/// Applies admission control and queues the batches for the worker. A batch rejected here was neither
 /// written nor replicated.
-async fn admit_records(
+async fn admit(
     rpc: &RpcContext,
     stream: u64,
-    mut records: Vec<AppendRecord>,
+    mut batches: Vec<TaggedBatch>,
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
     let mut rejected = Vec::new();
-    records.retain(|append| {
-        let matches_checksum = |record: &Record| checksum(&record.body) == record.checksum;
-        let is_valid = append.record.as_ref().map_or(append.barrier.is_some(), matches_checksum);
+    batches.retain(|append| {
+        let is_valid = append.batch.as_ref().map_or(append.barrier.is_some(), |batch| batch.verify().is_ok());
         if !is_valid {
-            rejected.push(rejection(
-                append.tag,
-                &not_stored(StoreError::Invalid("record.checksum", "does not match the body")),
-            ));
+            let error = StoreError::Invalid("batch.checksum", "does not match the records");
+            rejected.push(rejection(append, &not_stored(error)));
         }
         is_valid
     });
-    let bytes = records.iter().filter_map(|append| append.record.as_ref()).map(|r| r.body.len() + 64).sum();
+    let bytes =
+        batches.iter().filter_map(|append| append.batch.as_ref()).map(|batch| batch.encoded_len()).sum();
     let permit = if rpc.space.allows_new(0) {
         rpc.handle.try_reserve_append(bytes).ok_or(StoreError::Overloaded("the store's append queue is full"))
     } else {
         Err(StoreError::DiskFull)
     };
     match permit {
-        Ok(permit) if !records.is_empty() => {
-            rpc.handle.send(AppendInput::Append { stream, records, permit }).await?;
+        Ok(permit) if !batches.is_empty() => {
+            rpc.handle.send(AppendInput::Append { stream, batches, permit }).await?;
         }
         Ok(_) => {}
         Err(error) => {
             let status = not_stored(error);
-            rejected.extend(records.iter().map(|append| rejection(append.tag, &status)));
+            rejected.extend(batches.iter().map(|append| rejection(append, &status)));
         }
     }
     if rejected.is_empty() {
@@ -102,9 +98,13 @@ fn not_stored(error: StoreError) -> Status {
     error.not_stored().into()
 }
 
-fn rejection(tag: u64, status: &Status) -> AppendResult {
+fn rejection(append: &TaggedBatch, status: &Status) -> AppendResult {
     let error = status::to_message(status);
-    AppendResult { tag, kind: Some(append_result::Kind::Rejected(error)) }
+    AppendResult {
+        tag: append.tag,
+        count: convert::tag_count(append),
+        kind: Some(append_result::Kind::Rejected(error)),
+    }
 }
 
 /// Sends the worker's results to the push server, and heartbeats when there are none.

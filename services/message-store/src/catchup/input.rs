@@ -9,11 +9,12 @@ use trunkline_ordering::store::{CopiedTopic, LogNo};
 use trunkline_types::{
     Bucket, IntervalSet, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId,
 };
-use trunkline_wire::internal::{self, IncarnationsEnded, Record};
+use trunkline_wire::internal::{self, IncarnationsEnded};
 
 use crate::catchup::cursors::LocalIndex;
 use crate::disk::rows::OrderedRuns;
 use crate::error::StoreError;
+use crate::log_batch::LogBatch;
 
 /// A message from a task that sends or receives a copy.
 #[derive(Debug)]
@@ -38,12 +39,12 @@ pub(crate) enum CatchUpInput {
     CopiedRecords { copied: CopiedRecords, permit: OwnedSemaphorePermit },
 }
 
-/// Validated consecutive records of a closed log, starting at sequence `from`.
+/// Validated consecutive batches of a closed log, starting at sequence `from`.
 #[derive(Debug)]
 pub(crate) struct CopiedRecords {
     pub(super) log: LogId,
     pub(super) from: Sequence,
-    pub(super) records: Vec<Record>,
+    pub(super) batches: Vec<LogBatch>,
 }
 
 /// The catalog's state for a set of buckets at one point in time.

@@ -18,10 +18,10 @@ use trunkline_ports::{NodeContext, ScanLimit, Storage};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Backoff, CallOptions, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, COPIED_PAYLOADS_WAIT_MAX, LOGS_COPIED_AT_ONCE};
-use trunkline_types::{LogId, NodeId, Sequence, TopicId, checksum};
+use trunkline_types::{LogId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::replication_service::COPY_LOG;
-use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse, Record};
+use trunkline_wire::internal::{CopyLogRequest, CopyLogResponse};
 
 use crate::catchup::index_serve::pages;
 use crate::catchup::input::{CatchUpInput, CopiedRecords};
@@ -29,13 +29,14 @@ use crate::convert;
 use crate::disk::rows;
 use crate::error::{StoreError, TransferError};
 use crate::handle::WorkerHandle;
+use crate::log_batch::LogBatch;
 use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
 use crate::state::StoreState;
 
 /// The size limit of one disk read. It is large, because each read of a hard disk costs a seek.
 const READ_LIMIT: ScanLimit = ScanLimit { rows: 16_384, bytes: 2 << 20 };
-/// The size limit of one message, which shares its connection with new records. A larger record is sent alone.
+/// The size limit of one message, which shares its connection with new records. A larger batch is sent alone.
 const FRAME_BYTES: usize = 256 << 10;
 /// The delay after a round in which no source returned any records.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -123,8 +124,8 @@ impl LogFetcher {
             let permit = self.handle.reserve_replication(frame.encoded_len()).await?;
             let copied = validate(log, frame)?;
             self.skip_trimmed(log, copied.from).await?;
-            log.next += copied.records.len() as u64;
-            if !copied.records.is_empty() {
+            if let Some(end) = copied.batches.last().map(LogBatch::end) {
+                log.next = log.next.max(end);
                 self.handle.send(CatchUpInput::CopiedRecords { copied, permit }).await?;
             }
         }
@@ -159,21 +160,21 @@ impl LogFetcher {
     }
 }
 
-/// Checks that the records continue the log, belong to its bucket and match their checksums.
+/// Checks that the batches advance the log, belong to its bucket and match their checksums.
 fn validate(log: &IncompleteLog, frame: CopyLogResponse) -> Result<CopiedRecords, Malformed> {
-    let from = Sequence(number(frame.from, "from")?);
-    let end = from.saturating_add(frame.records.len() as u64);
-    let makes_progress = !frame.records.is_empty() || from > log.next;
-    if from < log.next || end > log.end || !makes_progress {
+    let from = convert::sequence(frame.from, "from")?;
+    let batches = LogBatch::series(from, frame.batches);
+    let end = batches.last().map_or(from, LogBatch::end);
+    if end <= log.next || end > log.end {
         return Err(Malformed("from"));
     }
-    let is_valid = |record: &Record| {
-        TopicId(record.topic_id).bucket() == log.name.bucket && checksum(&record.body) == record.checksum
+    let is_valid = |batch: &LogBatch| {
+        TopicId(batch.stored.topic_id).bucket() == log.name.bucket && batch.stored.verify().is_ok()
     };
-    if !frame.records.iter().all(is_valid) {
-        return Err(Malformed("record"));
+    if !batches.iter().all(is_valid) {
+        return Err(Malformed("batch"));
     }
-    Ok(CopiedRecords { log: log.name, from, records: frame.records })
+    Ok(CopiedRecords { log: log.name, from, batches })
 }
 
 /// Handles a `COPY_LOG` call: streams the durable records of a log, whether it is closed or not.
@@ -190,24 +191,27 @@ pub(crate) async fn serve(
     // The sequence that follows the last record sent.
     let mut sent_end = from;
     while from < location.durable {
-        let ranges =
+        let batches =
             rows::replay_log(&*rpc.storage, location.log, from..location.durable, READ_LIMIT).await?;
-        if ranges.is_empty() {
+        if batches.is_empty() {
             from = trimmed_end(rpc, location.log, from).await?;
         }
         // One read spans many trimmed ranges if the log's topics differ in their retention.
-        for (first, mut records) in ranges {
-            while from < first {
+        for series in batches.chunk_by(are_adjacent) {
+            while from < series[0].first {
                 from = trimmed_end(rpc, location.log, from).await?;
             }
             // Trimmed records can be on disk until they are purged.
-            records.drain(..usize::try_from(from - first).unwrap_or(usize::MAX).min(records.len()));
+            let series = &series[series.partition_point(|batch| batch.end() <= from)..];
+            // The trimmed range can end inside the first batch.
+            from = series.first().map_or(from, |batch| batch.first);
             let is_limited = rpc.copy_limit.applies_to(caller, log.bucket);
             let frame_bytes =
                 if is_limited { FRAME_BYTES.min(rpc.copy_limit.burst_bytes()) } else { FRAME_BYTES };
-            for records in pages(records, frame_bytes) {
-                sent_end = from + records.len() as u64;
-                let frame = CopyLogResponse { from: from.0, records };
+            let stored = Vec::from_iter(series.iter().map(|batch| batch.stored.clone()));
+            for batches in pages(stored, frame_bytes) {
+                sent_end = from + batches.iter().map(|batch| u64::from(batch.count)).sum::<u64>();
+                let frame = CopyLogResponse { from: from.0, batches };
                 while !rpc.copy_limit.acquire(caller, log.bucket, frame.encoded_len()).await {
                     outbound.send(&CopyLogResponse::default()).await?;
                 }
@@ -218,9 +222,13 @@ pub(crate) async fn serve(
     }
     // No later record can imply a trimmed range at the end, so send an empty message.
     if sent_end < from && from == location.durable {
-        outbound.send(&CopyLogResponse { from: from.0, records: Vec::new() }).await?;
+        outbound.send(&CopyLogResponse { from: from.0, batches: Vec::new() }).await?;
     }
     Ok(())
+}
+
+fn are_adjacent(batch: &LogBatch, next: &LogBatch) -> bool {
+    batch.end() == next.first
 }
 
 /// Returns the end of the trimmed range that starts at the unreadable record `from`. If the record is
@@ -238,8 +246,10 @@ async fn trimmed_end(rpc: &RpcContext, log: LogNo, from: Sequence) -> Result<Seq
 #[cfg(test)]
 mod tests {
     use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
+    use trunkline_wire::internal::StoredBatch;
 
     use super::*;
+    use crate::log_batch::test_batch;
 
     #[test]
     fn validate_requires_intact_consecutive_records() {
@@ -247,18 +257,16 @@ mod tests {
         let name = LogId { bucket: Bucket(3), node: NodeId(1), incarnation, lane: Lane(0), ordinal };
         let log =
             IncompleteLog { log: LogNo(1), name, next: Sequence(4), end: Sequence(6), sources: Vec::new() };
-        let record = |bucket| {
-            let body = bytes::Bytes::from_static(b"body");
-            let topic_id = TopicId::new(1, Bucket(bucket)).0;
-            Record { topic_id, checksum: checksum(&body), body, ..Record::default() }
-        };
-        let frame = |from, records| CopyLogResponse { from, records };
-        let damaged = Record { checksum: 1, ..record(3) };
+        let batch = |bucket, count| test_batch(TopicId::new(1, Bucket(bucket)), 1, count, 4).stored;
+        let record = |bucket| batch(bucket, 1);
+        let frame = |from, batches| CopyLogResponse { from, batches };
+        let damaged = StoredBatch { checksum: 1, ..record(3) };
         for (name, from, records, is_accepted) in [
             ("the next record", 4, vec![record(3)], true),
             ("to its end", 4, vec![record(3), record(3)], true),
             ("after a trimmed range", 5, vec![record(3)], true),
             ("everything is trimmed", 6, vec![], true),
+            ("partly skipped", 2, vec![batch(3, 4)], true),
             ("known already", 3, vec![record(3)], false),
             ("beyond its end", 4, vec![record(3); 3], false),
             ("nothing", 4, vec![], false),

@@ -1,15 +1,19 @@
 //! The state that all schedulers of a store share, and the state that the parts of one scheduler share.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use trunkline_api::Message as _;
+use trunkline_api::v1::{Compression, TopicOptions};
 use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest};
+use trunkline_wire::internal::{
+    ReadRequest, ReadResponse, RecordProperties, SelectedBatch, StoreFindTimeRequest, StoreFindTopicRequest,
+};
 
 use crate::delay::error::DelayError;
 use crate::delay::metrics::DelayMetrics;
@@ -129,9 +133,9 @@ impl DelayLog {
         });
     }
 
-    /// Reads up to `count` messages and about `max_bytes` from this store, starting at `from` or at the first message
-    /// that is not trimmed. Returns at least one message, unless the response is `lost` or no message is readable.
-    /// No returned record has `relative_times`.
+    /// Reads the batches of `count` messages, up to about `max_bytes`, from this store, starting at `from` or at the
+    /// first message that is not trimmed. Returns at least one message, unless the response is `lost` or no message is
+    /// readable. No returned record has `relative_times`.
     pub(super) async fn read(
         &self,
         from: MessageId,
@@ -148,7 +152,12 @@ impl DelayLog {
         let rpc = &self.context.rpc;
         let lookup = rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
         let mut response = rpc.complete_read(&request, lookup).await?;
-        if response.records.iter().any(|record| body_of(record).relative_times.is_some()) {
+        if response
+            .batches
+            .iter()
+            .flat_map(properties_of)
+            .any(|(_, properties)| properties.relative_times.is_some())
+        {
             let (topic_id, id, rows_until) = (self.id.0, response.first_id, response.last_id());
             let query = StoreFindTimeRequest { topic_id, id, rows_until, ..StoreFindTimeRequest::default() };
             let found = times::find(&*rpc.storage, &rpc.handle, &query).await?;
@@ -158,9 +167,21 @@ impl DelayLog {
         }
         Ok(response)
     }
+
+    /// Returns the compression of the topic to which the messages are released.
+    pub(super) async fn compression(&self) -> Result<Compression, StoreError> {
+        let request = Box::new(StoreFindTopicRequest {
+            topic_id: self.id.base().0,
+            ..StoreFindTopicRequest::default()
+        });
+        let found = self.context.rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await?;
+        let options = found.and_then(|found| TopicOptions::decode(found.options).ok());
+        Ok(options.unwrap_or_default().compression())
+    }
 }
 
-/// Decodes the body of a record. A body that cannot be decoded counts as empty and due, so that it blocks nothing.
-pub(super) fn body_of(record: &Record) -> RecordBody {
-    RecordBody::decode(record.body.clone()).unwrap_or_default()
+/// Returns the offsets and properties of a batch's runs of records, without opening it. The result is empty if the
+/// properties cannot be decoded.
+pub(super) fn properties_of(selected: &SelectedBatch) -> Vec<(Range<u32>, RecordProperties)> {
+    selected.batch.as_ref().and_then(|batch| batch.property_runs().ok()).unwrap_or_default()
 }

@@ -9,17 +9,17 @@ use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::AckLevel;
-use trunkline_api::{Message as _, status};
+use trunkline_api::{check, status};
 use trunkline_types::limits::{DEADLINE_MAX, RELEASE_BYTES_PER_SECOND_MAX, RELEASE_MESSAGES_PER_SECOND_MAX};
-use trunkline_types::{MessageId, ProducerId, ProducerSeq, checksum};
-use trunkline_wire::convert::from_producer_seq;
+use trunkline_types::{MessageId, ProducerId, ProducerSeq};
+use trunkline_wire::convert::{OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{
-    AppendRecord, AppendResponse, MessageAddress, Record, RecordBody, RestoredRecord, append_result,
+    AppendResponse, MessageAddress, RecordProperties, RestoredRecord, StoredBatch, TaggedBatch, append_result,
 };
 
 use crate::append::input::AppendInput;
 use crate::blobs::upload::copy_local;
-use crate::delay::context::{DelayLog, Progress, body_of};
+use crate::delay::context::{DelayLog, Progress};
 use crate::delay::error::DelayError;
 use crate::error::{RepairError, StoreError};
 use crate::stream_queue::StreamRx;
@@ -28,41 +28,12 @@ use crate::stream_queue::StreamRx;
 const BATCH_MESSAGES_MAX: usize = 256;
 /// The size in bytes at which a batch ends.
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The size in bytes of the opened batches of the delay log at which a turn opens no further one.
+const OPENED_BYTES_MAX: usize = 4 << 20;
 /// The maximum number of a topic's batches that wait for their IDs.
 const BATCHES_IN_FLIGHT_MAX: usize = 16;
 /// The maximum number of concurrent reads for one batch. Messages with different delays are far apart in the log.
 const CONCURRENT_READS_MAX: usize = 16;
-
-/// The content of the record that gives a delayed message its ID.
-struct MessageCopy {
-    /// Only the body and its checksum are used.
-    record: Record,
-    due_ms: u64,
-    is_large: bool,
-}
-
-impl MessageCopy {
-    fn new(record: Record) -> Self {
-        let body = body_of(&record);
-        if body.restored.is_some() {
-            // The copy is a new message of the restored topic.
-            return Self::with_body(&RecordBody { restored: None, ..body });
-        }
-        Self { record, due_ms: body.due_ms, is_large: body.large.is_some() }
-    }
-
-    /// Returns the replacement of a message that is declared lost. Readers receive it as an expired range.
-    fn placeholder(now_ms: u64) -> Self {
-        let restored = RestoredRecord { commit_time_ms: now_ms, lost: true, ..RestoredRecord::default() };
-        Self::with_body(&RecordBody { due_ms: now_ms, restored: Some(restored), ..RecordBody::default() })
-    }
-
-    fn with_body(body: &RecordBody) -> Self {
-        let encoded = body.encode_to_vec();
-        let record = Record { checksum: checksum(&encoded), body: encoded.into(), ..Record::default() };
-        Self { record, due_ms: body.due_ms, is_large: body.large.is_some() }
-    }
-}
 
 /// Copies that have been appended and wait for their IDs.
 struct AppendedBatch {
@@ -99,7 +70,7 @@ async fn copy_pending(log: &DelayLog) -> Result<Infallible, DelayError> {
         let turn = log.context.copy_turns.acquire().await.expect("the semaphore is never closed");
         let copies = read_batch(log, &ids).await?;
         next = first + copies.len() as u64;
-        if copies[0].is_large {
+        if copies[0].properties.large.is_some() {
             drop(turn);
             // Large messages have their own origin log, so they keep their place only if nothing else is in flight.
             while in_flight.next().await.transpose()?.is_some() {}
@@ -127,8 +98,10 @@ fn uncopied(progress: &Progress, next: u64) -> (u64, Vec<MessageId>) {
 }
 
 /// Returns the copies of the first of `ids`: either one large message, or at least one small one.
-async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy>, StoreError> {
-    let (mut copies, mut bytes) = (Vec::new(), 0);
+async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<StoredMessage>, StoreError> {
+    let (mut copies, mut bytes, mut opened_bytes) = (Vec::new(), 0, 0);
+    // Several runs of IDs can lie in one batch, which is then opened only once.
+    let mut previous: Option<(StoredBatch, OpenedBatch)> = None;
     let runs = Vec::from_iter(ids.chunk_by(|id, next| *id + 1 == *next).map(|run| (run[0], run.len())));
     let mut reads = futures::stream::iter(runs)
         .map(|(from, count)| async move { (from, count, log.read(from, count, BATCH_BYTES_MAX).await) })
@@ -136,19 +109,35 @@ async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy
     while let Some((from, count, response)) = reads.next().await {
         let (response, end) = (response?, copies.len() + count);
         if response.lost {
-            copies.push(MessageCopy::placeholder(log.context.voters.now_ms(log.id)));
-        } else if response.first_id != from.0 || response.records.is_empty() {
+            copies.push(placeholder(log));
+        } else if response.first_id != from.0 || response.count() == 0 {
             return Err(StoreError::MessageNotFound(from));
         }
-        for copy in response.records.into_iter().map(MessageCopy::new) {
-            if copy.is_large {
-                return Ok(if copies.is_empty() { vec![copy] } else { copies });
+        for selected in response.batches {
+            let offsets = Vec::from_iter(selected.selected().flatten().take(end - copies.len()));
+            let Some(batch) = selected.batch else { continue };
+            let opened = match previous.take().filter(|(known, _)| *known == batch) {
+                Some((_, opened)) => opened,
+                None if opened_bytes >= OPENED_BYTES_MAX => return Ok(copies),
+                None => {
+                    opened_bytes += batch.uncompressed_bytes as usize;
+                    batch.open()?
+                }
+            };
+            for offset in offsets {
+                let mut copy = opened.message(offset);
+                // The copy of a restored message is a new message of the restored topic.
+                copy.properties.restored = None;
+                if copy.properties.large.is_some() {
+                    return Ok(if copies.is_empty() { vec![copy] } else { copies });
+                }
+                bytes += check::size(&copy.content);
+                copies.push(copy);
+                if bytes >= BATCH_BYTES_MAX {
+                    return Ok(copies);
+                }
             }
-            bytes += copy.record.body.len();
-            copies.push(copy);
-            if bytes >= BATCH_BYTES_MAX {
-                return Ok(copies);
-            }
+            previous = Some((batch, opened));
         }
         if copies.len() < end {
             break;
@@ -157,10 +146,18 @@ async fn read_batch(log: &DelayLog, ids: &[MessageId]) -> Result<Vec<MessageCopy
     Ok(copies)
 }
 
+/// Returns the replacement of a message that is declared lost. Readers receive it as an expired range.
+fn placeholder(log: &DelayLog) -> StoredMessage {
+    let now_ms = log.context.voters.now_ms(log.id);
+    let restored = Some(RestoredRecord { commit_time_ms: now_ms, lost: true, ..RestoredRecord::default() });
+    let properties = RecordProperties { due_ms: now_ms, restored, ..RecordProperties::default() };
+    StoredMessage { properties, ..StoredMessage::default() }
+}
+
 /// Returns the bytes that `copies` count toward the store's rate limit. Small ones count more than their size, which
 /// limits the rate of messages too.
-fn cost(copies: &[MessageCopy]) -> u64 {
-    let bytes: u64 = copies.iter().map(|copy| copy.record.body.len() as u64).sum();
+fn cost(copies: &[StoredMessage]) -> u64 {
+    let bytes: u64 = copies.iter().map(|copy| check::size(&copy.content) as u64).sum();
     bytes.max(copies.len() as u64 * RELEASE_BYTES_PER_SECOND_MAX / RELEASE_MESSAGES_PER_SECOND_MAX)
 }
 
@@ -169,7 +166,7 @@ async fn copy_large(
     log: &DelayLog,
     id: MessageId,
     number: u64,
-    copy: Vec<MessageCopy>,
+    copy: Vec<StoredMessage>,
 ) -> Result<(), DelayError> {
     let rpc = &log.context.rpc;
     let turn = log.context.large_turns.acquire().await.expect("the semaphore is never closed");
@@ -180,7 +177,7 @@ async fn copy_large(
     let appended = match copy_local(rpc, from, log.id.base()).await {
         Ok(guard) => append(log, number, copy, guard.upload.0).await?,
         Err(StoreError::Repair(_, RepairError::Lost)) if rpc.repairer.is_declared_lost(log.id, id).await => {
-            append(log, number, vec![MessageCopy::placeholder(log.context.voters.now_ms(log.id))], 0).await?
+            append(log, number, vec![placeholder(log)], 0).await?
         }
         Err(error) => return Err(error.into()),
     };
@@ -188,47 +185,42 @@ async fn copy_large(
     await_ids(log, appended).await
 }
 
-/// Queues copies for the coordinator, with the release numbers from `first` on. `upload` is as in [`AppendRecord`].
+/// Queues copies for the coordinator as one batch, with the release numbers from `first` on. `upload` is as in
+/// [`TaggedBatch`].
 async fn append(
     log: &DelayLog,
     first: u64,
-    copies: Vec<MessageCopy>,
+    mut copies: Vec<StoredMessage>,
     upload: u64,
 ) -> Result<AppendedBatch, StoreError> {
     let rpc = &log.context.rpc;
     if !rpc.space.allows_new(0) {
         return Err(StoreError::DiskFull);
     }
-    let bytes = copies.iter().map(|copy| copy.record.body.len()).sum();
+    for (sequence, copy) in (first..).zip(&mut copies) {
+        copy.producer_seq = Some(ProducerSeq { producer: ProducerId::RELEASE, sequence });
+    }
+    let compression = log.compression().await?;
+    let batch = StoredBatch::encode(log.id.base(), &copies, compression);
     let permit = rpc
         .handle
-        .try_reserve_append(bytes)
+        .try_reserve_append(batch.records.len())
         .ok_or(StoreError::Overloaded("the store's append queue is full"))?;
-    let due_ms = copies.iter().map(|copy| copy.due_ms).collect();
-    let to_append = |(sequence, MessageCopy { record, .. })| {
-        let key = ProducerSeq { producer: ProducerId::RELEASE, sequence };
-        let (producer_id, producer_sequence) = from_producer_seq(Some(key));
-        let record = Some(Record { topic_id: log.id.base().0, producer_id, producer_sequence, ..record });
-        AppendRecord {
-            tag: sequence,
-            record,
-            level: AckLevel::Ordered.into(),
-            upload,
-            ..AppendRecord::default()
-        }
-    };
-    let records = (first..).zip(copies).map(to_append).collect();
+    let due_ms = copies.iter().map(|copy| copy.properties.due_ms).collect();
+    let level = AckLevel::Ordered.into();
+    let batches =
+        vec![TaggedBatch { tag: first, batch: Some(batch), level, upload, ..TaggedBatch::default() }];
     let ((tx, results), stream) = (rpc.handle.stream_queue(), rpc.handle.next_stream_id());
     rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
-    rpc.handle.send(AppendInput::Append { stream, records, permit }).await?;
+    rpc.handle.send(AppendInput::Append { stream, batches, permit }).await?;
     Ok(AppendedBatch { first, due_ms, results, deadline: Instant::now() + DEADLINE_MAX })
 }
 
 /// Waits until the messages of `batch` have IDs, through its copies or through those of another store.
 async fn await_ids(log: &DelayLog, mut batch: AppendedBatch) -> Result<(), DelayError> {
     let last = batch.first + (batch.due_ms.len() as u64 - 1);
-    let mut last_id = None;
-    while last_id.is_none()
+    let mut last_has_id = None;
+    while last_has_id.is_none()
         && let Ok(Some(response)) = timeout_at(batch.deadline, batch.results.next()).await
     {
         let now_ms = log.context.voters.now_ms(log.id);
@@ -236,17 +228,21 @@ async fn await_ids(log: &DelayLog, mut batch: AppendedBatch) -> Result<(), Delay
             match result.kind {
                 Some(append_result::Kind::Rejected(error)) => return Err(status::from_message(&error).into()),
                 Some(append_result::Kind::Ordered(ordered)) => {
+                    let offset = usize::try_from(result.tag - batch.first).expect("a batch is small");
+                    let end = offset + result.count as usize;
                     if ordered.message_id > 0 {
-                        let offset = usize::try_from(result.tag - batch.first).expect("a batch is small");
-                        log.context.metrics.record_released(now_ms.saturating_sub(batch.due_ms[offset]));
+                        for due_ms in &batch.due_ms[offset..end] {
+                            log.context.metrics.record_released(now_ms.saturating_sub(*due_ms));
+                        }
                     }
-                    last_id = last_id.or((result.tag == last).then_some(ordered.message_id));
+                    last_has_id =
+                        last_has_id.or((end == batch.due_ms.len()).then_some(ordered.message_id > 0));
                 }
                 _ => {}
             }
         }
     }
-    if last_id.is_some_and(|id| id > 0) {
+    if last_has_id == Some(true) {
         log.mark_copied(last);
     } else if log.progress.borrow().releases.copied < last {
         log.refresh().await?;

@@ -15,9 +15,9 @@ use trunkline_ports::{Batch, ScanLimit};
 use trunkline_types::limits::{READ_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX};
 use trunkline_types::releases::{DueKey, Releases, Round};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::Record;
+use trunkline_wire::internal::SelectedBatch;
 
-use crate::delay::context::{DelayLog, body_of};
+use crate::delay::context::{DelayLog, properties_of};
 use crate::delay::error::DelayError;
 use crate::delay::input::IndexWrite;
 use crate::disk::{keys, rows};
@@ -65,19 +65,21 @@ impl<'a> DelayIndex<'a> {
         while self.end < end {
             let _turn = self.log.context.index_turns.acquire().await.expect("the semaphore is never closed");
             let bytes = usize::try_from(READ_RESPONSE_BYTES_MAX).unwrap_or(usize::MAX);
-            let mut response = self.log.read(self.end, READ_MESSAGES_MAX, bytes).await?;
-            if response.lost {
-                // The due time is lost too, so the message's placeholder is released at once.
-                response.records = vec![Record::default()];
-            }
+            let response = self.log.read(self.end, READ_MESSAGES_MAX, bytes).await?;
+            // The due time of a lost message is lost too, so its placeholder is released at once.
+            let due_times: Vec<u64> = if response.lost {
+                vec![0]
+            } else {
+                response.batches.iter().flat_map(due_times_of).collect()
+            };
             // The read skips trimmed messages, which are released.
-            let next = MessageId(response.first_id) + response.records.len() as u64;
+            let next = MessageId(response.first_id) + due_times.len() as u64;
             if next <= self.end {
                 return Err(StoreError::MessageNotFound(self.end).into());
             }
             let (releases, mut rows) = (self.log.releases(), Batch::new());
-            for (id, record) in MessageId(response.first_id).up_to(next).zip(&response.records) {
-                let key = DueKey { due_ms: body_of(record).due_ms, id };
+            for (id, due_ms) in MessageId(response.first_id).up_to(next).zip(due_times) {
+                let key = DueKey { due_ms, id };
                 if !releases.is_released(key) {
                     rows.put(keys::DELAYS, row_key(self.log.id, Kind::ByDue, key), Bytes::new());
                     rows.put(
@@ -183,6 +185,16 @@ impl<'a> DelayIndex<'a> {
         self.write(rows, Some(notify)).await?;
         written.await.map_err(|_| WorkerStopped)
     }
+}
+
+/// Returns the due time of each selected message. One that cannot be decoded counts as due.
+fn due_times_of(selected: &SelectedBatch) -> Vec<u64> {
+    let runs = properties_of(selected);
+    let due_ms = |offset: u32| {
+        let run = runs.get(runs.partition_point(|(offsets, _)| offsets.end <= offset));
+        run.map_or(0, |(_, properties)| properties.due_ms)
+    };
+    selected.selected().flatten().map(due_ms).collect()
 }
 
 fn row_key(log: TopicId, kind: Kind, key: DueKey) -> Bytes {

@@ -12,7 +12,7 @@ use trunkline_types::limits::RELEASES_PENDING_MAX;
 use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{MessageId, NodeId};
 
-use crate::delay::context::{DelayLog, body_of};
+use crate::delay::context::{DelayLog, properties_of};
 use crate::delay::error::DelayError;
 use crate::delay::index::DelayIndex;
 use crate::delay::voters::SYNC_INTERVAL;
@@ -212,7 +212,8 @@ async fn wait_until(log: &DelayLog, due_ms: Option<u64>, refresh_at: &mut Instan
 /// Returns the size of a message's large payload, or 0 if it has none or cannot be read.
 async fn large_bytes(log: &DelayLog, id: MessageId) -> u64 {
     let response = log.read(id, 1, 1).await.unwrap_or_default();
-    response.records.first().and_then(|record| body_of(record).large).map_or(0, |large| large.bytes)
+    let run = response.batches.first().and_then(|selected| properties_of(selected).pop());
+    run.and_then(|(_, properties)| properties.large).map_or(0, |large| large.bytes)
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use trunkline_types::{
     Bucket, Incarnation, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, ProducerSeq,
     Sequence, TopicId,
 };
-use trunkline_wire::internal::{ChunkedPayload, Record};
+use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 pub(crate) use fields::PayloadNo;
 use fields::{FieldReader, NUMBER_MAX};
@@ -26,7 +26,8 @@ pub(crate) use meta::*;
 /// The access pattern of column families keyed by [`record_key`]: each log is appended to at its end.
 const BY_SEQUENCE: AccessPattern = AccessPattern::Appended { prefix: 4 };
 
-/// (log number, sequence) → record.
+/// (log number, last sequence) → batch. The first row from a record's key on is therefore that record's batch, and a
+/// deletion of a range of keys removes exactly the batches that end in it.
 pub(crate) const RECORDS: ColumnFamily = ColumnFamily::for_payloads("records").with_access(BY_SEQUENCE);
 /// Log number → [`LogRow`], or [`DROPPED_LOG`].
 pub(crate) const LOGS: ColumnFamily = ColumnFamily::new("logs");
@@ -50,6 +51,8 @@ pub(crate) const SEQUENCES: ColumnFamily = ColumnFamily::new("sequences");
 pub(crate) const SEQUENCE_IDS: ColumnFamily = ColumnFamily::new("sequence-ids");
 /// [`MergeMarker`] → nothing. The parts of [`ORDERS`] that may have rows to merge.
 pub(crate) const MERGES: ColumnFamily = ColumnFamily::new("merges");
+/// [`TailMarker`] → nothing. The batches that end with discarded records, and wait for the trim of their messages.
+pub(crate) const TAILS: ColumnFamily = ColumnFamily::new("tails");
 /// (topic, producer) → the ranges of its sequence numbers that have IDs.
 pub(crate) const PRODUCERS: ColumnFamily =
     ColumnFamily::new("producers").with_access(AccessPattern::ReadAtStart);
@@ -101,6 +104,7 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     SEQUENCE_IDS,
     MERGES,
     DELAYS,
+    TAILS,
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.
@@ -236,6 +240,27 @@ impl MergeMarker {
     }
 }
 
+/// A request to delete a batch whose last records are discarded, so that no trim covers its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TailMarker {
+    /// The batch's last message that has an ID. The deletion is due after its trim.
+    pub(crate) after: (TopicId, MessageId),
+    pub(crate) log: LogNo,
+    /// The sequence of the batch's last record.
+    pub(crate) last: Sequence,
+}
+
+impl TailMarker {
+    pub(crate) fn key(&self) -> Bytes {
+        [id_key(self.after.0, self.after.1), record_key(self.log, self.last)].concat().into()
+    }
+
+    pub(crate) fn decode(key: &[u8]) -> Option<Self> {
+        let (log, last) = decode_record_key(key.get(16..)?)?;
+        Some(Self { after: decode_id_key(key)?, log, last })
+    }
+}
+
 /// Returns the exclusive upper bound of the keys that start with `topic`.
 pub(crate) fn topic_end_key(topic: TopicId) -> Bytes {
     topic_key(TopicId(topic.0.saturating_add(1)))
@@ -368,24 +393,31 @@ pub(crate) fn decode_size_chunk(key: &[u8], value: &[u8]) -> Option<SizeChunk> {
     Some(SizeChunk { first, end: MessageId(end), bytes, is_approximate: value.get(16) == Some(&1) })
 }
 
-pub(crate) fn record_value(record: &Record) -> Bytes {
-    record.encode_to_vec().into()
+pub(crate) fn batch_value(batch: &StoredBatch) -> Bytes {
+    batch.encode_to_vec().into()
 }
 
-pub(crate) fn decode_record(value: Bytes) -> Option<Record> {
-    Record::decode(value).ok()
+/// Decodes a row of [`RECORDS`], without copying or verifying the records.
+pub(crate) fn decode_batch(value: Bytes) -> Option<StoredBatch> {
+    StoredBatch::decode(value).ok()
 }
 
-/// Encodes consecutive runs, each as its topic, count and first deduplication key.
+/// Encodes consecutive runs, each as its topic, count, first deduplication key and whether its batch continues.
 pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
-    let runs: Vec<_> = runs.iter().map(|run| (run.topic, run.count, run.producer_seq)).collect();
+    let runs: Vec<_> =
+        runs.iter().map(|run| (run.topic, run.count, run.producer_seq, run.batch_continues)).collect();
     encode(&runs)
 }
 
 pub(crate) fn decode_runs(value: &[u8]) -> Option<Vec<Run>> {
-    let runs: Vec<(TopicId, u64, Option<ProducerSeq>)> = decode(value)?;
-    let total = runs.iter().try_fold(0_u64, |total, (_, count, _)| total.checked_add(*count))?;
-    let runs = runs.into_iter().map(|(topic, count, producer_seq)| Run { topic, count, producer_seq });
+    let runs: Vec<(TopicId, u64, Option<ProducerSeq>, bool)> = decode(value)?;
+    let total = runs.iter().try_fold(0_u64, |total, (_, count, ..)| total.checked_add(*count))?;
+    let runs = runs.into_iter().map(|(topic, count, producer_seq, batch_continues)| Run {
+        topic,
+        count,
+        producer_seq,
+        batch_continues,
+    });
     (total <= NUMBER_MAX).then(|| runs.collect())
 }
 
@@ -514,10 +546,10 @@ mod tests {
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5]
         );
         assert_eq!(decode_closed(&closed_value(LogNo(7), Sequence(9))), Some((LogNo(7), Sequence(9))));
-        let plain = Run { topic: TopicId(7), count: 2, producer_seq: None };
-        let producer_seq = Run { topic: TopicId(300), count: 1, producer_seq: Some(dedup_key) };
+        let plain = Run { topic: TopicId(7), count: 2, producer_seq: None, batch_continues: true };
+        let producer_seq = Run::single(TopicId(300), Some(dedup_key));
         let value = runs_value(&[plain, producer_seq]);
-        assert_eq!(value[..], [&[2, 7, 2, 0, 0xac, 2, 1, 1][..], &[7; 16], &[9]].concat());
+        assert_eq!(value[..], [&[2, 7, 2, 0, 1, 0xac, 2, 1, 1][..], &[7; 16], &[9, 0]].concat());
         assert_eq!(decode_runs(&value), Some(vec![plain, producer_seq]));
         let (number, next) = (PayloadNo::new(incarnation, 7), PayloadNo::new(incarnation, 8));
         assert_eq!(chunk_key(number, 5)[..], [0, 0, 0, 3, 0, 0, 0, 7, 0, 0, 0, 5]);
@@ -526,8 +558,16 @@ mod tests {
         let value = payload_value(number, &descriptor);
         assert_eq!(value[..14], [0, 0, 0, 3, 0, 0, 0, 7, 8, 3, 16, 2, 25, 1]);
         assert_eq!(decode_payload(&value), Some((number, descriptor)));
-        let record = Record { topic_id: 1, checksum: 2, body: Bytes::from_static(b"x"), ..Record::default() };
-        assert_eq!(record_value(&record)[..], [8, 1, 17, 2, 0, 0, 0, 0, 0, 0, 0, 26, 1, b'x']);
+    }
+
+    #[test]
+    fn golden_bytes_of_batches() {
+        let records = Bytes::from_static(b"x");
+        let batch = StoredBatch { topic_id: 1, checksum: 2, count: 3, records, ..StoredBatch::default() };
+        assert_eq!(batch_value(&batch)[..], [8, 1, 17, 2, 0, 0, 0, 0, 0, 0, 0, 24, 3, 34, 1, b'x']);
+        let tail = TailMarker { after: (TopicId(3), MessageId(5)), log: LogNo(1), last: Sequence(2) };
+        assert_eq!(tail.key()[..], [&pair_value(3, 5)[..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2]].concat());
+        assert_eq!(TailMarker::decode(&tail.key()), Some(tail));
     }
 
     #[test]
@@ -543,6 +583,6 @@ mod tests {
             })),
             None
         );
-        assert_eq!(decode_runs(&runs_value(&[Run { topic, count, producer_seq: None }; 2])), None);
+        assert_eq!(decode_runs(&runs_value(&[Run { count, ..Run::single(topic, None) }; 2])), None);
     }
 }

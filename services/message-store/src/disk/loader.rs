@@ -11,17 +11,19 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use tokio::sync::oneshot;
-use trunkline_ordering::store::{Discarded, DurableEnds, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
+use trunkline_ordering::store::{Discarded, IndexRun, LogNo, PurgePlan, Run, SizeChunk};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
 use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
-use trunkline_wire::internal::Record;
 
-use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow};
+use crate::disk::keys::{self, MergeMarker, PayloadNo, SequenceRow, TailMarker};
 use crate::disk::payloads;
 use crate::disk::rows::{self, OrderedRuns, ROWS_MAX};
+use crate::disk::selection::IndexPage;
+use crate::disk::tails::{self, Tail};
+use crate::log_batch::LogBatch;
 
 const LOADS_MAX: usize = 32;
-/// The maximum number of record bytes per read when measuring a topic.
+/// The approximate maximum size of one read that measures a topic.
 const SIZES_BYTES: usize = 1 << 20;
 /// The approximate maximum number of rows in a [`MergePage`].
 const MERGE_ROWS_MAX: usize = 32 * ROWS_MAX;
@@ -41,6 +43,8 @@ pub(crate) struct PurgePage {
     pub(crate) sequences: Vec<SequenceRow>,
     /// The merges that wait for the trim of a message in `runs`, or of an earlier one.
     pub(crate) merges: Vec<MergeMarker>,
+    /// The batches that wait for such a trim.
+    pub(crate) tails: Vec<TailMarker>,
 }
 
 /// The ordered runs around the first merge markers that are due.
@@ -58,11 +62,16 @@ pub(crate) struct MergePage {
 #[derive(Debug)]
 pub(crate) struct DiscardedPage {
     pub(crate) discarded_runs: Vec<(LogNo, Sequence, Discarded)>,
-    pub(crate) payloads: PayloadNumbers,
-    /// The logs' durable ends when the read started.
-    pub(crate) written: DurableEnds,
     /// The key at which the next page starts, if there is one.
     pub(crate) next: Option<Bytes>,
+}
+
+/// The rows needed to delete discarded records that are durable.
+#[derive(Debug)]
+pub(crate) struct DiscardedRecords {
+    /// The runs, each with the batch that may have to outlast it.
+    pub(crate) runs: Vec<(LogNo, Range<Sequence>, Tail<TailMarker>)>,
+    pub(crate) payloads: PayloadNumbers,
 }
 
 /// The large payloads of records to purge, by log and sequence.
@@ -90,14 +99,15 @@ pub(crate) enum LoadResult {
         log: LogNo,
         runs: Vec<(Sequence, Run)>,
     },
-    /// Records for a follower's catch-up. `damaged` means that the next record is missing or corrupt.
-    Records {
+    /// Batches for a follower's catch-up. `damaged` means that the next one is missing or corrupt.
+    Batches {
         read: FollowerRead,
-        records: Vec<Record>,
+        batches: Vec<LogBatch>,
         damaged: bool,
     },
     PurgePage(PurgePage),
     Discarded(DiscardedPage),
+    DiscardedRecords(DiscardedRecords),
     MergePage(MergePage),
     OrderedRuns {
         log: LogNo,
@@ -109,11 +119,11 @@ pub(crate) enum LoadResult {
         topic: TopicId,
         chunks: Vec<SizeChunk>,
     },
-    /// The sizes of a topic's messages, starting at ID `from`.
+    /// The sizes of a topic's messages from the ID `from` on, as the count and the bytes of those in each batch.
     Sizes {
         topic: TopicId,
         from: MessageId,
-        bytes: Vec<u64>,
+        sizes: Vec<(u64, u64)>,
     },
     Failed(StorageError),
 }
@@ -169,7 +179,7 @@ impl Loader {
         });
     }
 
-    /// Reads the topics and producers of a log's records, starting at `from`.
+    /// Reads the topics and producers of a log's records, starting at `from`. A row has only whole batches.
     pub(crate) fn runs(&mut self, log: LogNo, from: Sequence) {
         let storage = self.storage.clone();
         self.push(async move {
@@ -196,23 +206,27 @@ impl Loader {
         });
     }
 
-    /// Reads up to about `bytes` of the records below `until`, for a follower.
-    pub(crate) fn records(&mut self, read: FollowerRead, until: Sequence, bytes: usize) {
+    /// Reads up to about `bytes` of the batches below `until`, for a follower.
+    pub(crate) fn batches(&mut self, read: FollowerRead, until: Sequence, bytes: usize) {
         let storage = self.storage.clone();
         self.push(async move {
             let limit = ScanLimit { rows: ROWS_MAX, bytes };
-            let (records, damaged) = rows::records(&*storage, read.log, read.from, until, limit).await?;
-            Ok(LoadResult::Records { read, records, damaged })
+            let (batches, damaged) = rows::batches(&*storage, read.log, read.from..until, limit).await?;
+            Ok(LoadResult::Batches { read, batches, damaged })
         });
     }
 
-    /// Reads records like [`Self::records`], but as a bulk read that is rate-limited and bypasses the caches.
+    /// Reads like [`Self::batches`], but as a bulk read that is rate-limited and bypasses the caches.
     pub(crate) fn backlog(&mut self, read: FollowerRead, until: Sequence, bytes: usize) {
         let storage = self.storage.clone();
         self.push(async move {
             let limit = ScanLimit { bytes, ..rows::PAGE_LIMIT };
-            let records = rows::replay(&*storage, &[(read.log, read.from..until)], limit).await?;
-            Ok(LoadResult::Records { read, damaged: records.is_empty(), records })
+            let mut batches = rows::replay_log(&*storage, read.log, read.from..until, limit).await?;
+            let mut next = read.from;
+            let is_next = |batch: &&LogBatch| batch.first <= std::mem::replace(&mut next, batch.end());
+            let consecutive = batches.iter().take_while(is_next).count();
+            batches.truncate(consecutive);
+            Ok(LoadResult::Batches { read, damaged: batches.is_empty(), batches })
         });
     }
 
@@ -230,6 +244,7 @@ impl Loader {
             let end = runs.last().filter(|_| !is_last).map_or(purge.until, IndexRun::end);
             let sequences = rows::sequence_ids(&*storage, topic, first..end, usize::MAX).await?;
             let merges = merge_markers(&*storage, topic, end, usize::MAX).await?;
+            let tails = tails::markers(&*storage, topic, end).await?;
             Ok(LoadResult::PurgePage(PurgePage {
                 purge,
                 runs,
@@ -238,6 +253,7 @@ impl Loader {
                 payloads,
                 sequences,
                 merges,
+                tails,
             }))
         });
     }
@@ -253,7 +269,7 @@ impl Loader {
     }
 
     /// Reads a page of discarded runs across all logs, starting at the key `from`.
-    pub(crate) fn discarded_runs(&mut self, from: Bytes, written: DurableEnds) {
+    pub(crate) fn discarded_runs(&mut self, from: Bytes) {
         let storage = self.storage.clone();
         self.push(async move {
             let end = Bytes::from_static(&[0xff; 16]);
@@ -265,13 +281,23 @@ impl Loader {
                     keys::decode_record_key(key).zip(keys::decode_discarded(value))?;
                 Some((log, seq, discarded))
             });
-            let discarded_runs: Vec<_> =
+            let discarded_runs =
                 discarded_runs.collect::<Option<_>>().ok_or_else(|| rows::corrupt("voids"))?;
-            let ranges = discarded_runs
-                .iter()
-                .map(|(log, seq, discarded): &(_, _, Discarded)| (*log, *seq..*seq + discarded.count));
-            let payloads = payload_numbers(&*storage, ranges).await?;
-            Ok(LoadResult::Discarded(DiscardedPage { discarded_runs, payloads, written, next }))
+            Ok(LoadResult::Discarded(DiscardedPage { discarded_runs, next }))
+        });
+    }
+
+    /// Reads the rows needed to delete the discarded records `ranges`, which must be durable.
+    pub(crate) fn discarded_records(&mut self, ranges: Vec<(LogNo, Range<Sequence>)>) {
+        let storage = self.storage.clone();
+        self.push(async move {
+            let payloads = payload_numbers(&*storage, ranges.clone().into_iter()).await?;
+            let mut runs = Vec::with_capacity(ranges.len());
+            for (log, seqs) in ranges {
+                let tail = tails::of_run(&*storage, log, seqs.clone()).await?;
+                runs.push((log, seqs, tail));
+            }
+            Ok(LoadResult::DiscardedRecords(DiscardedRecords { runs, payloads }))
         });
     }
 
@@ -296,41 +322,51 @@ impl Loader {
         });
     }
 
-    /// Reads the sizes of a prefix of the messages `from..until`. An unreadable message counts as 0 bytes, so
-    /// that it does not block the count.
-    pub(crate) fn sizes(&mut self, topic: TopicId, from: MessageId, until: MessageId) {
+    /// Reads the sizes of a prefix of the readable messages `ids`. It has only batches with a message below `until`.
+    pub(crate) fn sizes(&mut self, topic: TopicId, ids: Range<MessageId>, until: MessageId) {
         let storage = self.storage.clone();
         self.push(async move {
-            let (mut bytes, mut next) = (Vec::new(), from);
-            for run in rows::index_runs(&*storage, topic, from, until, ROWS_MAX).await? {
-                if run.first > next || run.end() <= next || bytes.len() >= ROWS_MAX {
-                    break;
-                }
-                let end = run.end().min(until);
-                let limit = ScanLimit { rows: ROWS_MAX, bytes: SIZES_BYTES };
-                let (seq, count) = (run.seq_of(next), end - next);
-                let (records, damaged) = rows::records(&*storage, run.log, seq, seq + count, limit).await?;
-                let first = bytes.len();
-                bytes.extend(records.iter().map(|record| record.body.len() as u64));
-                bytes.extend(damaged.then_some(0));
-                for (payload_seq, payload) in
-                    payloads::find_in_range(&*storage, run.log, seq..seq + count).await?
-                {
-                    let at = usize::try_from(payload_seq - seq).unwrap_or(usize::MAX).saturating_add(first);
-                    bytes.get_mut(at).into_iter().for_each(|bytes| *bytes += payload.descriptor.bytes);
-                }
-                next = from + bytes.len() as u64;
-                if next < end {
-                    break;
-                }
-            }
-            Ok(LoadResult::Sizes { topic, from, bytes })
+            let from = ids.start;
+            Ok(LoadResult::Sizes { topic, from, sizes: batch_sizes(&*storage, topic, ids, until).await? })
         });
     }
 
     fn push(&mut self, load: impl Future<Output = Result<LoadResult, StorageError>> + Send + 'static) {
         self.waiting.push_back(Box::pin(async move { load.await.unwrap_or_else(LoadResult::Failed) }));
     }
+}
+
+/// Does the work of [`Loader::sizes`]. An unreadable batch counts as 0 bytes, so that it does not block the count.
+async fn batch_sizes(
+    storage: &dyn Storage,
+    topic: TopicId,
+    ids: Range<MessageId>,
+    until: MessageId,
+) -> Result<Vec<(u64, u64)>, StorageError> {
+    let runs = rows::index_runs(storage, topic, ids.start - 1, until, ROWS_MAX).await?;
+    let mut index = IndexPage::new(storage, topic, ids.end, runs);
+    let (mut sizes, mut next, mut total) = (Vec::new(), ids.start, 0);
+    while next < until && sizes.len() < ROWS_MAX && total < SIZES_BYTES as u64 {
+        let Some(run) = index.find(next) else { break };
+        let seqs = run.seq_of(next)..run.seq_of(run.end().min(until));
+        let limit = ScanLimit { rows: ROWS_MAX, bytes: SIZES_BYTES };
+        let (batches, _) = rows::batches(storage, run.log, seqs.clone(), limit).await?;
+        if batches.is_empty() {
+            let count = match rows::first_row(storage, run.log, rows::possible_keys(seqs.start)).await? {
+                Some((last, None)) => (last + 1).min(seqs.end) - seqs.start,
+                _ => 1,
+            };
+            sizes.push((count, 0));
+            next += count;
+        }
+        for batch in batches {
+            total += batch.stored.stored_bytes();
+            let Some(selection) = index.select(run.log, batch, next).await? else { return Ok(sizes) };
+            sizes.push((selection.end() - next, selection.stored_bytes(|id| index.find(id))));
+            next = selection.end();
+        }
+    }
+    Ok(sizes)
 }
 
 /// Returns the large payloads of the records in `ranges`.

@@ -1,234 +1,239 @@
-//! The cache of recent records, which serves most reads and replication. All logs share one size limit.
+//! The cache of recent batches, which serves most reads and replication. All logs share one size limit.
+//!
+//! Every batch stays for [`FRESH_FOR`], in which the followers normally get it. After that, the store keeps it only if
+//! it serves the reads of its bucket.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use trunkline_api::Message as _;
+use bytes::Bytes;
 use trunkline_ordering::store::LogNo;
-use trunkline_types::{Sequence, TopicId};
-use trunkline_wire::internal::Record;
+use trunkline_types::{Bucket, Sequence, TopicId};
 
 use crate::disk::keys;
+use crate::log_batch::LogBatch;
 
-/// The memory overhead of a cached record: its slot in the log's cache, and at worst one eviction unit and the
-/// reference count of its own buffer.
-const RECORD_OVERHEAD_BYTES: usize = size_of::<CachedRecord>() + size_of::<EvictionUnit>() + 32;
-/// The size of a buffer that small records share.
-const SHARED_BUFFER_BYTES: usize = 32 << 10;
-/// A larger record gets a buffer of its own, so that little of a shared buffer stays unused.
-const SHARED_RECORD_BYTES_MAX: usize = 1 << 10;
-/// The maximum size of an eviction unit.
-const UNIT_BYTES_MAX: usize = 256 << 10;
+/// How long a store keeps the batches of a bucket whose reads it does not serve.
+const FRESH_FOR: Duration = Duration::from_secs(5);
+/// The memory overhead of a cached batch: its slot in the log's cache, and the reference count of its buffer.
+const BATCH_OVERHEAD_BYTES: usize = size_of::<CachedBatch>() + 32;
 
-/// A record in its on-disk encoding.
+/// A batch in its on-disk encoding.
 #[derive(Debug)]
-struct CachedRecord {
+struct CachedBatch {
+    first: Sequence,
+    end: Sequence,
     topic: TopicId,
     value: Bytes,
-    /// The size of the record's body, so that measuring a topic decodes no record.
-    body_bytes: u64,
 }
 
-/// The cached consecutive records of one log.
-#[derive(Debug, Default)]
-struct LogCache {
-    /// The sequence of the first record.
-    base: Sequence,
-    records: VecDeque<CachedRecord>,
+impl CachedBatch {
+    fn bytes(&self) -> usize {
+        self.value.len() + BATCH_OVERHEAD_BYTES
+    }
 }
 
-/// Consecutive records of one log that are evicted together.
-#[derive(Debug)]
-struct EvictionUnit {
+/// The place of a batch in the order of eviction. The batch itself may be gone already.
+#[derive(Clone, Copy, Debug)]
+struct Arrival {
     log: LogNo,
-    /// The exclusive end sequence.
+    bucket: Bucket,
+    /// The sequence after the batch's last record.
     end: Sequence,
-    bytes: usize,
-    /// When the first record was added.
-    added_at: Duration,
+    at: Duration,
 }
 
-/// A FIFO cache of records. A record is never evicted before it is durable.
+/// A FIFO cache of batches. A batch is never evicted before it is durable.
 #[derive(Debug)]
-pub(crate) struct RecentRecords {
-    /// Contains only logs that have cached records.
-    logs: BTreeMap<LogNo, LogCache>,
-    /// Eviction units, oldest first.
-    units: VecDeque<EvictionUnit>,
-    /// The unused rest of the newest shared buffer. Records fill these buffers in the order of their eviction.
-    buffer: BytesMut,
-    bytes: usize,
+pub(crate) struct RecentBatches {
+    /// The batches of each log, in ascending order. No queue is empty.
+    logs: BTreeMap<LogNo, VecDeque<CachedBatch>>,
+    /// The arrivals that [`Self::expire`] has decided to keep, oldest first.
+    kept: VecDeque<Arrival>,
+    /// The later arrivals, oldest first.
+    fresh: VecDeque<Arrival>,
+    batch_bytes: usize,
     max_bytes: usize,
 }
 
-impl RecentRecords {
+impl RecentBatches {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        Self { logs: BTreeMap::new(), units: VecDeque::new(), buffer: BytesMut::new(), bytes: 0, max_bytes }
+        Self {
+            logs: BTreeMap::new(),
+            kept: VecDeque::new(),
+            fresh: VecDeque::new(),
+            batch_bytes: 0,
+            max_bytes,
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.batch_bytes + (self.kept.len() + self.fresh.len()) * size_of::<Arrival>()
     }
 
-    /// Returns when the oldest cached record was added.
+    /// Returns when the oldest cached batch was added.
     pub(crate) fn oldest_added_at(&self) -> Option<Duration> {
-        self.units.front().map(|unit| unit.added_at)
+        self.kept.front().or(self.fresh.front()).map(|arrival| arrival.at)
     }
 
-    /// Adds the next record of a log, and returns its on-disk encoding.
+    /// Adds a batch that follows the cached ones of its log, and returns its on-disk encoding.
     ///
-    /// The cache keeps that encoding. `record` itself points into a receive buffer, and caching it would keep the
+    /// The cache keeps that encoding. `batch` itself points into a receive buffer, and caching it would keep the
     /// whole buffer alive without accounting for it.
-    pub(crate) fn push(&mut self, log: LogNo, seq: Sequence, record: &Record, now: Duration) -> Bytes {
-        let value = self.encode(record);
-        let bytes = value.len() + RECORD_OVERHEAD_BYTES;
-        let cache = self.logs.entry(log).or_default();
-        if cache.base + cache.records.len() as u64 != seq {
-            cache.records.clear();
-        }
-        if cache.records.is_empty() {
-            cache.base = seq;
-        }
-        let (topic, body_bytes) = (TopicId(record.topic_id), record.body.len() as u64);
-        cache.records.push_back(CachedRecord { topic, value: value.clone(), body_bytes });
-        self.bytes += bytes;
-        match self.units.back_mut() {
-            Some(unit) if unit.log == log && unit.bytes + bytes <= UNIT_BYTES_MAX => {
-                unit.end = seq + 1;
-                unit.bytes += bytes;
-            }
-            _ => self.units.push_back(EvictionUnit { log, end: seq + 1, bytes, added_at: now }),
-        }
+    pub(crate) fn push(&mut self, log: LogNo, batch: &LogBatch, now: Duration) -> Bytes {
+        let (topic, end, value) =
+            (TopicId(batch.stored.topic_id), batch.end(), keys::batch_value(&batch.stored));
+        let cached = CachedBatch { first: batch.first, end, topic, value: value.clone() };
+        self.batch_bytes += cached.bytes();
+        self.logs.entry(log).or_default().push_back(cached);
+        self.fresh.push_back(Arrival { log, bucket: topic.bucket(), end, at: now });
         value
     }
 
-    fn encode(&mut self, record: &Record) -> Bytes {
-        let bytes = record.encoded_len();
-        if bytes > SHARED_RECORD_BYTES_MAX {
-            return keys::record_value(record);
-        }
-        if self.buffer.capacity() < bytes {
-            self.buffer = BytesMut::with_capacity(SHARED_BUFFER_BYTES);
-        }
-        record.encode(&mut self.buffer).expect("the buffer has room");
-        self.buffer.split().freeze()
-    }
-
-    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<Record> {
-        self.find(log, seq)
-            .map(|cached| keys::decode_record(cached.value.clone()).expect("encoded by `push`"))
-    }
-
-    /// Returns the body sizes of a log's cached records from `seq` on, in bytes. Returns nothing if that record is
-    /// not cached.
-    pub(crate) fn body_sizes(&self, log: LogNo, seq: Sequence) -> impl Iterator<Item = u64> + '_ {
-        let records = self.logs.get(&log).and_then(|cache| {
-            let at = usize::try_from(seq.0.checked_sub(cache.base.0)?).ok()?;
-            (at < cache.records.len()).then(|| cache.records.range(at..))
-        });
-        records.into_iter().flatten().map(|cached| cached.body_bytes)
+    /// Returns the batch that contains the record `seq`. It shares the cache's buffer.
+    pub(crate) fn get(&self, log: LogNo, seq: Sequence) -> Option<LogBatch> {
+        let (batches, at) = self.find(log, seq)?;
+        let stored = keys::decode_batch(batches[at].value.clone()).expect("encoded by `push`");
+        Some(LogBatch { first: batches[at].first, stored })
     }
 
     pub(crate) fn contains(&self, log: LogNo, seq: Sequence) -> bool {
         self.find(log, seq).is_some()
     }
 
-    fn find(&self, log: LogNo, seq: Sequence) -> Option<&CachedRecord> {
-        let cache = self.logs.get(&log)?;
-        let at = usize::try_from(seq.0.checked_sub(cache.base.0)?).ok()?;
-        cache.records.get(at)
+    /// Returns the number of a log's batches from the one with the record `seq` on, or `None` if that is not cached.
+    pub(crate) fn count_from(&self, log: LogNo, seq: Sequence) -> Option<u64> {
+        self.find(log, seq).map(|(batches, at)| (batches.len() - at) as u64)
     }
 
-    /// Removes a log's records from the sequence `end` on.
+    fn find(&self, log: LogNo, seq: Sequence) -> Option<(&VecDeque<CachedBatch>, usize)> {
+        let batches = self.logs.get(&log)?;
+        let at = batches.partition_point(|batch| batch.end <= seq);
+        (batches.get(at)?.first <= seq).then_some((batches, at))
+    }
+
+    /// Removes a log's batches that have records from the sequence `end` on.
     pub(crate) fn drop_from(&mut self, log: LogNo, end: Sequence) {
-        if let Some(cache) = self.logs.get_mut(&log) {
-            let keep = end.saturating_since(cache.base);
-            cache.records.truncate(usize::try_from(keep).unwrap_or(usize::MAX));
+        let Entry::Occupied(mut batches) = self.logs.entry(log) else { return };
+        while let Some(batch) = batches.get_mut().pop_back_if(|batch| batch.end > end) {
+            self.batch_bytes -= batch.bytes();
+        }
+        if batches.get().is_empty() {
+            batches.remove();
         }
     }
 
-    /// Evicts the oldest durable records until the cache is within its limit. Returns the topics of the
-    /// evicted records.
+    /// Evicts the oldest durable batches until the cache is within its limit. Returns their topics.
     pub(crate) fn evict(&mut self, durable: impl Fn(LogNo) -> Sequence) -> Vec<TopicId> {
         let mut topics = Vec::new();
-        while self.bytes > self.max_bytes {
-            let Some(unit) = self.units.front().filter(|unit| durable(unit.log) >= unit.end) else {
-                break;
-            };
-            if let Entry::Occupied(mut cache) = self.logs.entry(unit.log) {
-                let records = cache.get_mut();
-                while records.base < unit.end
-                    && let Some(record) = records.records.pop_front()
-                {
-                    topics.push(record.topic);
-                    records.base += 1;
-                }
-                if records.records.is_empty() {
-                    cache.remove();
-                }
-            }
-            self.bytes -= unit.bytes;
-            self.units.pop_front();
+        while self.bytes() > self.max_bytes {
+            let oldest = self.kept.pop_front();
+            let oldest = oldest.or_else(|| self.fresh.pop_front_if(|fresh| durable(fresh.log) >= fresh.end));
+            let Some(oldest) = oldest else { break };
+            self.remove_through(oldest, &mut topics);
         }
         topics.dedup();
         topics
+    }
+
+    /// Evicts the durable batches that are no longer fresh, unless `is_served` accepts their bucket. Earlier batches of
+    /// their logs go with them. Returns the topics of the evicted batches.
+    pub(crate) fn expire(
+        &mut self,
+        now: Duration,
+        durable: impl Fn(LogNo) -> Sequence,
+        is_served: impl Fn(Bucket) -> bool,
+    ) -> Vec<TopicId> {
+        let mut topics = Vec::new();
+        while let Some(arrival) =
+            self.fresh.pop_front_if(|fresh| fresh.at + FRESH_FOR <= now && durable(fresh.log) >= fresh.end)
+        {
+            if is_served(arrival.bucket) {
+                self.kept.push_back(arrival);
+            } else {
+                self.remove_through(arrival, &mut topics);
+            }
+        }
+        while self.kept.front().is_some_and(|oldest| !self.contains(oldest.log, oldest.end - 1)) {
+            self.kept.pop_front();
+        }
+        topics.dedup();
+        topics
+    }
+
+    /// Removes the batch of `arrival` and the earlier ones of its log, and appends their topics to `topics`.
+    fn remove_through(&mut self, arrival: Arrival, topics: &mut Vec<TopicId>) {
+        let Entry::Occupied(mut batches) = self.logs.entry(arrival.log) else { return };
+        while let Some(batch) = batches.get_mut().pop_front_if(|batch| batch.end <= arrival.end) {
+            self.batch_bytes -= batch.bytes();
+            topics.push(batch.topic);
+        }
+        if batches.get().is_empty() {
+            batches.remove();
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log_batch::test_batch;
 
-    fn record(bytes: usize) -> Record {
-        Record { topic_id: 1, checksum: 0, body: vec![0; bytes].into(), ..Record::default() }
-    }
+    const TOPIC: TopicId = TopicId(1 << 16);
 
     #[test]
-    fn cached_record_releases_receive_buffer() {
-        let buffer = Bytes::from(vec![7; 64 << 10]);
-        let received = Record { producer_id: buffer.slice(..16), body: buffer.slice(16..100), ..record(0) };
-        let mut recent = RecentRecords::new(1 << 20);
-        let value = recent.push(LogNo(1), Sequence(1), &received, Duration::ZERO);
-        assert_eq!(
-            (recent.get(LogNo(1), Sequence(1)).as_ref(), keys::decode_record(value).as_ref()),
-            (Some(&received), Some(&received))
-        );
+    fn cached_batch_releases_receive_buffer() {
+        let buffer = keys::batch_value(&test_batch(TOPIC, 1, 3, 100).stored);
+        let received = LogBatch { first: Sequence(1), stored: keys::decode_batch(buffer.clone()).unwrap() };
+        let mut recent = RecentBatches::new(1 << 20);
+        assert_eq!(recent.push(LogNo(1), &received, Duration::ZERO), buffer);
         drop(received);
         assert!(buffer.is_unique());
     }
 
     #[test]
-    fn eviction_frees_shared_buffers() {
-        let mut recent = RecentRecords::new(0);
-        let mut push = |seq: u64| recent.push(LogNo(1), Sequence(seq), &record(100), Duration::ZERO);
-        let first = push(1);
-        (2..1_000).for_each(|seq| drop(push(seq)));
-        assert_eq!(recent.get(LogNo(1), Sequence(999)), Some(record(100)));
-        recent.evict(|_| Sequence::MAX);
-        assert!(first.is_unique());
+    fn every_record_finds_its_batch() {
+        let mut recent = RecentBatches::new(1 << 20);
+        for (first, count) in [(2, 3), (5, 1), (8, 2)] {
+            recent.push(LogNo(1), &test_batch(TOPIC, first, count, 10), Duration::ZERO);
+        }
+        let first_of = |seq| recent.get(LogNo(1), Sequence(seq)).map_or(0, |batch| batch.first.0);
+        assert_eq!(Vec::from_iter((1..=10).map(first_of)), [0, 2, 2, 2, 5, 0, 0, 8, 8, 0]);
+        assert_eq!([3, 6].map(|seq| recent.count_from(LogNo(1), Sequence(seq))), [Some(3), None]);
     }
 
     #[test]
-    fn evicts_oldest_durable_records_first() {
-        let mut recent = RecentRecords::new(3 * (100 << 10));
+    fn evicts_oldest_durable_batches_first() {
+        let mut recent = RecentBatches::new(3 * (100 << 10));
         for seq in 1..=4 {
-            recent.push(LogNo(1), Sequence(seq), &record(100 << 10), Duration::from_secs(seq));
-            recent.push(LogNo(2), Sequence(seq + 10), &record(10), Duration::from_secs(seq));
+            recent.push(LogNo(1), &test_batch(TOPIC, seq, 1, 100 << 10), Duration::from_secs(seq));
+            recent.push(LogNo(2), &test_batch(TOPIC, seq + 10, 1, 10), Duration::from_secs(seq));
         }
-        assert_eq!(recent.evict(|_| Sequence(1)), []);
+        assert_eq!(recent.evict(|_| Sequence(1)), [], "not on disk");
         assert_eq!(recent.oldest_added_at(), Some(Duration::from_secs(1)));
-        assert!(recent.get(LogNo(1), Sequence(1)).is_some(), "not on disk");
-        assert_eq!(recent.evict(|_| Sequence(99)), [TopicId(1)]);
-        assert!(recent.get(LogNo(1), Sequence(1)).is_none() && recent.get(LogNo(1), Sequence(2)).is_none());
+        assert_eq!(recent.evict(|_| Sequence(99)), [TOPIC]);
+        assert_eq!([2, 3].map(|seq| recent.contains(LogNo(1), Sequence(seq))), [false, true]);
         assert!(recent.oldest_added_at() > Some(Duration::from_secs(1)));
-        assert_eq!(recent.get(LogNo(1), Sequence(4)).map(|record| record.body.len()), Some(100 << 10));
-        assert_eq!(recent.get(LogNo(2), Sequence(14)).map(|record| record.body.len()), Some(10));
         recent.drop_from(LogNo(2), Sequence(14));
-        assert!(recent.get(LogNo(2), Sequence(14)).is_none());
-        recent.push(LogNo(3), Sequence(1), &record(4 * (100 << 10)), Duration::from_secs(9));
+        assert_eq!([13, 14].map(|seq| recent.contains(LogNo(2), Sequence(seq))), [true, false]);
+        recent.push(LogNo(3), &test_batch(TOPIC, 1, 4, 100 << 10), Duration::from_secs(9));
         recent.evict(|_| Sequence(99));
         assert!((recent.logs.is_empty(), recent.bytes()) == (true, 0), "an evicted log leaves no state");
+    }
+
+    #[test]
+    fn only_served_buckets_outlast_the_fresh_time() {
+        let (mut recent, other) = (RecentBatches::new(1 << 20), TopicId::new(1, Bucket(1)));
+        recent.push(LogNo(1), &test_batch(TOPIC, 1, 1, 10), Duration::ZERO);
+        recent.push(LogNo(2), &test_batch(other, 1, 1, 10), Duration::ZERO);
+        let is_served = |bucket: Bucket| bucket == TOPIC.bucket();
+        assert_eq!(recent.expire(FRESH_FOR / 2, |_| Sequence(9), is_served), []);
+        assert_eq!(recent.expire(FRESH_FOR, |_| Sequence(1), is_served), [], "not on disk");
+        assert_eq!(recent.expire(FRESH_FOR, |_| Sequence(9), is_served), [other]);
+        assert!(recent.contains(LogNo(1), Sequence(1)));
+        recent.push(LogNo(1), &test_batch(TOPIC, 2, 1, 10), FRESH_FOR);
+        recent.expire(FRESH_FOR * 2, |_| Sequence(9), |_| false);
+        assert_eq!(recent.bytes(), 0);
     }
 }

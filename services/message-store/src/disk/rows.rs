@@ -6,11 +6,13 @@ use std::ops::Range;
 use bytes::Bytes;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{Discarded, IndexRun, LogNo};
+use trunkline_ports::storage::Row;
 use trunkline_ports::{ColumnFamily, KeyRange, ScanLimit, Storage, StorageError};
-use trunkline_types::{MessageId, Sequence, TopicId, checksum};
-use trunkline_wire::internal::Record;
+use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
+use trunkline_types::{MessageId, Sequence, TopicId};
 
 use crate::disk::keys::{self, SequenceRow};
+use crate::log_batch::LogBatch;
 
 /// The maximum number of rows per read.
 pub(crate) const ROWS_MAX: usize = 512;
@@ -120,137 +122,160 @@ pub(crate) async fn sequences_from(
     Ok((current, next))
 }
 
-/// Reads the durable records `from..until` of a log, within `limit`. Returns the leading intact records, and
-/// whether the next one is missing or corrupt.
-pub(crate) async fn records(
+/// Reads the durable batches of a log from the one with the record `seqs.start` on, within `limit`. Further batches must
+/// end in `seqs`. Returns the leading intact ones, and whether the next one is missing or corrupt.
+pub(crate) async fn batches(
     storage: &dyn Storage,
     log: LogNo,
-    from: Sequence,
-    until: Sequence,
+    seqs: Range<Sequence>,
     limit: ScanLimit,
-) -> Result<(Vec<Record>, bool), StorageError> {
-    let rows = match storage
-        .scan(keys::RECORDS, keys::record_key(log, from), keys::record_key(log, until), limit)
-        .await
-    {
-        // Part of the range is corrupt, so read as many records as possible individually.
-        Err(StorageError::Corrupt(_)) => return read_individually(storage, log, from..until, limit).await,
-        rows => rows?,
+) -> Result<(Vec<LogBatch>, bool), StorageError> {
+    let rows = match scan_batches(storage, log, seqs.clone(), limit).await {
+        Ok(rows) if !rows.is_empty() => rows,
+        // Either the first batch reaches beyond the range, or part of the range is missing or corrupt.
+        Ok(_) | Err(StorageError::Corrupt(_)) => return read_individually(storage, log, seqs, limit).await,
+        Err(error) => return Err(error),
     };
-    let mut records = Vec::with_capacity(rows.len());
-    for (seq, (key, value)) in from.up_to(until).zip(rows) {
-        match decode_intact(value).filter(|_| keys::decode_record_key(&key) == Some((log, seq))) {
-            Some(record) => records.push(record),
-            None => return Ok((records, true)),
-        }
+    let (mut batches, mut next) = (Vec::with_capacity(rows.len()), seqs.start);
+    for row in rows {
+        let Some((_, batch)) = decode_intact(row).filter(|(_, batch)| batch.sequences().contains(&next))
+        else {
+            return Ok((batches, true));
+        };
+        next = batch.end();
+        batches.push(batch);
     }
-    // A scan returns at least one row if any exists.
-    let damaged = records.is_empty() && from < until;
-    Ok((records, damaged))
+    Ok((batches, false))
 }
 
-/// Reads the durable records of several ranges in order, within `limit`. Returns the leading intact records,
-/// so the result is empty if the first one is corrupt.
+/// Reads the durable batches that hold several ranges of records, in order and within `limit`. Stops at a corrupt one.
+///
+/// A missing batch is left out, or replaced with a later one, so the caller must check each batch's position.
 pub(crate) async fn replay(
     storage: &dyn Storage,
-    runs: &[(LogNo, Range<Sequence>)],
+    ranges: &[(LogNo, Range<Sequence>)],
     limit: ScanLimit,
-) -> Result<Vec<Record>, StorageError> {
-    let part = |(log, seqs): &(LogNo, Range<Sequence>)| KeyRange {
-        from: keys::record_key(*log, seqs.start),
-        to: keys::record_key(*log, seqs.end),
-        rows: usize::try_from(seqs.end - seqs.start).unwrap_or(usize::MAX),
+) -> Result<Vec<(LogNo, LogBatch)>, StorageError> {
+    let part = |log: LogNo, ends: Range<Sequence>, rows: u64| KeyRange {
+        from: keys::record_key(log, ends.start),
+        to: keys::record_key(log, ends.end),
+        rows: usize::try_from(rows).unwrap_or(usize::MAX),
     };
-    let rows = match storage.replay(keys::RECORDS, runs.iter().map(part).collect(), limit).await {
+    let mut parts = Vec::with_capacity(ranges.len());
+    for (log, seqs) in ranges {
+        // The batch of the last record can end beyond the range.
+        let last = seqs.end - 1;
+        parts.extend((seqs.start < last).then(|| part(*log, seqs.start..last, last - seqs.start)));
+        parts.push(part(*log, possible_keys(last), 1));
+    }
+    let mut rows = match storage.replay(keys::RECORDS, parts, limit).await {
         // Some range is corrupt, so read as much of the first one as possible.
         Err(StorageError::Corrupt(_)) => {
-            let Some((log, seqs)) = runs.first() else { return Ok(Vec::new()) };
-            return Ok(read_individually(storage, *log, seqs.clone(), limit).await?.0);
+            let Some((log, seqs)) = ranges.first() else { return Ok(Vec::new()) };
+            let (batches, _) = read_individually(storage, *log, seqs.clone(), limit).await?;
+            return Ok(batches.into_iter().map(|batch| (*log, batch)).collect());
         }
         rows => rows?,
     };
-    let ranges = runs.iter().flat_map(|(log, seqs)| seqs.start.up_to(seqs.end).map(|seq| (*log, seq)));
-    let is_next = |(place, (key, _)): &((LogNo, Sequence), (Bytes, Bytes))| {
-        keys::decode_record_key(key) == Some(*place)
-    };
-    let next = ranges.zip(rows).take_while(is_next);
-    Ok(next.map_while(|(_, (_, value))| decode_intact(value)).collect())
+    // A batch with discarded records in its middle holds several ranges.
+    rows.dedup_by(|row, previous| row.0 == previous.0);
+    Ok(rows.into_iter().map_while(decode_intact).collect())
 }
 
-/// Reads the durable records `range` of a log as a bulk read, within `limit`. Returns each series of consecutive
-/// intact records with its first sequence.
+/// Reads the durable batches of a log that end in `seqs` as a bulk read, within `limit`. Returns the intact ones, between
+/// which there may be gaps.
 pub(crate) async fn replay_log(
     storage: &dyn Storage,
     log: LogNo,
-    range: Range<Sequence>,
+    seqs: Range<Sequence>,
     limit: ScanLimit,
-) -> Result<Vec<(Sequence, Vec<Record>)>, StorageError> {
-    let (from, to) = (keys::record_key(log, range.start), keys::record_key(log, range.end));
-    let rows = match storage.replay(keys::RECORDS, vec![KeyRange { from, to, rows: limit.rows }], limit).await
-    {
+) -> Result<Vec<LogBatch>, StorageError> {
+    let (from, to) = (keys::record_key(log, seqs.start), keys::record_key(log, seqs.end));
+    match storage.replay(keys::RECORDS, vec![KeyRange { from, to, rows: limit.rows }], limit).await {
         // Part of the range is corrupt, so read as much of its start as possible.
-        Err(StorageError::Corrupt(_)) => {
-            let (records, _) = read_individually(storage, log, range.clone(), limit).await?;
-            return Ok(if records.is_empty() { Vec::new() } else { vec![(range.start, records)] });
-        }
-        rows => rows?,
-    };
-    let mut series: Vec<(Sequence, Vec<Record>)> = Vec::new();
-    for (key, value) in rows {
-        let Some(((_, seq), record)) = keys::decode_record_key(&key).zip(decode_intact(value)) else {
-            continue;
-        };
-        match series.last_mut() {
-            Some((first, records)) if *first + records.len() as u64 == seq => records.push(record),
-            _ => series.push((seq, vec![record])),
-        }
+        Err(StorageError::Corrupt(_)) => Ok(read_individually(storage, log, seqs, limit).await?.0),
+        rows => Ok(rows?.into_iter().filter_map(decode_intact).map(|(_, batch)| batch).collect()),
     }
-    Ok(series)
 }
 
 async fn read_individually(
     storage: &dyn Storage,
     log: LogNo,
-    range: Range<Sequence>,
+    seqs: Range<Sequence>,
     limit: ScanLimit,
-) -> Result<(Vec<Record>, bool), StorageError> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    for seq in range.start.up_to(range.end).take(limit.rows) {
-        let value = match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
-            Err(StorageError::Corrupt(_)) => None,
-            value => value?,
-        };
-        let Some(record) = value.and_then(decode_intact) else { return Ok((records, true)) };
-        bytes += record.body.len();
-        if bytes > limit.bytes && !records.is_empty() {
+) -> Result<(Vec<LogBatch>, bool), StorageError> {
+    let (mut batches, mut bytes, mut next) = (Vec::new(), 0, seqs.start);
+    while next < seqs.end && batches.len() < limit.rows {
+        let Some(batch) = read_intact(storage, log, next).await? else { return Ok((batches, true)) };
+        bytes += batch.stored.stored_bytes();
+        if bytes > limit.bytes as u64 && !batches.is_empty() {
             break;
         }
-        records.push(record);
+        next = batch.end();
+        batches.push(batch);
     }
-    Ok((records, false))
+    Ok((batches, false))
 }
 
-fn decode_intact(value: Bytes) -> Option<Record> {
-    keys::decode_record(value).filter(|record| checksum(&record.body) == record.checksum)
-}
-
-/// Reads a record from disk. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
+/// Reads the batch of the record `seq`. Returns `None` if it is missing or corrupt. An I/O failure is an error, because
 /// it does not prove corruption.
 pub(crate) async fn read_intact(
     storage: &dyn Storage,
     log: LogNo,
     seq: Sequence,
-) -> Result<Option<Record>, StorageError> {
-    let (records, _) = records(storage, log, seq, seq + 1, ScanLimit::rows(1)).await?;
-    Ok(records.into_iter().next())
+) -> Result<Option<LogBatch>, StorageError> {
+    let row = match scan_batches(storage, log, possible_keys(seq), ScanLimit::rows(1)).await {
+        Err(StorageError::Corrupt(_)) => None,
+        rows => rows?.pop(),
+    };
+    Ok(row.and_then(decode_intact).map(|(_, batch)| batch).filter(|batch| batch.first <= seq))
 }
 
-/// Returns whether a record is on disk, but does not match its checksum.
-pub(crate) async fn is_corrupt(storage: &dyn Storage, log: LogNo, seq: Sequence) -> bool {
-    match storage.get(keys::RECORDS, keys::record_key(log, seq)).await {
-        Ok(value) => value.is_some_and(|value| decode_intact(value).is_none()),
-        Err(error) => matches!(error, StorageError::Corrupt(_)),
+/// Finds the first batch of a log that ends in `seqs`. Returns its last sequence, and the batch unless it is corrupt.
+pub(crate) async fn first_row(
+    storage: &dyn Storage,
+    log: LogNo,
+    seqs: Range<Sequence>,
+) -> Result<Option<(Sequence, Option<LogBatch>)>, StorageError> {
+    // The storage does not name the key that it cannot read, so a binary search finds it in `from..end`.
+    let (mut from, mut to, mut end) = (seqs.start, seqs.end, seqs.end);
+    loop {
+        match scan_batches(storage, log, from..to, ScanLimit::rows(1)).await.map(|mut rows| rows.pop()) {
+            Ok(Some(row)) => {
+                let (_, last) = keys::decode_record_key(&row.0).ok_or_else(|| corrupt("records"))?;
+                return Ok(Some((last, decode_intact(row).map(|(_, batch)| batch))));
+            }
+            Ok(None) if to >= end => return Ok(None),
+            Ok(None) => from = to,
+            Err(StorageError::Corrupt(_)) if to <= from + 1 => return Ok(Some((from, None))),
+            Err(StorageError::Corrupt(_)) => end = to,
+            Err(error) => return Err(error),
+        }
+        to = from + (end - from).div_ceil(2);
     }
+}
+
+/// Returns the sequences at which the batch of the record `seq` can end.
+pub(crate) fn possible_keys(seq: Sequence) -> Range<Sequence> {
+    seq..seq.saturating_add(ENCODED_BATCH_RECORDS_MAX.into())
+}
+
+async fn scan_batches(
+    storage: &dyn Storage,
+    log: LogNo,
+    seqs: Range<Sequence>,
+    limit: ScanLimit,
+) -> Result<Vec<Row>, StorageError> {
+    storage
+        .scan(keys::RECORDS, keys::record_key(log, seqs.start), keys::record_key(log, seqs.end), limit)
+        .await
+}
+
+fn decode_intact((key, value): Row) -> Option<(LogNo, LogBatch)> {
+    let (log, last) = keys::decode_record_key(&key)?;
+    let stored = keys::decode_batch(value).filter(|stored| stored.verify().is_ok())?;
+    let first = Sequence((last.0 + 1).checked_sub(stored.count.into())?);
+    Some((log, LogBatch { first, stored }))
 }
 
 /// Returns the first ID and the commit time of the row that covers `id`.

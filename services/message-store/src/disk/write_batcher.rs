@@ -1,4 +1,5 @@
-//! Group commit: collects the worker's writes into batches, each of which needs one fsync.
+//! Group commit: collects the worker's writes into write batches ([`Batch`]), each of which needs one fsync. In this
+//! file, a batch of records is a [`LogBatch`].
 //!
 //! Several batches can be in flight, and they complete in order. A failed write stops the process. Records that a
 //! `LOCAL` push may wait for are written immediately. Two kinds of writes linger so that they can share an fsync:
@@ -19,10 +20,11 @@ use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRI
 use trunkline_ports::{Batch, Storage, StorageError};
 use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
-use trunkline_wire::internal::{AppliedHash, Record};
+use trunkline_wire::internal::AppliedHash;
 
 use crate::disk::keys::{self, PayloadNo, PeerProgress, SequenceRow};
 use crate::disk::payloads::{self, PayloadRef};
+use crate::log_batch::LogBatch;
 
 /// The maximum number of batches in flight. Further writes accumulate in the next batch.
 const WRITES_MAX: usize = 4;
@@ -137,33 +139,30 @@ impl WriteBatcher {
         }
     }
 
-    /// Adds an accepted record. `value` is encoded by [`keys::record_value`], and `run` describes its topic and
-    /// producer.
-    pub(crate) fn add_record(&mut self, log: LogNo, seq: Sequence, value: Bytes, run: Run) {
+    /// Adds accepted records. `value` is encoded by [`keys::batch_value`]. `runs` describe the last records of `batch`,
+    /// from the log's previous end on.
+    pub(crate) fn add_records(&mut self, log: LogNo, batch: &LogBatch, value: Bytes, runs: &[Run]) {
         let open = &mut self.open;
         open.has_records = true;
         open.completion.bytes += value.len();
-        open.batch.put(keys::RECORDS, keys::record_key(log, seq), value);
-        open.completion.ends.insert(log, seq + 1);
-        let (_, runs) = open.runs.entry(log).or_insert((seq, Vec::new()));
-        match runs.last_mut() {
-            Some(last) if last.continues_with(&run) => last.count += 1,
-            _ => runs.push(run),
+        open.batch.put(keys::RECORDS, keys::record_key(log, batch.last()), value);
+        open.completion.ends.insert(log, batch.end());
+        let from = batch.end() - runs.iter().map(|run| run.count).sum::<u64>();
+        let (_, written) = open.runs.entry(log).or_insert((from, Vec::new()));
+        for run in runs {
+            match written.last_mut() {
+                Some(last) if last.continues_with(run) => last.count += run.count,
+                _ => written.push(*run),
+            }
         }
     }
 
-    /// Adds a repaired record that replaces an unreadable one.
-    pub(crate) fn rewrite(
-        &mut self,
-        log: LogNo,
-        seq: Sequence,
-        record: &Record,
-        waiter: (LogId, oneshot::Sender<()>),
-    ) {
-        let value = keys::record_value(record);
+    /// Adds repaired records that replace unreadable ones.
+    pub(crate) fn rewrite(&mut self, log: LogNo, batch: &LogBatch, waiter: (LogId, oneshot::Sender<()>)) {
+        let value = keys::batch_value(&batch.stored);
         self.open.urgent = true;
         self.open.completion.bytes += value.len();
-        self.open.batch.put(keys::RECORDS, keys::record_key(log, seq), value);
+        self.open.batch.put(keys::RECORDS, keys::record_key(log, batch.last()), value);
         self.open.completion.rewritten.push(waiter);
     }
 
@@ -361,7 +360,7 @@ impl WriteBatcher {
         open.has_records = true;
         open.completion.ends.insert(log, to);
         let (_, runs) = open.runs.entry(log).or_insert((from, Vec::new()));
-        runs.push(Run { topic: TRIMMED_TOPIC, count: to - from, producer_seq: None });
+        runs.push(Run { count: to - from, ..Run::single(TRIMMED_TOPIC, None) });
     }
 
     /// Drops the state of a log that is closed and complete.

@@ -9,13 +9,14 @@ use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{IndexRun, LogNo, TRIMMED_TOPIC};
 use trunkline_ports::{ScanLimit, Storage, StorageError};
 use trunkline_types::{LogId, MessageId, ProducerSeq, Sequence, TopicId};
-use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, ResolveResponse};
+use trunkline_wire::internal::{ReadRequest, ReadResponse, ResolveRequest, ResolveResponse, SelectedBatch};
 
+use crate::disk::selection::IndexPage;
 use crate::disk::{keys, rows};
 use crate::error::{RepairError, StoreError};
 use crate::handle::WorkerHandle;
 use crate::read::input::{LogLocation, ReadInput};
-use crate::read::lookup::read_limits;
+use crate::read::lookup::{cold_rows, read_limits};
 use crate::repair::Repairer;
 
 /// The delay between index lookups. Index rows reach the disk shortly after their messages become readable.
@@ -36,14 +37,24 @@ pub(crate) async fn read(
     let request = &ReadRequest { from: response.first_id, ..request };
     let (from, watermark) = (MessageId(request.from), MessageId(response.watermark));
     let (messages, bytes_max) = read_limits(request);
-    let until = (watermark + 1).min(from.saturating_add(messages as u64));
-    let runs = find_index_runs(storage, request, until, messages, cached_runs).await?;
+    let until = (watermark + 1).min(from.saturating_add(messages));
+    let limit = ScanLimit { rows: cold_rows(messages), bytes: bytes_max };
+    let runs = find_index_runs(storage, request, until, limit.rows, cached_runs).await?;
     let record_ranges = record_ranges(&runs, from, until);
-    let limit = ScanLimit { rows: messages, bytes: bytes_max };
-    response.records = rows::replay(storage, &record_ranges, limit).await?;
-    // Valid records are returned right away. A corrupt record is repaired only when it is the first one of a
+    let mut index = IndexPage::new(storage, topic, watermark + 1, runs);
+    let (mut next, mut bytes) = (from, 0);
+    for (log, batch) in rows::replay(storage, &record_ranges, limit).await? {
+        let Some(selection) = index.select(log, batch, next).await? else { break };
+        bytes += selection.read_bytes();
+        if next >= until || (bytes > bytes_max && !response.batches.is_empty()) {
+            break;
+        }
+        next = selection.end();
+        response.batches.push(selection.into());
+    }
+    // Valid batches are returned right away. A corrupt batch is repaired only when it is the first one of a
     // read.
-    if response.records.is_empty()
+    if response.batches.is_empty()
         && let Some((log, seqs)) = record_ranges.first()
     {
         // The message may have been trimmed since the worker responded. The next read reports that.
@@ -52,7 +63,9 @@ pub(crate) async fn read(
             return Ok(response);
         }
         match repairer.repair(*log, seqs.start).await {
-            Ok(record) => response.records.push(record),
+            Ok(batch) => {
+                response.batches.extend(index.select(*log, batch, from).await?.map(SelectedBatch::from))
+            }
             // Report the expired range before the lost message first.
             Err(RepairError::Lost) if requested_id < from => {}
             Err(RepairError::Lost) if repairer.is_declared_lost(topic, requested_id).await => {
@@ -69,14 +82,17 @@ pub(crate) async fn read(
 
 /// Returns the log and sequence ranges that hold the IDs `from..until`, stopping at the first gap in `runs`.
 fn record_ranges(runs: &[IndexRun], from: MessageId, until: MessageId) -> Vec<(LogNo, Range<Sequence>)> {
-    let (mut record_ranges, mut next) = (Vec::new(), from);
+    let (mut record_ranges, mut next) = (Vec::<(LogNo, Range<Sequence>)>::new(), from);
     for run in runs.iter().filter(|run| run.end() > from) {
         if run.first > next || next >= until {
             break;
         }
         let seq = run.seq_of(next);
         let end = run.end().min(until);
-        record_ranges.push((run.log, seq..seq + (end - next)));
+        match record_ranges.last_mut() {
+            Some((log, seqs)) if (*log, seqs.end) == (run.log, seq) => seqs.end += end - next,
+            _ => record_ranges.push((run.log, seq..seq + (end - next))),
+        }
         next = end;
     }
     record_ranges
@@ -131,12 +147,6 @@ pub(crate) async fn resolve(
         beyond_end: location.closed.is_some_and(|end| seq >= end),
         ..ResolveResponse::default()
     };
-    if seq < location.durable {
-        let value = storage.get(keys::RECORDS, keys::record_key(location.log, seq)).await?;
-        let record = value.and_then(keys::decode_record);
-        response.on_disk = record
-            .is_some_and(|record| record.checksum == request.checksum && record.topic_id == request.topic_id);
-    }
     if seq < location.ordered
         && let Some(run) = read_ordered_run(storage, location.log, seq).await?
         // Topics share logs, so a forged receipt can point to a record of a topic that its sender may not see.
@@ -150,16 +160,16 @@ pub(crate) async fn resolve(
         let is_expired = !run.is_discarded() && earliest.is_some_and(|earliest| run.first_id < earliest);
         response.expired = is_expired || (is_trimmed && earliest.is_some());
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-            let mut original = find_original(storage, run.topic, key).await?;
+            let mut original = find_original(storage, handle, run.topic, key).await?;
             let mut has_id = original.is_some();
             if !has_id && earliest.is_some() {
                 // If the key had an ID and has no row even after all writes, the row was trimmed with its message, or
                 // the message was restored. Both are reported as expired, because the ID is unknown.
                 has_id =
                     handle.request(|reply| ReadInput::IsSequenced { topic: run.topic, key, reply }).await?;
-                original = find_original(storage, run.topic, key).await?;
+                original = find_original(storage, handle, run.topic, key).await?;
             }
-            (response.duplicate, response.on_disk, response.expired) = (true, false, has_id);
+            (response.duplicate, response.expired) = (true, has_id);
             if let Some(Original { topic, id, on_disk }) = original {
                 let earliest = handle.request(|reply| ReadInput::Earliest { topic, reply }).await?;
                 (response.on_disk, response.expired) =
@@ -168,6 +178,11 @@ pub(crate) async fn resolve(
                 response.message_id = if topic.is_delay_log() { 0 } else { id.0 };
             }
         }
+    }
+    if seq < location.durable && !response.duplicate {
+        let stored = rows::read_intact(storage, location.log, seq).await?.map(|batch| batch.stored);
+        response.on_disk = stored
+            .is_some_and(|stored| (stored.checksum, stored.topic_id) == (request.checksum, request.topic_id));
     }
     // A purged record stays readable for a while.
     response.on_disk &= !response.expired;
@@ -186,20 +201,22 @@ struct Original {
 /// message has been purged, or if the producer was forgotten.
 async fn find_original(
     storage: &dyn Storage,
+    handle: &WorkerHandle,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<Original>, StorageError> {
-    match find_key(storage, topic.base(), of).await? {
-        None => find_key(storage, topic.delay_log(), of).await,
+) -> Result<Option<Original>, StoreError> {
+    match find_key(storage, handle, topic.base(), of).await? {
+        None => find_key(storage, handle, topic.delay_log(), of).await,
         found => Ok(found),
     }
 }
 
 async fn find_key(
     storage: &dyn Storage,
+    handle: &WorkerHandle,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<Original>, StorageError> {
+) -> Result<Option<Original>, StoreError> {
     let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
     let to = keys::sequence_key(topic, &of.plus(1));
     let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
@@ -213,7 +230,9 @@ async fn find_key(
     let id = MessageId(first_id) + nth;
     let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
     let on_disk = match runs.first().filter(|run| run.first <= id && id < run.end()) {
-        Some(run) => storage.get(keys::RECORDS, keys::record_key(run.log, run.seq_of(id))).await?.is_some(),
+        Some(run) => {
+            handle.request(|reply| ReadInput::IsDurable { log: run.log, seq: run.seq_of(id), reply }).await?
+        }
         None => false,
     };
     Ok(Some(Original { topic, id, on_disk }))

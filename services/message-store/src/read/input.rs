@@ -28,6 +28,8 @@ pub(crate) enum ReadInput {
     Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, StoreError>> },
     /// Returns the state of a log that is in the catalog.
     Locate { log: LogId, reply: oneshot::Sender<Option<LogLocation>> },
+    /// Returns whether a log is durable up to and including the record `seq`.
+    IsDurable { log: LogNo, seq: Sequence, reply: oneshot::Sender<bool> },
     /// Looks up a topic by name or ID.
     FindTopic { request: Box<StoreFindTopicRequest>, reply: oneshot::Sender<Option<StoreFindTopicResponse>> },
     /// Returns the topic's `declared_lost_below` option.

@@ -4,7 +4,7 @@ use tokio::sync::oneshot;
 use trunkline_api::Message as _;
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
-use trunkline_types::limits::{READ_BYTES_MAX, READ_MESSAGES_MAX};
+use trunkline_types::limits::{READ_AHEAD_MESSAGES_MAX, READ_BYTES_MAX};
 use trunkline_types::{LogId, MessageId, ProducerSeq, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse};
 
@@ -12,6 +12,9 @@ use crate::error::StoreError;
 use crate::metrics::Metrics;
 use crate::read::input::{LogLocation, ReadLookup, TimesQuery, TopicTimes};
 use crate::state::StoreState;
+
+/// The maximum number of index runs, and of batches, with which a read from disk starts.
+const COLD_ROWS_MAX: usize = 1_000;
 
 /// Checks that this store is a replica of the topic's bucket. Learners and leavers serve no reads.
 pub(super) fn check_replica(store: &StoreState, topic: TopicId) -> Result<(), StoreError> {
@@ -35,21 +38,20 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
     let first_id = MessageId(request.from).max(topic.earliest());
     (response.earliest, response.first_id) = (topic.earliest().0, first_id.0);
     let (messages, bytes_max) = read_limits(request);
-    let mut bytes = 0;
-    let (mut next, mut run) = (first_id, None::<IndexRun>);
-    while next <= topic.watermark() && response.records.len() < messages {
-        run = run.filter(|run| next < run.end()).or_else(|| topic.find(next));
-        let Some(record) = run.and_then(|run| store.recent.get(run.log, run.seq_of(next))) else { break };
-        bytes += record.body.len();
-        if bytes > bytes_max && !response.records.is_empty() {
+    let (mut next, mut bytes) = (first_id, 0);
+    while next - first_id < messages
+        && let Some(selection) = store.select_cached(topic, next)
+    {
+        bytes += selection.read_bytes();
+        if bytes > bytes_max && !response.batches.is_empty() {
             break;
         }
-        response.records.push(record);
-        next += 1;
+        next = selection.end();
+        response.batches.push(selection.into());
     }
-    if response.records.is_empty() && first_id <= topic.watermark() {
+    if response.batches.is_empty() && first_id <= topic.watermark() {
         metrics.cold_reads.inc();
-        let runs = topic.runs_from(first_id, messages);
+        let runs = topic.runs_from(first_id, cold_rows(messages));
         return ReadLookup::Cold { response, runs };
     }
     metrics.reads.inc();
@@ -150,12 +152,17 @@ pub(super) fn last_restored(topic: &TopicIndex) -> MessageId {
     MessageId(restore.map_or(0, |restore| restore.last_id))
 }
 
-/// Returns the message and byte limits of a read. A requested limit of 0 selects the maximum. The first
-/// message is returned regardless of its size.
-pub(crate) fn read_limits(request: &ReadRequest) -> (usize, usize) {
-    let messages = match usize::try_from(request.max_messages).unwrap_or(usize::MAX) {
-        0 => READ_MESSAGES_MAX,
-        messages => messages.min(READ_MESSAGES_MAX),
+/// Returns the maximum number of index runs and of batches for a read of `messages` from disk.
+pub(super) fn cold_rows(messages: u64) -> usize {
+    usize::try_from(messages).unwrap_or(usize::MAX).min(COLD_ROWS_MAX)
+}
+
+/// Returns the message and byte limits of a read. A requested limit of 0 selects the maximum. The last batch can exceed
+/// the first limit, and the first batch is returned regardless of its size.
+pub(crate) fn read_limits(request: &ReadRequest) -> (u64, usize) {
+    let messages = match u64::from(request.max_messages) {
+        0 => READ_AHEAD_MESSAGES_MAX,
+        messages => messages.min(READ_AHEAD_MESSAGES_MAX),
     };
     let bytes = match usize::try_from(request.max_bytes).unwrap_or(usize::MAX) {
         0 => READ_BYTES_MAX,

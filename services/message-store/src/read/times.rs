@@ -7,17 +7,19 @@
 
 use std::ops::Range;
 
-use trunkline_api::Message as _;
 use trunkline_ports::{Storage, StorageError};
-use trunkline_types::limits::READ_MESSAGES_MAX;
+use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{CommitTimeRow, RecordBody, StoreFindTimeRequest, StoreFindTimeResponse};
+use trunkline_wire::internal::{CommitTimeRow, StoreFindTimeRequest, StoreFindTimeResponse};
 
 use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
 use crate::read::input::{ReadInput, TimesQuery};
+
+/// The maximum number of IDs whose rows one call requests. It covers the largest response to a read.
+const ROWS_IDS_MAX: u64 = READ_AHEAD_MESSAGES_MAX + ENCODED_BATCH_RECORDS_MAX as u64;
 
 /// Handles a `FIND_TIME` call.
 pub(crate) async fn find(
@@ -27,8 +29,8 @@ pub(crate) async fn find(
 ) -> Result<StoreFindTimeResponse, StoreError> {
     let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
     let rows_until = (request.rows_until > 0).then_some(MessageId(request.rows_until));
-    if rows_until.is_some_and(|last| last < id || last - id >= READ_MESSAGES_MAX as u64) {
-        return Err(StoreError::Invalid("rows_until", "must be 0 to 999 above id"));
+    if rows_until.is_some_and(|last| last < id || last - id >= ROWS_IDS_MAX) {
+        return Err(StoreError::Invalid("rows_until", "must be at least id, and within one read of it"));
     }
     let query = TimesQuery { topic, id, all_rows: at_ms > 0 || rows_until.is_some() };
     let mut response = StoreFindTimeResponse::default();
@@ -101,8 +103,11 @@ impl<'a> CommitTimes<'a> {
     async fn original_time(&self, id: MessageId) -> Result<Option<u64>, StorageError> {
         let runs = rows::index_runs(self.storage, self.topic, id, id + 1, 1).await?;
         let Some(run) = runs.first().filter(|run| id < run.end()) else { return Ok(None) };
-        let record = rows::read_intact(self.storage, run.log, run.seq_of(id)).await?;
-        Ok(record.and_then(|record| Some(RecordBody::decode(record.body).ok()?.restored?.commit_time_ms)))
+        let seq = run.seq_of(id);
+        let Some(batch) = rows::read_intact(self.storage, run.log, seq).await? else { return Ok(None) };
+        let (offset, properties) = (batch.offset_of(seq), batch.stored.property_runs().unwrap_or_default());
+        let found = properties.into_iter().find(|(offsets, _)| offsets.contains(&offset));
+        Ok(found.and_then(|(_, properties)| properties.restored).map(|restored| restored.commit_time_ms))
     }
 
     /// Returns the rows that cover `ids`.

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::{Discarded, LogNo};
-use trunkline_types::{LogId, Sequence};
-use trunkline_wire::internal::Record;
+use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+
+use crate::log_batch::LogBatch;
 
 /// The ordered run from which the worker decides whether a record has expired.
 #[derive(Debug)]
@@ -14,9 +15,11 @@ pub(crate) struct RunOnDisk {
     pub(crate) first: Sequence,
     pub(crate) run: OrderedRun,
     pub(crate) discarded: Option<Discarded>,
+    /// If the record is discarded, the last message before it in its batch.
+    pub(crate) tail_of: Option<(TopicId, MessageId)>,
 }
 
-/// A request from a task that repairs a record or a chunk.
+/// A request from a task that repairs a batch or a chunk.
 #[derive(Debug)]
 pub(crate) enum RepairInput {
     /// A record of this log, for which a follower may be waiting, is readable again.
@@ -28,12 +31,12 @@ pub(crate) enum RepairInput {
         order: Option<Box<RunOnDisk>>,
         reply: oneshot::Sender<Option<Vec<Arc<str>>>>,
     },
-    /// Writes a repaired record, and replies when it is durable.
+    /// Writes a repaired batch, and replies when it is durable. `order` belongs to its last record.
     Rewrite {
         log: LogId,
-        at: (LogNo, Sequence),
+        log_no: LogNo,
         order: Option<Box<RunOnDisk>>,
-        record: Record,
+        batch: LogBatch,
         reply: oneshot::Sender<()>,
     },
 }

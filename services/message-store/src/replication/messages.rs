@@ -5,11 +5,12 @@ use trunkline_replication::{FollowerOutput, FollowerStatus, LogRequest, Rollback
 use trunkline_types::{Bucket, NodeId, Sequence};
 use trunkline_wire::convert::{Malformed, number};
 use trunkline_wire::internal::{
-    self, DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogSkip, Record,
-    ReplicateRejected, ReplicateRequest, ReplicateResponse, replicate_rejected,
+    self, DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogSkip, ReplicateRejected,
+    ReplicateRequest, ReplicateResponse, replicate_rejected,
 };
 
 use crate::convert;
+use crate::log_batch::LogBatch;
 use crate::state::StoreState;
 
 pub(super) fn follower_status(status: internal::FollowerStatus) -> Result<FollowerStatus, Malformed> {
@@ -47,9 +48,10 @@ pub(super) fn announcement(log: &LogState) -> LogEnd {
     LogEnd { log: Some(log.log_id.into()), predecessor, end: log.durable_end().0 }
 }
 
-pub(super) fn records(log: &LogState, from: Sequence, records: Vec<Record>) -> LogRecords {
+pub(super) fn records(log: &LogState, from: Sequence, batches: Vec<LogBatch>) -> LogRecords {
+    let batches = batches.into_iter().map(|batch| batch.stored).collect();
     let predecessor = convert::to_predecessor(log.predecessor);
-    LogRecords { log: Some(log.log_id.into()), predecessor, from: from.0, records }
+    LogRecords { log: Some(log.log_id.into()), predecessor, from: from.0, batches }
 }
 
 pub(super) fn skip(log: &LogState, from: Sequence, to: Sequence) -> LogSkip {

@@ -10,7 +10,7 @@ use trunkline_api::{Code, Message};
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, accept, expect_node};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Peer, Receiver, Responder, TrafficClass};
-use trunkline_types::{NodeId, checksum};
+use trunkline_types::NodeId;
 use trunkline_wire::alias::{AliasDecoder, AliasEncoder, ContainsLogIds};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::replication_service::REPLICATE;
@@ -88,9 +88,8 @@ async fn receive_responses(
         let mut frame = inbound.next().await?;
         aliases.decode(&mut frame)?;
         let bytes = frame.encoded_len();
-        let mut records = frame.records.iter().flat_map(|log| &log.records);
-        if records.any(|record| checksum(&record.body) != record.checksum) {
-            return Err(TransferError::Corrupt("a record does not match its checksum"));
+        if frame.records.iter().flat_map(|log| &log.batches).any(|batch| batch.verify().is_err()) {
+            return Err(TransferError::Corrupt("a batch does not match its checksum"));
         }
         if bytes > 0 {
             let permit = handle.reserve_replication(bytes).await?;

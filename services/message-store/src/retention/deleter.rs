@@ -25,7 +25,7 @@ use crate::state::StoreState;
 const BATCH_CHANGES_MAX: usize = 1_024;
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [ColumnFamily; 11] = [
+const BY_TOPIC: [ColumnFamily; 12] = [
     keys::DELAYS,
     keys::INDEX,
     keys::TIMES,
@@ -34,6 +34,7 @@ const BY_TOPIC: [ColumnFamily; 11] = [
     keys::PRODUCERS,
     keys::SIZES,
     keys::MERGES,
+    keys::TAILS,
     keys::TRIMS,
     keys::MARKS,
     keys::TOPICS,

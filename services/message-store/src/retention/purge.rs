@@ -1,6 +1,9 @@
 //! Deletes data that is no longer retained, one page at a time: the records and index rows of trimmed and
 //! deleted topics, and discarded records. The storage then frees the disk space by itself.
 //!
+//! A batch is deleted with its last record. If that record is discarded and the batch has retained messages, a
+//! [`TailMarker`] defers the deletion until they are trimmed.
+//!
 //! Topics take turns, so that the deletion of a large topic does not delay the others.
 //!
 //! A topic is purged in ID order, and its purge waits at a record that has not arrived. No record arrives at a full store,
@@ -11,13 +14,14 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
-use trunkline_ordering::store::LogNo;
+use trunkline_ordering::store::{BucketState, LogNo};
 use trunkline_ports::Batch;
 use trunkline_types::{MessageId, Sequence, TopicId};
 
-use crate::disk::keys::{self, MergeMarker, SequenceRow, TopicRow};
-use crate::disk::loader::{DiscardedPage, MergePage, PayloadNumbers, PurgePage};
+use crate::disk::keys::{self, MergeMarker, SequenceRow, TailMarker, TopicRow};
+use crate::disk::loader::{DiscardedPage, DiscardedRecords, MergePage, PayloadNumbers, PurgePage};
 use crate::disk::payloads;
+use crate::disk::tails::Tail;
 use crate::metrics::Metrics;
 use crate::retention::merge;
 use crate::state::{Effect, StoreState};
@@ -148,7 +152,7 @@ impl Purger {
         let from =
             self.discarded_from.take().or_else(|| std::mem::take(&mut self.discarded).then(Bytes::new));
         let Some(from) = from else { return false };
-        store.loader.discarded_runs(from, store.catalog.logs().snapshot_durable_ends());
+        store.loader.discarded_runs(from);
         true
     }
 
@@ -189,6 +193,7 @@ impl Purger {
             for (family, end) in [(keys::INDEX, index_end), (keys::TIMES, times_end)] {
                 batch.delete_range(family, keys::id_key(topic, MessageId(0)), keys::id_key(topic, end));
             }
+            delete_tails(batch, &loaded.tails, purged_below);
             delete_sequences(batch, topic, &loaded.sequences, purged_below);
             self.deferred_merge |= merge::mark_purged(batch, loaded, purged_below);
             match purged {
@@ -219,6 +224,7 @@ impl Purger {
             for (log, range) in records {
                 delete_records(batch, log, range.start, range.end, &loaded.payloads);
             }
+            delete_tails(batch, &loaded.tails, next);
         });
         self.ahead.entry(topic).and_modify(|from| *from = next);
         if loaded.is_last {
@@ -228,24 +234,49 @@ impl Purger {
         }
     }
 
-    /// Deletes the discarded runs of one page that every datacenter knows to be discarded.
-    pub(crate) fn purge_discarded(&mut self, store: &mut StoreState, page: DiscardedPage) {
-        let DiscardedPage { discarded_runs, payloads, written, next } = page;
-        (self.is_busy, self.discarded_from) = (false, next);
-        for (log, seq, discarded) in discarded_runs {
+    /// Selects the runs of one page that every datacenter knows to be discarded, and starts to read their batches.
+    pub(crate) fn select_discarded(&mut self, store: &mut StoreState, page: DiscardedPage) {
+        let mut ranges = Vec::new();
+        for (log, seq, discarded) in page.discarded_runs {
             if discarded.index > store.catalog.groups().durable_everywhere(discarded.group) {
                 continue;
             }
-            if !store.catalog.logs().was_durable(&written, log, seq + discarded.count) {
+            // The read would miss a batch that is not durable yet.
+            if seq + discarded.count <= store.catalog.logs().durable_end(log) {
+                ranges.push((log, seq..seq + discarded.count));
+            } else {
                 self.deferred_discarded = true;
-                continue;
             }
-            self.metrics.purged.inc_by(discarded.count);
+        }
+        (self.is_busy, self.discarded_from) = (!ranges.is_empty(), page.next);
+        if self.is_busy {
+            store.loader.discarded_records(ranges);
+        }
+    }
+
+    /// Deletes the selected runs, except for batches that also have retained messages.
+    pub(crate) fn purge_discarded(&mut self, store: &mut StoreState, records: DiscardedRecords) {
+        self.is_busy = false;
+        for (log, seqs, tail) in records.runs {
+            let kept = match tail {
+                Tail::After(marker) if is_retained(store, marker.after) => Some(marker),
+                Tail::After(_) | Tail::None => None,
+                Tail::Unknown => {
+                    self.deferred_discarded = true;
+                    continue;
+                }
+            };
+            self.metrics.purged.inc_by(seqs.end - seqs.start);
             self.deferred_merge = true;
             store.batcher.edit_batch(|batch| {
-                delete_records(batch, log, seq, seq + discarded.count, &payloads);
-                batch.delete(keys::DISCARDED, keys::record_key(log, seq));
-                batch.put(keys::MERGES, MergeMarker::due(log, seq).key(), Bytes::new());
+                // The purge of the message sees this marker, because it waits until the later trim is durable.
+                kept.iter().for_each(|marker| batch.put(keys::TAILS, marker.key(), Bytes::new()));
+                let from = kept.map_or(seqs.start, |marker| marker.last + 1);
+                if from < seqs.end {
+                    delete_records(batch, log, from, seqs.end, &records.payloads);
+                }
+                batch.delete(keys::DISCARDED, keys::record_key(log, seqs.start));
+                batch.put(keys::MERGES, MergeMarker::due(log, seqs.start).key(), Bytes::new());
             });
         }
     }
@@ -266,6 +297,20 @@ impl Purger {
     }
 }
 
+/// Returns whether a message must stay on this store's disk.
+fn is_retained(store: &StoreState, (topic, id): (TopicId, MessageId)) -> bool {
+    let state = store.catalog.buckets().state(topic.bucket());
+    !matches!(state, BucketState::Deleting | BucketState::Absent) && !store.catalog.is_expired(topic, id)
+}
+
+/// Deletes the batches that wait for the trim of a message below the ID `below`, and their markers.
+fn delete_tails(batch: &mut Batch, markers: &[TailMarker], below: MessageId) {
+    for marker in markers.iter().filter(|marker| marker.after.1 < below) {
+        delete_records(batch, marker.log, marker.last, marker.last + 1, &PayloadNumbers::new());
+        batch.delete(keys::TAILS, marker.key());
+    }
+}
+
 /// Deletes those of a topic's `rows` whose messages are all below the ID `below`. The producers' ranges of sequence
 /// numbers stay, so a retry of such a message is still a duplicate (I6).
 fn delete_sequences(batch: &mut Batch, topic: TopicId, rows: &[SequenceRow], below: MessageId) {
@@ -275,7 +320,7 @@ fn delete_sequences(batch: &mut Batch, topic: TopicId, rows: &[SequenceRow], bel
     batch.delete_range(keys::SEQUENCE_IDS, keys::topic_key(topic), keys::id_key(topic, last.first_id + 1));
 }
 
-/// Deletes the records `from..to` of a log and their payloads.
+/// Deletes the batches of a log that end in `from..to`, and their payloads.
 fn delete_records(batch: &mut Batch, log: LogNo, from: Sequence, to: Sequence, payloads: &PayloadNumbers) {
     for (&(_, seq), &payload) in payloads.range((log, from)..(log, to)) {
         payloads::drop_with_record(batch, log, seq, payload);

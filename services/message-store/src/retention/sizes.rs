@@ -1,7 +1,7 @@
 //! Measures the size of every topic, for its retention size limit and for [`TopicUsage`].
 //!
-//! Messages are counted once a second, from the cache or else from disk. The sizes are saved, so that a restart
-//! has little to count again.
+//! Messages are counted once a second and a batch at a time, from the cache or else from disk. The sizes are saved,
+//! so that a restart has little to count again.
 //!
 //! A topic with a limit is counted exactly, because the result deletes messages. The others are measured only for
 //! statistics, which must not compete with readers for the disk. They therefore take turns to read, and a long run of
@@ -12,8 +12,8 @@ use std::ops::Range;
 
 use trunkline_api::Message as _;
 use trunkline_api::v1::{TopicOptions, TopicStats};
-use trunkline_ordering::store::{IndexRun, SizeChunk, SizeTracker, TopicIndex};
-use trunkline_types::{Bucket, Lane, MessageId, TopicId};
+use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
+use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::BucketSize;
 
 use crate::disk::keys;
@@ -21,13 +21,13 @@ use crate::disk::write_batcher::WriteBatcher;
 use crate::state::{Effect, StoreState};
 use crate::usage::{TopicUsage, Volume};
 
-/// The maximum number of cached messages of one topic that are counted at a time.
-const COUNTED_MAX: u64 = 200_000;
+/// The maximum number of cached batches of one topic that are counted at a time.
+const COUNTED_MAX: usize = 200_000;
 /// The number of seconds between two saves of the sizes.
 const SAVE_EVERY: u64 = 10;
 /// The maximum number of concurrent disk reads for topics without a limit.
 const BACKGROUND_READS_MAX: usize = 2;
-/// The maximum number of messages in one such read.
+/// The number of messages after which such a read ends with its current batch.
 const SAMPLE_MESSAGES: u64 = 64;
 /// While a topic without a limit has more uncounted and uncached messages than this, each read is extrapolated to a
 /// quarter of them. Measuring a million messages then reads about 2,500.
@@ -95,19 +95,14 @@ impl TopicSize {
 
     /// Counts the readable messages that are in the cache. Returns `false` if it stopped at one that is not.
     fn count_cached(&mut self, store: &StoreState, topic: &TopicIndex) -> bool {
-        let stop = readable_ids(topic).end.min(self.sizes.next() + COUNTED_MAX);
-        while self.sizes.next() < stop {
+        let (end, find) = (readable_ids(topic).end, |id: MessageId| topic.find(id));
+        for _ in 0..COUNTED_MAX {
             let from = self.sizes.next();
-            // The size of a large message must be read from disk.
-            let is_small =
-                |log| store.catalog.logs().get(log).is_some_and(|log| log.log_id.lane != Lane::LARGE);
-            let Some(run) = cached_run(store, topic, from).filter(|run| is_small(run.log)) else {
-                return false;
-            };
-            let ids = from.up_to(run.end().min(stop));
-            for (_, bytes) in ids.zip(store.recent.body_sizes(run.log, run.seq_of(from))) {
-                self.add(1, bytes);
+            if from >= end {
+                break;
             }
+            let Some(selection) = store.select_cached(topic, from) else { return false };
+            self.add(selection.end() - from, selection.stored_bytes(find));
         }
         true
     }
@@ -215,23 +210,27 @@ impl TopicSizes {
         store: &mut StoreState,
         id: TopicId,
         from: MessageId,
-        bytes: &[u64],
+        sizes: &[(u64, u64)],
     ) {
         if let Some((state, topic)) = self.topics.get_mut(&id).zip(store.catalog.topic(id)) {
             state.is_reading = false;
-            if state.sizes.next() == from && !bytes.is_empty() {
-                bytes.iter().for_each(|bytes| state.add(1, *bytes));
+            if state.sizes.next() == from && !sizes.is_empty() {
+                let mut sample = Volume::default();
+                for &(messages, bytes) in sizes {
+                    state.add(messages, bytes);
+                    sample += Volume { messages, bytes };
+                }
                 let uncounted = readable_ids(topic).end.saturating_since(state.sizes.next());
-                let is_cached = cached_run(store, topic, state.sizes.next()).is_some();
+                let is_cached = store.select_cached(topic, state.sizes.next()).is_some();
                 if state.sizes.limit() == 0 && uncounted > EXACT_MESSAGES_MAX && !is_cached {
-                    let (skipped, mean) = (uncounted / 4, bytes.iter().sum::<u64>() / bytes.len() as u64);
+                    let (skipped, mean) = (uncounted / 4, sample.bytes / sample.messages);
                     state.add(skipped, skipped.saturating_mul(mean));
                 }
             }
         }
         self.reading.remove(&id);
         // If nothing was read, the index rows may not be durable yet. The next periodic count retries.
-        if !bytes.is_empty() {
+        if !sizes.is_empty() {
             self.update(store, id);
         }
         self.start_queued_reads(store);
@@ -301,7 +300,7 @@ impl TopicSizes {
             store.loader.size_chunks(id);
         } else if from < end {
             let until = if state.sizes.limit() > 0 { end } else { end.min(from + SAMPLE_MESSAGES) };
-            store.loader.sizes(id, from, until);
+            store.loader.sizes(id, from..end, until);
         }
         state.is_reading
     }
@@ -323,11 +322,6 @@ fn limit(topic: &TopicIndex) -> u64 {
 
 fn readable_ids(topic: &TopicIndex) -> Range<MessageId> {
     topic.earliest()..topic.watermark() + 1
-}
-
-/// Returns the index run of message `id`, if that run and the message's record are in memory.
-fn cached_run(store: &StoreState, topic: &TopicIndex, id: MessageId) -> Option<IndexRun> {
-    topic.find(id).filter(|run| store.recent.contains(run.log, run.seq_of(id)))
 }
 
 /// Deletes a topic's saved chunks that start below the ID `below`.

@@ -32,7 +32,7 @@ impl UncountedBytes {
         self.is_enabled = is_enabled;
     }
 
-    /// Adds `bytes` for the record at `seq` of `log`.
+    /// Adds `bytes` for the batch whose last record is `seq` of `log`.
     pub(crate) fn add(&mut self, topic: TopicId, log: LogNo, seq: Sequence, bytes: u64) {
         if !self.is_enabled {
             return;

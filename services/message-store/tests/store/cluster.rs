@@ -7,7 +7,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_api::Status;
-use trunkline_api::v1::AckLevel;
+use trunkline_api::v1::{AckLevel, Compression, Message};
 use trunkline_message_store::{Options, start};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
@@ -19,15 +19,15 @@ use trunkline_testkit::{
 use trunkline_types::access::AccessPolicy;
 use trunkline_types::{
     Bucket, BucketTable, ClusterMap, LogId, Node, NodeId, Phase, Placement, ProducerSeq, Role, TopicId,
-    checksum,
 };
-use trunkline_wire::convert::from_producer_seq;
+use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::store_change_service::POLL_STORE;
 use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, PollStoreRequest,
-    PollStoreResponse, ReadRequest, ReadResponse, Record, ReplicationStatus, ResolveRequest, ResolveResponse,
-    StoreFindTimeRequest, StoreStatus, TopicDescription, TopicQuery, append_result,
+    AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, PollStoreRequest,
+    PollStoreResponse, ReadRequest, ReadResponse, RecordProperties, ReplicationStatus, ResolveRequest,
+    ResolveResponse, StoreFindTimeRequest, StoreStatus, StoredBatch, TaggedBatch, TopicDescription,
+    TopicQuery, append_result,
 };
 
 use crate::orderer::Orderer;
@@ -327,7 +327,7 @@ impl Cluster {
         let (ctx, address) = self.client_context(store);
         let peer = Peer::new(address, TrafficClass::Records);
         let (sender, mut receiver) = ctx.network.open(&peer, APPEND, CallOptions::default()).await.unwrap();
-        let hello = AppendRequest { hello: Some(ctx.envelope()), records: Vec::new() };
+        let hello = AppendRequest { hello: Some(ctx.envelope()), batches: Vec::new() };
         sender.send(&hello).await.unwrap();
         assert!(receiver.next().await.unwrap().unwrap().hello.is_some());
         Pusher { sender, receiver, next_tag: 1 }
@@ -401,9 +401,9 @@ impl Cluster {
         let mut all = Vec::new();
         while (all.len() as u64) < count {
             let read = self.read(store, topic, all.len() as u64 + 1, Duration::ZERO).await;
-            assert!(!read.records.is_empty(), "{store} is stuck at {}", all.len());
-            let wanted = read.records.iter().take(usize::try_from(count).unwrap() - all.len());
-            all.extend(wanted.map(|record| String::from_utf8(record.body.to_vec()).unwrap()));
+            assert!(!read.batches.is_empty(), "{store} is stuck at {}", all.len());
+            let wanted = usize::try_from(count).unwrap() - all.len();
+            all.extend(bodies_of(&read).into_iter().take(wanted));
         }
         all
     }
@@ -460,7 +460,7 @@ impl Cluster {
             log: Some(stored.log.into()),
             sequence: stored.sequence,
             topic_id: topic.0,
-            checksum: checksum(body.as_bytes()),
+            checksum: batch(topic, &[body], None).checksum,
         };
         call(&ctx.network, &address, RESOLVE, &request).await.unwrap()
     }
@@ -490,7 +490,7 @@ pub(crate) struct Stored {
     pub(crate) sequence: u64,
 }
 
-/// The client side of an Append stream.
+/// The client side of an Append stream. Each body is a batch of its own, unless the caller encodes the batch.
 pub(crate) struct Pusher {
     sender: Sender<AppendRequest>,
     receiver: Receiver<AppendResponse>,
@@ -509,18 +509,18 @@ impl Pusher {
         level: AckLevel,
         traceparent: &str,
     ) {
-        let mut records = Vec::new();
-        for body in bodies {
-            records.push(self.record(topic, body, None, level, traceparent));
-        }
-        self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
+        let tag = |body: &String| TaggedBatch {
+            traceparent: traceparent.to_owned(),
+            ..self.tagged(Some(batch(topic, &[body], None)), level)
+        };
+        let batches = bodies.iter().map(tag).collect();
+        self.append(batches).await;
     }
 
     /// Sends one message of a client stream at LOCAL.
     pub(crate) async fn send_in_stream(&mut self, topic: TopicId, body: &str, push_stream: u64) {
-        let records =
-            vec![AppendRecord { push_stream, ..self.record(topic, body, None, AckLevel::Local, "") }];
-        self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
+        let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Local);
+        self.append(vec![TaggedBatch { push_stream, ..tagged }]).await;
     }
 
     /// Sends one message with a deduplication key.
@@ -531,36 +531,18 @@ impl Pusher {
         body: &str,
         level: AckLevel,
     ) {
-        let records = vec![self.record(topic, body, Some(key), level, "")];
-        self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
+        self.send_batch(batch(topic, &[body], Some(key)), level).await;
     }
 
-    fn record(
-        &mut self,
-        topic: TopicId,
-        body: &str,
-        producer_seq: Option<ProducerSeq>,
-        level: AckLevel,
-        traceparent: &str,
-    ) -> AppendRecord {
-        let (producer_id, producer_sequence) = from_producer_seq(producer_seq);
-        let record = Record {
-            topic_id: topic.0,
-            checksum: checksum(body.as_bytes()),
-            body: body.to_owned().into(),
-            producer_id,
-            producer_sequence,
-        };
+    pub(crate) async fn send_batch(&mut self, batch: StoredBatch, level: AckLevel) {
+        let tagged = self.tagged(Some(batch), level);
+        self.append(vec![tagged]).await;
+    }
+
+    fn tagged(&mut self, batch: Option<StoredBatch>, level: AckLevel) -> TaggedBatch {
         let tag = self.next_tag;
-        self.next_tag += 1;
-        AppendRecord {
-            tag,
-            record: Some(record),
-            level: level as i32,
-            timeout_ms: 60_000,
-            traceparent: traceparent.to_owned(),
-            ..AppendRecord::default()
-        }
+        self.next_tag += batch.as_ref().map_or(1, |batch| u64::from(batch.count));
+        TaggedBatch { tag, batch, level: level as i32, timeout_ms: 60_000, ..TaggedBatch::default() }
     }
 
     /// Returns the tag of the next record.
@@ -572,26 +554,41 @@ impl Pusher {
     pub(crate) async fn send_uploaded(
         &mut self,
         topic: TopicId,
-        body: Vec<u8>,
+        properties: RecordProperties,
         upload: u64,
         level: AckLevel,
     ) {
-        let (topic_id, checksum) = (topic.0, checksum(&body));
-        let record = Some(Record { topic_id, checksum, body: body.into(), ..Record::default() });
-        let (level, timeout_ms) = (level as i32, 60_000);
-        let append = AppendRecord { record, level, timeout_ms, upload, ..AppendRecord::default() };
-        self.append(append).await;
+        let messages = [StoredMessage { properties, ..StoredMessage::default() }];
+        let tagged =
+            self.tagged(Some(StoredBatch::encode(topic, &messages, Compression::Unspecified)), level);
+        self.append(vec![TaggedBatch { upload, ..tagged }]).await;
     }
 
     pub(crate) async fn send_barrier(&mut self, barrier: Barrier) {
-        let (barrier, level) = (Some(barrier), AckLevel::Ordered as i32);
-        self.append(AppendRecord { barrier, level, timeout_ms: 60_000, ..AppendRecord::default() }).await;
+        let tagged = self.tagged(None, AckLevel::Ordered);
+        self.append(vec![TaggedBatch { barrier: Some(barrier), ..tagged }]).await;
     }
 
-    async fn append(&mut self, append: AppendRecord) {
-        let records = vec![AppendRecord { tag: self.next_tag, ..append }];
-        self.next_tag += 1;
-        self.sender.send(&AppendRequest { hello: None, records }).await.unwrap();
+    async fn append(&mut self, batches: Vec<TaggedBatch>) {
+        self.sender.send(&AppendRequest { hello: None, batches }).await.unwrap();
+    }
+
+    /// Pushes a batch at ORDERED. Returns the offset, the count and the kind of each final result.
+    pub(crate) async fn push_batch(&mut self, batch: StoredBatch) -> Vec<(u64, u32, append_result::Kind)> {
+        let (first, mut missing, mut results) = (self.next_tag, batch.count, Vec::new());
+        self.send_batch(batch, AckLevel::Ordered).await;
+        while missing > 0 {
+            let next =
+                tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result").unwrap().unwrap();
+            for result in next.results {
+                let kind = result.kind.unwrap();
+                if !matches!(kind, append_result::Kind::Stored(_)) {
+                    missing -= result.count;
+                    results.push((result.tag - first, result.count, kind));
+                }
+            }
+        }
+        results
     }
 
     /// Waits for at least `count` results, and returns them with their tags.
@@ -616,6 +613,26 @@ impl Pusher {
         };
         self.results(bodies.len()).await.into_iter().map(stored).collect()
     }
+}
+
+/// Encodes `bodies` as one batch, with consecutive deduplication keys from `first` on.
+pub(crate) fn batch<B: AsRef<str>>(topic: TopicId, bodies: &[B], first: Option<ProducerSeq>) -> StoredBatch {
+    let message = |(nth, body): (u64, &B)| StoredMessage {
+        content: Message { payload: body.as_ref().to_owned().into(), ..Message::default() },
+        producer_seq: first.map(|first| first.plus(nth)),
+        ..StoredMessage::default()
+    };
+    StoredBatch::encode(topic, &Vec::from_iter((0..).zip(bodies).map(message)), Compression::Unspecified)
+}
+
+/// Returns the stored size of a body of `bytes` that is alone in its batch.
+pub(crate) fn stored_size(bytes: usize) -> u64 {
+    batch(TopicId(1), &["x".repeat(bytes)], None).stored_bytes()
+}
+
+pub(crate) fn bodies_of(read: &ReadResponse) -> Vec<String> {
+    let messages = read.batches.iter().flat_map(|selected| selected.messages().unwrap());
+    messages.map(|message| String::from_utf8(message.content.payload.to_vec()).unwrap()).collect()
 }
 
 pub(crate) fn bodies(name: &str, range: std::ops::Range<u64>) -> Vec<String> {

@@ -401,7 +401,7 @@ async fn copying_store_rejects_unindexed_reads() {
     let rejected = eventually(LONG, "a read to be rejected", rejected).await;
     assert_eq!(rejected.code(), Code::Unavailable);
     assert_eq!(
-        cluster.try_read(SEA, topic, 1, tick).await.unwrap().records.len(),
+        cluster.try_read(SEA, topic, 1, tick).await.unwrap().count(),
         3,
         "it still serves the messages that it has"
     );

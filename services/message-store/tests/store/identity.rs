@@ -160,7 +160,7 @@ async fn diverged_store_rejects_until_confirmed() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         for wait in [Duration::ZERO, LONG] {
             match cluster.try_read(TWO, topic, 1, wait).await {
-                Ok(read) => assert!(is_served && read.records.len() == 5, "{hash}: {read:?}"),
+                Ok(read) => assert!(is_served && read.count() == 5, "{hash}: {read:?}"),
                 Err(error) => {
                     assert!(!is_served && error.message().contains("has diverged"), "{hash}: {error}")
                 }

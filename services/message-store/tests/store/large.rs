@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use trunkline_api::v1::AckLevel;
-use trunkline_api::{Code, Message as _, Status};
+use trunkline_api::{Code, Status};
 use trunkline_message_store::{COLUMN_FAMILIES, Options};
 use trunkline_ports::ColumnFamily;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
@@ -14,8 +14,8 @@ use trunkline_types::{Lane, LogId, ProducerId, ProducerSeq, TopicId, checksum};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::store_service::{READ_PAYLOAD, UPLOAD};
 use trunkline_wire::internal::{
-    Barrier, ChunkedPayload, MessageAddress, ReadPayloadRequest, RecordBody, UploadRequest, UploadResponse,
-    read_payload_request,
+    Barrier, ChunkedPayload, MessageAddress, ReadPayloadRequest, RecordProperties, UploadRequest,
+    UploadResponse, read_payload_request,
 };
 
 use crate::cluster::{Cluster, LONG, Pusher, bodies};
@@ -39,9 +39,8 @@ fn describe(payload: &[u8]) -> ChunkedPayload {
     ChunkedPayload { bytes, chunk_bytes, checksum: checksum(payload), chunks }
 }
 
-fn body(payload: &[u8]) -> Vec<u8> {
-    RecordBody { key: "k".to_owned(), large: Some(describe(payload)), ..RecordBody::default() }
-        .encode_to_vec()
+fn properties(payload: &[u8]) -> RecordProperties {
+    RecordProperties { large: Some(describe(payload)), ..RecordProperties::default() }
 }
 
 /// The client side of an Upload stream.
@@ -112,7 +111,7 @@ pub(crate) async fn push(
     level: AckLevel,
 ) -> Upload {
     let upload = Upload::complete(cluster, store, topic, payload).await;
-    pusher.send_uploaded(topic, body(payload), upload.number, level).await;
+    pusher.send_uploaded(topic, properties(payload), upload.number, level).await;
     upload
 }
 
@@ -199,7 +198,7 @@ async fn missing_payload_blocks_only_its_record() {
     let upload = Upload::complete(&cluster, ONE, topic, &large).await;
     // Damage the last chunk of the only copy.
     assert_eq!(cluster.disk(ONE).damage(column_family("chunks"), &large[8 * CHUNK..], Damage::Unreadable), 1);
-    pusher.send_uploaded(topic, body(&large), upload.number, AckLevel::Local).await;
+    pusher.send_uploaded(topic, properties(&large), upload.number, AckLevel::Local).await;
     pusher.send(topic, &bodies("a", 0..3), AckLevel::Local).await;
     let mut stored: Vec<u64> = pusher.results(3).await.into_iter().map(|(tag, _)| tag).collect();
     stored.sort_unstable();
@@ -226,7 +225,7 @@ async fn unclaimed_upload_is_deleted() {
     wait_until_deleted(&cluster, ONE).await;
     // A record that arrives after its upload was closed is rejected.
     let mut pusher = cluster.pusher(ONE).await;
-    pusher.send_uploaded(topic, body(&half), 1 << 32 | 2, AckLevel::Local).await;
+    pusher.send_uploaded(topic, properties(&half), 1 << 32 | 2, AckLevel::Local).await;
     let results = pusher.results(1).await;
     assert!(matches!(&results[..], [(1, Kind::Rejected(_))]), "{results:?}");
 }
@@ -265,7 +264,7 @@ async fn invalid_uploads_are_rejected() {
     cluster.disk(ONE).set_has_room(true);
     let upload = Upload::complete(&cluster, ONE, topic, &payload(1, 3 * CHUNK)).await;
     let mut pusher = cluster.pusher(ONE).await;
-    pusher.send_uploaded(topic, body(&payload(2, 3 * CHUNK)), upload.number, AckLevel::Local).await;
+    pusher.send_uploaded(topic, properties(&payload(2, 3 * CHUNK)), upload.number, AckLevel::Local).await;
     assert!(matches!(&pusher.results(1).await[..], [(1, Kind::Rejected(_))]), "another payload");
     drop(upload);
     wait_until_deleted(&cluster, ONE).await;

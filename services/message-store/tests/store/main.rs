@@ -8,6 +8,7 @@ mod cluster;
 mod orderer;
 mod reader;
 
+mod batches;
 mod catch_up;
 mod chaos;
 mod copies;

@@ -11,15 +11,15 @@ use trunkline_ports::ColumnFamily;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Responder, Router, Sender, TrafficClass};
 use trunkline_testkit::{MapBuilder, SimulatedNode, eventually};
 use trunkline_types::limits::{DEFAULT_FAILURE_TIMEOUT, PEER_NUMBER_MAX};
-use trunkline_types::{LogId, TopicId, checksum};
+use trunkline_types::{LogId, TopicId};
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::replication_service::REPLICATE;
 use trunkline_wire::internal::{
-    DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogRequest, Record,
-    ReplicateRequest, ReplicateResponse, replicate_rejected,
+    DatacenterEnd, DiskBehind, DurableAck, LogCursor, LogEnd, LogRecords, LogRequest, ReplicateRequest,
+    ReplicateResponse, replicate_rejected,
 };
 
-use crate::cluster::{Cluster, LONG, bodies};
+use crate::cluster::{Cluster, LONG, batch, bodies};
 
 const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
@@ -61,7 +61,7 @@ impl FakeFollower {
         loop {
             let next = self.receive().await.expect("records");
             if let Some(sent) = next.records.first() {
-                return (sent.from, sent.records.len());
+                return (sent.from, sent.batches.len());
             }
         }
     }
@@ -127,10 +127,8 @@ impl SourceStream {
 
 /// Returns a message with the first record of a log.
 fn one_record(topic: TopicId, log: LogId) -> ReplicateResponse {
-    let body = b"x".to_vec();
-    let record =
-        Record { topic_id: topic.0, checksum: checksum(&body), body: body.into(), ..Record::default() };
-    let sent = LogRecords { log: Some(log.into()), predecessor: None, from: 1, records: vec![record] };
+    let batches = vec![batch(topic, &["x"], None)];
+    let sent = LogRecords { log: Some(log.into()), predecessor: None, from: 1, batches };
     ReplicateResponse { records: vec![sent], ..ReplicateResponse::default() }
 }
 
@@ -348,15 +346,8 @@ async fn invalid_numbers_close_source_stream() {
         let (cluster, topic, log) = cluster_with_ten_messages().await;
         let incarnation = trunkline_types::Incarnation { counter: 7, random: 7 };
         let log = LogId { node: cluster.id(TWO), incarnation, ..log };
-        let body = b"x".to_vec();
-        let record =
-            Record { topic_id: topic.0, checksum: checksum(&body), body: body.into(), ..Record::default() };
-        let records = vec![LogRecords {
-            log: Some(log.into()),
-            predecessor: None,
-            from: invalid,
-            records: vec![record],
-        }];
+        let batches = vec![batch(topic, &["x"], None)];
+        let records = vec![LogRecords { log: Some(log.into()), predecessor: None, from: invalid, batches }];
         let ends = vec![LogEnd { log: Some(log.into()), predecessor: None, end: invalid }];
         for message in [
             ReplicateResponse { records, ..ReplicateResponse::default() },

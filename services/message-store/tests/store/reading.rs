@@ -23,13 +23,13 @@ async fn waiting_read_wakes_on_next_message() {
     cluster.read_all(TWO, topic, 1).await;
     let before = Instant::now();
     let read = cluster.read(TWO, topic, 2, Duration::from_secs(1)).await;
-    assert_eq!((read.records.len(), read.watermark, read.earliest), (0, 1, 1));
+    assert_eq!((read.count(), read.watermark, read.earliest), (0, 1, 1));
     assert!(before.elapsed() >= Duration::from_secs(1));
     let (read, _) = tokio::join!(cluster.read(TWO, topic, 2, Duration::from_secs(9)), async {
         tokio::time::sleep(Duration::from_secs(3)).await;
         pusher.push(topic, &bodies("b", 0..1)).await;
     });
-    assert_eq!(read.records.len(), 1);
+    assert_eq!(read.count(), 1);
     assert!(before.elapsed() < Duration::from_secs(5));
 }
 
@@ -63,7 +63,7 @@ async fn read_returns_records_only_to_pop_nodes() {
         let network = cluster.network.network_as(&process, Authentication::Node(roles.into()));
         let options = CallOptions::until(Instant::now() + LONG);
         let read = network.call(&peer, store_service::READ, &request, options).await.unwrap();
-        assert_eq!((read.records.len(), read.earliest, read.watermark), (records, 1, 2), "{roles}");
+        assert_eq!((read.count(), read.earliest, read.watermark), (records, 1, 2), "{roles}");
     }
 }
 
@@ -78,6 +78,8 @@ async fn cold_reads_of_interleaved_topics(cache_bytes: u64) -> f64 {
     let mut others = (0..).map(|n| cluster.orderer.create_topic(&format!("u{n}")));
     let topics = [first, others.find(|other| other.bucket() == first.bucket()).unwrap()];
     let mut pusher = cluster.pusher(ONE).await;
+    // A store that has readers keeps their bucket in its cache.
+    cluster.read(TWO, first, 1, Duration::from_millis(10)).await;
     for n in 0..600 {
         pusher.push(topics[n as usize % 2], &bodies("a", n..n + 1)).await;
     }
@@ -117,7 +119,7 @@ async fn small_cache_serves_fresh_messages() {
     for n in 0..100 {
         pusher.push(topic, std::slice::from_ref(&body)).await;
         let read = cluster.read(TWO, topic, n + 1, Duration::from_secs(1)).await;
-        assert_eq!((read.records.len(), read.watermark), (1, n + 1));
+        assert_eq!((read.count(), read.watermark), (1, n + 1));
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!((cluster.stat(TWO, "disk_reads"), cluster.stat(TWO, "cache_reads")), (0.0, 100.0));

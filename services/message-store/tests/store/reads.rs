@@ -63,7 +63,7 @@ async fn ready_reads_overtake_waiting_reads() {
     let (tag, nothing) = reader.next_result().await;
     assert_eq!((tag, nothing.unwrap().watermark), (2, 3));
     let (tag, found) = reader.next_result().await;
-    assert_eq!((tag, found.unwrap().records.len()), (3, 2));
+    assert_eq!((tag, found.unwrap().count()), (3, 2));
     reader.request(4, topic, 0, true).await;
     let (tag, rejected) = reader.next_result().await;
     assert_eq!((tag, rejected.unwrap_err().code()), (4, Code::InvalidArgument));
@@ -73,7 +73,7 @@ async fn ready_reads_overtake_waiting_reads() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     pusher.push(topic, &bodies("b", 0..1)).await;
     let (tag, next) = reader.next_result().await;
-    assert_eq!((tag, next.unwrap().records.len()), (5, 1), "the first read was cancelled");
+    assert_eq!((tag, next.unwrap().count()), (5, 1), "the first read was cancelled");
     assert!(began.elapsed() < Duration::from_secs(61), "a wait ends with a message, and not before");
     assert!(timeout(DEFAULT_FAILURE_TIMEOUT, reader.next_result()).await.is_err());
 }
@@ -156,7 +156,7 @@ async fn idle_reader_times_out() {
     let mut reader = cluster.reader(TWO).await;
     reader.request(1, topic, 2, true).await;
     pusher.push(topic, &bodies("b", 0..1)).await;
-    assert_eq!(reader.next_result().await.1.unwrap().records.len(), 1);
+    assert_eq!(reader.next_result().await.1.unwrap().count(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -175,10 +175,10 @@ async fn waiter_limit_is_per_topic() {
         assert_eq!((result_tag, result.unwrap_err().code()), (tag, Code::ResourceExhausted));
     }
     reader.request(200_001, busy, 1, false).await;
-    assert_eq!(reader.next_result().await.1.unwrap().records.len(), 1);
+    assert_eq!(reader.next_result().await.1.unwrap().count(), 1);
     reader.request(200_002, other, 2, true).await;
     pusher.push(other, &bodies("b", 0..1)).await;
-    assert_eq!(reader.next_result().await.1.unwrap().records.len(), 1);
+    assert_eq!(reader.next_result().await.1.unwrap().count(), 1);
 }
 
 #[tokio::test(start_paused = true)]

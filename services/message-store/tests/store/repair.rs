@@ -11,17 +11,16 @@ use trunkline_testkit::network::Side;
 use trunkline_testkit::storage::Damage;
 use trunkline_testkit::{MapBuilder, Random, eventually};
 use trunkline_types::TopicId;
-use trunkline_wire::internal::ReadResponse;
 
-use crate::cluster::{Cluster, LONG, bodies};
+use crate::cluster::{Cluster, LONG, bodies, bodies_of};
 use crate::retention::wait_for_rows;
 
 const ONE: &str = "nyc-message-store-1";
 const TWO: &str = "nyc-message-store-2";
 const MCI: &str = "mci-message-store-1";
-const DAMAGES: [Damage; 3] = [Damage::Flipped, Damage::Unreadable, Damage::Lost];
+pub(crate) const DAMAGES: [Damage; 3] = [Damage::Flipped, Damage::Unreadable, Damage::Lost];
 
-fn records() -> ColumnFamily {
+pub(crate) fn records() -> ColumnFamily {
     *COLUMN_FAMILIES.iter().find(|family| family.name == "records").unwrap()
 }
 
@@ -41,16 +40,12 @@ async fn cluster_with_ten_messages(builder: MapBuilder, stores: &[&str]) -> (Clu
 }
 
 /// Damages the records with these bodies, and restarts the store to empty its cache.
-async fn damage_records(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
+pub(crate) async fn damage_records(cluster: &mut Cluster, store: &str, which: &[&str], damage: Damage) {
     cluster.crash(store);
     for which in which {
         assert_eq!(cluster.disk(store).damage(records(), which.as_bytes(), damage), 1);
     }
     cluster.start(store).await;
-}
-
-fn bodies_of(read: &ReadResponse) -> Vec<&str> {
-    read.records.iter().map(|record| std::str::from_utf8(&record.body).unwrap()).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -61,7 +56,7 @@ async fn read_repairs_damaged_record() {
         damage_records(&mut cluster, TWO, &["a-4", "a-7"], damage).await;
         let read = eventually(LONG, "a read", async || {
             let read = cluster.read(TWO, topic, 1, Duration::ZERO).await;
-            (!read.records.is_empty()).then_some(read)
+            (!read.batches.is_empty()).then_some(read)
         })
         .await;
         assert_eq!(bodies_of(&read), ["a-0", "a-1", "a-2", "a-3"], "{damage:?}");
@@ -95,8 +90,8 @@ async fn loss_requires_all_replicas_corrupt() {
             let lost = cluster.try_read(store, topic, 5, Duration::ZERO).await.unwrap_err();
             assert_eq!(lost.code(), Code::DataLoss, "{lost}");
             assert!(lost.message().contains("message 5 of"), "{lost}");
-            assert_eq!(cluster.read(store, topic, 1, Duration::ZERO).await.records.len(), 4);
-            assert_eq!(cluster.read(store, topic, 6, Duration::ZERO).await.records.len(), 5);
+            assert_eq!(cluster.read(store, topic, 1, Duration::ZERO).await.count(), 4);
+            assert_eq!(cluster.read(store, topic, 6, Duration::ZERO).await.count(), 5);
         }
     }
 }
@@ -111,9 +106,9 @@ async fn repair_precedes_declared_loss() {
     let read = async |from| cluster.try_read(TWO, topic, from, Duration::ZERO).await;
     let lost =
         eventually(LONG, "the declaration", async || read(5).await.ok().filter(|read| read.lost)).await;
-    assert_eq!((lost.first_id, lost.records.len()), (5, 0));
+    assert_eq!((lost.first_id, lost.count()), (5, 0));
     let repaired = read(4).await.unwrap();
-    assert_eq!((bodies_of(&repaired), repaired.lost), (vec!["a-3"], false));
+    assert_eq!((bodies_of(&repaired), repaired.lost), (bodies("a", 3..4), false));
     assert_eq!(read(6).await.unwrap_err().code(), Code::DataLoss, "message 6 is not declared lost");
 }
 

@@ -13,7 +13,7 @@ use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::replication_service::COPY_INDEX;
 use trunkline_wire::internal::{ClosedLogRanges, CopyIndexRequest, IndexCursors};
 
-use crate::cluster::{Cluster, LONG, bodies};
+use crate::cluster::{Cluster, LONG, bodies, bodies_of};
 use crate::large;
 use crate::retention::rows;
 
@@ -110,7 +110,7 @@ async fn bucket_moves_away_and_back() {
         cluster.start(TWO).await;
         for store in [TWO, MCI] {
             let read = cluster.read(store, topic, 23, LONG).await;
-            assert_eq!(read.records[0].body, "b-0", "{store} with {groups} groups");
+            assert_eq!(bodies_of(&read)[0], "b-0", "{store} with {groups} groups");
         }
         cluster.assert_no_store_exited();
     }

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use trunkline_api::v1::AckLevel;
-use trunkline_api::{Code, Message as _};
+use trunkline_api::Code;
+use trunkline_api::v1::{AckLevel, Compression};
 use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ProducerId, ProducerSeq, Role, TopicId};
+use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::append_result::Kind;
-use trunkline_wire::internal::{RecordBody, RestoredRecord};
+use trunkline_wire::internal::{RecordProperties, RestoredRecord, StoredBatch};
 
 use crate::cluster::{Cluster, LONG, bodies};
 
@@ -20,18 +21,20 @@ async fn cluster() -> Cluster {
     Cluster::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1)).await
 }
 
-/// Restores a topic with one message for each of [`TIMES_MS`].
+/// Restores a topic with one batch, which has a message for each of [`TIMES_MS`].
 async fn restore(cluster: &Cluster, first_id: u64) -> TopicId {
     let topic = cluster.orderer.restore_topic("t", first_id, first_id + 3);
-    let mut pusher = cluster.pusher(NYC).await;
-    for (sequence, commit_time_ms) in (first_id..).zip(TIMES_MS) {
+    let message = |(sequence, commit_time_ms): (u64, u64)| {
         let restored = Some(RestoredRecord { commit_time_ms, ..RestoredRecord::default() });
-        // Small field numbers and values are encoded as ASCII.
-        let body =
-            String::from_utf8(RecordBody { restored, ..RecordBody::default() }.encode_to_vec()).unwrap();
-        let key = ProducerSeq { producer: ProducerId::RESTORE, sequence };
-        pusher.send_with_key(topic, key, &body, AckLevel::Local).await;
-    }
+        StoredMessage {
+            properties: RecordProperties { restored, ..RecordProperties::default() },
+            producer_seq: Some(ProducerSeq { producer: ProducerId::RESTORE, sequence }),
+            ..StoredMessage::default()
+        }
+    };
+    let messages = Vec::from_iter((first_id..).zip(TIMES_MS).map(message));
+    let mut pusher = cluster.pusher(NYC).await;
+    pusher.send_batch(StoredBatch::encode(topic, &messages, Compression::Lz4), AckLevel::Local).await;
     wait_for(cluster, NYC, topic, first_id + 3).await;
     topic
 }
@@ -47,7 +50,7 @@ async fn wait_for(cluster: &Cluster, store: &str, topic: TopicId, id: u64) {
 /// Returns the earliest ID, the ID of the first message that a read from ID 1 returns, and the watermark.
 async fn range(cluster: &Cluster, store: &str, topic: TopicId) -> (u64, u64, u64) {
     let read = cluster.read(store, topic, 1, Duration::ZERO).await;
-    assert!(!read.records.is_empty());
+    assert!(!read.batches.is_empty());
     (read.earliest, read.first_id, read.watermark)
 }
 
@@ -106,7 +109,7 @@ async fn time_rows_cover_the_range() {
     assert_eq!(cluster.time_rows(NYC, topic, 2, 4).await, Ok(expected[..2].to_vec()));
     assert_eq!(cluster.time_rows(NYC, topic, 3, 5).await, Ok(expected[1..].to_vec()));
     assert_eq!(cluster.time_rows(NYC, topic, 3, 7).await, Err(Code::Unavailable));
-    assert_eq!(cluster.time_rows(NYC, topic, 1, 1_001).await, Err(Code::InvalidArgument));
+    assert_eq!(cluster.time_rows(NYC, topic, 1, 1_000_000).await, Err(Code::InvalidArgument));
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::{ByteSize, Role, TopicId};
 use trunkline_wire::internal::append_result::Kind;
 
-use crate::cluster::{Cluster, LONG, bodies};
+use crate::cluster::{Cluster, LONG, bodies, bodies_of, stored_size};
 
 const NYC: &str = "nyc-message-store-1";
 const MCI: &str = "mci-message-store-1";
@@ -27,12 +27,12 @@ async fn wait_for_records(cluster: &Cluster, store: &str, count: usize) {
     eventually(LONG, &description, async || (rows(cluster, store, "records") == count).then_some(())).await;
 }
 
-async fn three_stores() -> Cluster {
+pub(crate) async fn three_stores() -> Cluster {
     Cluster::new(MapBuilder::three_datacenters().nodes(Role::MessageStore, 1)).await
 }
 
 /// Restarts stores to empty their caches.
-async fn restart(cluster: &mut Cluster, stores: &[&str]) {
+pub(crate) async fn restart(cluster: &mut Cluster, stores: &[&str]) {
     stores.iter().for_each(|store| cluster.crash(store));
     for store in stores {
         cluster.start(store).await;
@@ -55,13 +55,13 @@ async fn trim_expires_and_purges_messages() {
     fill(&cluster, other, "b", 0..100, 100).await;
     cluster.read_all(SEA, topic, 100).await;
     let waiting = cluster.read(SEA, topic, 61, Duration::ZERO).await;
-    assert_eq!((waiting.earliest, waiting.first_id, waiting.records.len()), (1, 61, 40));
+    assert_eq!((waiting.earliest, waiting.first_id, waiting.count()), (1, 61, 40));
     cluster.orderer.trim(topic, 61);
     for store in cluster.stores() {
         wait_for_records(&cluster, &store, 140).await;
         let read = cluster.read(&store, topic, 5, Duration::ZERO).await;
-        assert_eq!((read.earliest, read.first_id, read.records.len()), (61, 61, 40), "{store}");
-        assert_eq!(read.records[0].body, "a-60", "{store}");
+        assert_eq!((read.earliest, read.first_id, read.count()), (61, 61, 40), "{store}");
+        assert_eq!(bodies_of(&read)[0], "a-60", "{store}");
         assert_eq!(cluster.read_all(&store, other, 100).await, bodies("b", 0..100), "{store}");
     }
     cluster.crash(SEA);
@@ -103,10 +103,10 @@ async fn trim_applies_to_unreplicated_records() {
         (read.earliest == 14).then_some(read)
     })
     .await;
-    assert_eq!((read.first_id, read.watermark, read.records.len()), (14, 13, 0));
+    assert_eq!((read.first_id, read.watermark, read.count()), (14, 13, 0));
     cluster.network.heal_all();
     let read = cluster.read(SEA, topic, 15, Duration::from_secs(20)).await;
-    assert_eq!((read.records.len(), read.watermark), (1, 15), "the untrimmed messages arrive");
+    assert_eq!((read.count(), read.watermark), (1, 15), "the untrimmed messages arrive");
 }
 
 #[tokio::test(start_paused = true)]
@@ -127,7 +127,7 @@ async fn follower_skips_only_trimmed_records() {
     wait_for_records(&cluster, SEA, 40).await;
     assert_eq!(cluster.read_all(SEA, other, 30).await, bodies("c", 0..30));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
-    assert_eq!((read.earliest, read.first_id, read.watermark, read.records.len()), (41, 41, 50, 10));
+    assert_eq!((read.earliest, read.first_id, read.watermark, read.count()), (41, 41, 50, 10));
     let skipped = async || (cluster.stat(SEA, "records_skipped") == 20.0).then_some(());
     eventually(LONG, "20 records to be skipped", skipped).await;
     assert_eq!(cluster.stat(SEA, "records_repaired") + cluster.stat(NYC, "records_repaired"), 0.0);
@@ -136,7 +136,7 @@ async fn follower_skips_only_trimmed_records() {
     cluster.start(SEA).await;
     fill(&cluster, topic, "d", 0..5, 0).await;
     let read = cluster.read(SEA, topic, 55, Duration::from_secs(5)).await;
-    assert_eq!(read.records.len(), 1);
+    assert_eq!(read.count(), 1);
     cluster.assert_no_store_exited();
 }
 
@@ -177,10 +177,10 @@ async fn assert_copy_applies_trims(is_in_memory: bool) {
     wait_for_records(&cluster, SEA, 26).await;
     assert_eq!(cluster.read_all(SEA, other, 20).await, bodies("c", 0..20));
     let read = cluster.read(SEA, topic, 1, Duration::from_secs(5)).await;
-    assert_eq!((read.earliest, read.watermark, read.records.len()), (25, 30, 6));
+    assert_eq!((read.earliest, read.watermark, read.count()), (25, 30, 6));
     assert!(cluster.read(SEA, doomed, 1, Duration::ZERO).await.topic_deleted);
     fill(&cluster, topic, "d", 0..3, 0).await;
-    assert_eq!(cluster.read(SEA, topic, 33, Duration::from_secs(5)).await.records.len(), 1);
+    assert_eq!(cluster.read(SEA, topic, 33, Duration::from_secs(5)).await.count(), 1);
     cluster.assert_no_store_exited();
 }
 
@@ -264,7 +264,7 @@ async fn size_excess_is_reported_across_restarts() {
     };
     for store in [NYC, SEA] {
         let beyond = beyond(&cluster, store, 900).await;
-        let kept = (2_001 - beyond) * 1_024;
+        let kept = (2_001 - beyond) * stored_size(1_024);
         assert!((1 << 20..(1 << 20) + 34_000).contains(&kept), "{store} would keep {kept} bytes");
     }
     cluster.crash(SEA);
@@ -302,7 +302,7 @@ async fn trimmed_runs_merge_into_one_row() {
     fill(&cluster, topic, "b", 0..5, 0).await;
     for store in cluster.stores() {
         let read = cluster.read(&store, topic, 65, Duration::from_secs(5)).await;
-        assert_eq!((read.records.len(), read.earliest), (1, 51), "{store}");
+        assert_eq!((read.count(), read.earliest), (1, 51), "{store}");
     }
     cluster.assert_no_store_exited();
 }
@@ -324,7 +324,7 @@ async fn retained_message_does_not_pin_later_rows() {
     for n in 0..700 {
         pusher.push(topic, &bodies("a", n..n + 1)).await;
         let read = cluster.read(NYC, topic, n + 1, Duration::from_secs(5)).await;
-        assert_eq!(read.records.len(), 1);
+        assert_eq!(read.count(), 1);
     }
     wait_for_rows(&cluster, NYC, "orders", 701).await;
     let runs = rows(&cluster, NYC, "runs");
@@ -336,7 +336,7 @@ async fn retained_message_does_not_pin_later_rows() {
     }
     restart(&mut cluster, &[NYC, MCI, SEA]).await;
     fill(&cluster, kept, "k", 1..2, 2).await;
-    assert_eq!(cluster.read(SEA, topic, 1, Duration::from_secs(5)).await.records.len(), 10);
+    assert_eq!(cluster.read(SEA, topic, 1, Duration::from_secs(5)).await.count(), 10);
     cluster.assert_no_store_exited();
 }
 
@@ -357,7 +357,7 @@ async fn pending_gauge_counts_messages_that_wait_for_their_purge() {
 }
 
 /// Waits until nyc reports this number of retained messages and bytes. Returns its rate in bytes per minute.
-async fn wait_for_size(cluster: &Cluster, topic: TopicId, messages: u64, bytes: u64) -> f64 {
+pub(crate) async fn wait_for_size(cluster: &Cluster, topic: TopicId, messages: u64, bytes: u64) -> f64 {
     eventually(LONG, &format!("{messages} messages of {bytes} bytes"), async || {
         let stats = cluster.describe(NYC, topic, 0).await.stats?;
         let is_expected = (stats.retained_messages, stats.retained_bytes) == (messages, bytes);
@@ -373,14 +373,15 @@ async fn size_survives_restarts_and_follows_trims() {
     let mut pusher = cluster.pusher(NYC).await;
     pusher.push(topic, &vec!["x".repeat(20_000); 10]).await;
     pusher.push(topic, &vec!["x".repeat(100); 40]).await;
-    assert_eq!(wait_for_size(&cluster, topic, 50, 204_000).await, 204_000.0);
+    let total = 10 * stored_size(20_000) + 40 * stored_size(100);
+    assert_eq!(wait_for_size(&cluster, topic, 50, total).await, total as f64);
     restart(&mut cluster, &[NYC]).await;
-    wait_for_size(&cluster, topic, 50, 204_000).await;
+    wait_for_size(&cluster, topic, 50, total).await;
     eventually(LONG, "saved sizes", async || (rows(&cluster, NYC, "sizes") == 11).then_some(())).await;
     restart(&mut cluster, &[NYC]).await;
-    assert_eq!(wait_for_size(&cluster, topic, 50, 204_000).await, 0.0, "old messages are not traffic");
+    assert_eq!(wait_for_size(&cluster, topic, 50, total).await, 0.0, "old messages are not traffic");
     cluster.orderer.trim(topic, 21);
-    wait_for_size(&cluster, topic, 30, 3_000).await;
+    wait_for_size(&cluster, topic, 30, 30 * stored_size(100)).await;
     cluster.orderer.delete_topic(topic);
     eventually(LONG, "the deletion", async || {
         cluster.describe(NYC, topic, 0).await.topic_deleted.then_some(())
@@ -404,7 +405,7 @@ async fn uncached_messages_are_sampled_until_a_limit_is_set() {
     cluster.find_time(NYC, topic, 1, 0).await;
     restart(&mut cluster, &[NYC]).await;
     // A quarter of the 2,000 small messages is assumed to be large.
-    wait_for_size(&cluster, topic, 2_064, 564 * 1_000 + 1_500 * 10).await;
+    wait_for_size(&cluster, topic, 2_064, 564 * stored_size(1_000) + 1_500 * stored_size(10)).await;
     cluster.orderer.limit_bytes(topic, 1 << 20);
-    wait_for_size(&cluster, topic, 2_064, 64 * 1_000 + 2_000 * 10).await;
+    wait_for_size(&cluster, topic, 2_064, 64 * stored_size(1_000) + 2_000 * stored_size(10)).await;
 }

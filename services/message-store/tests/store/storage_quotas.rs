@@ -9,7 +9,7 @@ use trunkline_testkit::{MapBuilder, eventually};
 use trunkline_types::TopicId;
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
 
-use crate::cluster::{Cluster, LONG};
+use crate::cluster::{Cluster, LONG, stored_size};
 use crate::full_disk::fill_disk;
 
 /// Starts a cluster with a quota on the prefix `a.`. Returns it with the topic `a.1` and that topic's coordinator in nyc.
@@ -42,10 +42,10 @@ async fn record_counts_once_from_its_append_until_it_expires() {
     cluster.orderer.set_paused(true);
     pusher.push(topic, &bodies).await;
     pusher.push(other, &bodies).await;
-    wait_for_bytes(&cluster, 20_000).await;
+    wait_for_bytes(&cluster, 200 * stored_size(100)).await;
     cluster.orderer.set_paused(false);
     cluster.read_all(&coordinator, topic, 200).await;
-    wait_for_bytes(&cluster, 20_000).await;
+    wait_for_bytes(&cluster, 200 * stored_size(100)).await;
     cluster.orderer.trim(topic, 201);
     wait_for_bytes(&cluster, 0).await;
 }
@@ -56,7 +56,7 @@ async fn sibling_counts_the_records_of_a_cut_off_datacenter() {
     cluster.cut_off("nyc");
     cluster.pusher(&coordinator).await.push(topic, &vec!["x".repeat(100); 30]).await;
     cluster.crash(&coordinator);
-    wait_for_bytes(&cluster, 3_000).await;
+    wait_for_bytes(&cluster, 30 * stored_size(100)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -65,7 +65,7 @@ async fn sibling_counts_the_records_that_a_full_store_lacks() {
     fill_disk(&cluster, &coordinator).await;
     let sibling = replicas_in(&cluster.map, topic.bucket(), &"nyc".into())[1].name.clone();
     cluster.pusher(&sibling).await.push(topic, &vec!["x".repeat(100); 30]).await;
-    wait_for_bytes(&cluster, 3_000).await;
+    wait_for_bytes(&cluster, 30 * stored_size(100)).await;
 }
 
 #[tokio::test(start_paused = true)]

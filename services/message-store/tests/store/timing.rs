@@ -31,7 +31,7 @@ async fn read_of_unreplicated_message_times_out() {
         cluster.read_all(MCI, topic, 2).await;
         began.elapsed()
     });
-    assert_eq!((read.records.len(), read.watermark, read.indexed), (0, 1, 2));
+    assert_eq!((read.count(), read.watermark, read.indexed), (0, 1, 2));
     let after = began.elapsed().saturating_sub(pushed);
     assert!(
         after <= READ_THROUGH_AFTER + Duration::from_millis(150),
@@ -40,7 +40,7 @@ async fn read_of_unreplicated_message_times_out() {
 
     let began = Instant::now();
     let read = cluster.read("sea-message-store-1", topic, 2, waits).await;
-    assert_eq!((read.records.len(), read.indexed), (0, 2));
+    assert_eq!((read.count(), read.indexed), (0, 2));
     assert_eq!(began.elapsed(), READ_THROUGH_AFTER, "a later read waits equally long");
 }
 

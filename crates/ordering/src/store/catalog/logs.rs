@@ -175,7 +175,7 @@ impl LogCatalog {
     ///
     /// A deletion from disk uses the snapshot to leave alone the records that are written while it runs. Call this
     /// method before reading which records to delete, and pass the result to [`Self::was_durable`].
-    pub fn snapshot_durable_ends(&self) -> DurableEnds {
+    pub(super) fn snapshot_durable_ends(&self) -> DurableEnds {
         let large = self.all_unfinished().filter(|log| self.log(*log).log_id.lane == Lane::LARGE);
         DurableEnds::new(large.map(|log| (log, self.durable_end(log))).collect())
     }
@@ -185,7 +185,7 @@ impl LogCatalog {
     ///
     /// For a log of large payloads, the records must already have been on disk when `snapshot` was taken.
     /// [`DurableEnds`] explains why.
-    pub fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
+    pub(super) fn was_durable(&self, snapshot: &DurableEnds, log: LogNo, end: Sequence) -> bool {
         end <= self.deletable_end(snapshot, log)
     }
 
@@ -269,17 +269,18 @@ impl LogCatalog {
     }
 
     /// Notes that this store has received consecutive messages (records) of the [origin log](crate#logs) `no`, starting
-    /// at position `from`. `records` gives the topic and producer of each, as one [`Run`] per record.
+    /// at position `from`. `runs` gives their topics and producers.
     ///
-    /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `records` are
+    /// Records that the store already has are ignored. If the store lacks a record before `from`, all of `runs` are
     /// rejected, because the log must not have gaps.
-    pub fn accept(&mut self, no: LogNo, from: Sequence, records: &[Run]) -> AcceptResult {
+    pub fn accept(&mut self, no: LogNo, from: Sequence, runs: &[Run]) -> AcceptResult {
         let log = self.log_mut(no);
-        let accepted = log.accept(from, records.len() as u64);
-        if let AcceptResult::New(range) = &accepted {
-            for seq in range.start.up_to(range.end) {
-                let at = usize::try_from(seq - from).expect("the offset is within `records`");
-                log.describe(seq, records[at]);
+        let accepted = log.accept(from, runs.iter().map(|run| run.count).sum());
+        if matches!(&accepted, AcceptResult::New(new) if !new.is_empty()) {
+            let mut seq = from;
+            for &run in runs {
+                log.describe(seq, run);
+                seq += run.count;
             }
         }
         accepted
