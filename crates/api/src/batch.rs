@@ -29,7 +29,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records};
-use crate::check;
+use crate::content;
 use crate::v1::{Compression, Message};
 
 /// The size of a batch's header.
@@ -125,7 +125,7 @@ impl RecordBatch {
         let (mut count, mut capacity, mut highest) = (0_u32, HEADER_BYTES, records::NO_TIMESTAMP);
         for message in messages.clone() {
             count += 1;
-            capacity += check::size(message) + RECORD_OVERHEAD_BYTES;
+            capacity += content::size(message) + RECORD_OVERHEAD_BYTES;
             highest = highest.max(records::timestamp_of(message));
         }
         assert!((1..=ENCODED_BATCH_RECORDS_MAX).contains(&count), "a batch cannot have {count} records");

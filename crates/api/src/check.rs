@@ -15,6 +15,8 @@ use trunkline_types::limits::{
 };
 
 use crate::batch::{BatchError, RecordBatch, Records};
+pub use crate::content::size;
+use crate::content::{headers_bytes, pairs_bytes};
 use crate::convert::{duration, timestamp};
 use crate::status::invalid;
 use crate::v1::{AckLevel, Compression, EncodedBatch, LargeMessage, Message, TopicOptions};
@@ -72,19 +74,36 @@ fn fields(message: &Message, path: impl std::fmt::Display) -> Result<(), Status>
     if message.timestamp.is_some_and(|at| timestamp::to_ms(&at).is_none()) {
         return Err(invalid(format!("{path}.timestamp"), timestamp::INVALID));
     }
-    let headers = (message.headers.len(), headers_bytes(message));
-    entries(|| format!("{path}.headers"), headers, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
     let key = message.key_bytes().map_or(0, <[u8]>::len);
     if key > KEY_BYTES_MAX {
         let problem = format!("is {key} bytes long, at most {KEY_BYTES_MAX} are allowed");
         return Err(invalid(format!("{path}.key"), problem));
     }
     pairs(|| format!("{path}.attributes"), &message.attributes, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
+    if !message.headers.is_empty() {
+        headers(message, &path)?;
+    }
     if let Some(ttl) = message.ttl {
         within(format_args!("{path}.ttl"), ttl, TTL_MIN, TTL_MAX)?;
     }
     delay(message, &path)?;
     producer(message, path)
+}
+
+/// Checks the list with which a message is stored, so that a received message can be pushed again.
+fn headers(message: &Message, path: &impl std::fmt::Display) -> Result<(), Status> {
+    let own = (message.headers.len(), headers_bytes(&message.headers));
+    entries(|| format!("{path}.headers"), own, ATTRIBUTES_MAX, ATTRIBUTES_BYTES_MAX)?;
+    let sizes = message.all_headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
+    let (count, bytes) = (sizes.clone().count(), sizes.sum::<usize>());
+    if count > ATTRIBUTES_MAX || bytes > ATTRIBUTES_BYTES_MAX {
+        let problem = format!(
+            "and attributes have {count} entries with {bytes} bytes together, at most {ATTRIBUTES_MAX} with \
+             {ATTRIBUTES_BYTES_MAX} bytes are allowed"
+        );
+        return Err(invalid(format!("{path}.headers"), problem));
+    }
+    Ok(())
 }
 
 fn delay(message: &Message, path: &impl std::fmt::Display) -> Result<(), Status> {
@@ -178,20 +197,6 @@ pub fn payload(index: usize, message: &Message, max: u64, suffix: &str) -> Resul
         return Err(invalid(format!("messages[{index}].payload"), problem));
     }
     Ok(())
-}
-
-/// Returns the size in bytes of a message's payload, key, attributes and headers.
-pub fn size(message: &Message) -> usize {
-    let key = message.key_bytes().map_or(0, <[u8]>::len);
-    message.payload.len() + key + pairs_bytes(&message.attributes) + headers_bytes(message)
-}
-
-fn headers_bytes(message: &Message) -> usize {
-    message
-        .headers
-        .iter()
-        .map(|header| header.name.len() + header.value.as_deref().map_or(0, <[u8]>::len))
-        .sum()
 }
 
 /// Checks and opens a batch that its producer has encoded. `payload_bytes_max` is the topic's limit on a payload.
@@ -319,10 +324,6 @@ fn within(
     Err(invalid(field.to_string(), format!("is {time}, from {min} to {max} are allowed")))
 }
 
-pub(crate) fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
-    pairs.iter().map(|(name, value)| name.len() + value.len()).sum()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -347,6 +348,10 @@ mod tests {
             (Message { null_payload: true, ..with_payload(1) }, "null_payload cannot"),
             (Message { timestamp: before_1970, ..none() }, "timestamp is before"),
             (Message { headers: vec![crate::v1::Header::default(); 65], ..none() }, "headers has 65"),
+            (
+                Message { headers: vec![crate::v1::Header::default()], ..with_attributes(64, 0) },
+                "headers and attributes have 65",
+            ),
         ] {
             let error = message(0, &invalid).unwrap_err();
             assert!(error.message().starts_with(&format!("messages[0].{start}")), "{error}");

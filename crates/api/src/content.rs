@@ -1,6 +1,8 @@
 //! The relation between the fields of a [`Message`] and the key and headers of its record.
 
-use crate::v1::Message;
+use std::collections::BTreeMap;
+
+use crate::v1::{Header, Message};
 
 impl Message {
     /// Returns the key from `key` or `binary_key`, or `None` if the message has none.
@@ -10,6 +12,8 @@ impl Message {
 
     /// Returns the names and values with which the message is stored: `headers`, and then the `attributes` that they do
     /// not imply. For a received message, this is the list with which it was pushed.
+    ///
+    /// It compares each attribute with the headers, so check the number of both first if a client has sent them.
     pub fn all_headers(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> + Clone {
         let headers = self.headers.iter().map(|header| (header.name.as_str(), header.value.as_deref()));
         let attributes = self.attributes.iter().map(|(name, value)| (name.as_str(), Some(value.as_bytes())));
@@ -24,4 +28,18 @@ impl Message {
         self.headers.retain(|header| header.name != name);
         self.attributes.remove(name)
     }
+}
+
+/// Returns the size in bytes of a message's payload, key, attributes and headers.
+pub fn size(message: &Message) -> usize {
+    let key = message.key_bytes().map_or(0, <[u8]>::len);
+    message.payload.len() + key + pairs_bytes(&message.attributes) + headers_bytes(&message.headers)
+}
+
+pub(crate) fn pairs_bytes(pairs: &BTreeMap<String, String>) -> usize {
+    pairs.iter().map(|(name, value)| name.len() + value.len()).sum()
+}
+
+pub(crate) fn headers_bytes(headers: &[Header]) -> usize {
+    headers.iter().map(|header| header.name.len() + header.value.as_deref().map_or(0, <[u8]>::len)).sum()
 }

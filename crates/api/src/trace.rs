@@ -1,15 +1,15 @@
 //! The [W3C trace context](https://www.w3.org/TR/trace-context/) of a call or a message.
 //!
 //! A call has its context in the headers `traceparent` and `tracestate`. A message has it in the attributes with the same
-//! names, or in those that Google's libraries use. Adding a context never replaces an attribute, and never makes a valid
-//! message or batch invalid.
+//! names, or in those that Google's libraries use. A header of the message counts like an attribute. Adding a context never
+//! replaces either, and never makes a valid message or batch invalid.
 
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, TRACESTATE_BYTES_MAX};
 
-use crate::check;
-use crate::v1::Message;
+use crate::content::{headers_bytes, pairs_bytes, size};
+use crate::v1::{Header, Message};
 
 /// The name of the header and of the attribute that identify a span.
 pub const TRACEPARENT: &str = "traceparent";
@@ -83,7 +83,7 @@ impl Message {
     /// Returns the context in which the message was pushed, if it has a valid one. A span that processes the message
     /// should link to it.
     pub fn trace_context(&self) -> Option<TraceContext> {
-        read(&self.attributes, STANDARD).or_else(|| read(&self.attributes, GOOGLE))
+        [STANDARD, GOOGLE].into_iter().find_map(|names| read(&self.attributes, &self.headers, names))
     }
 }
 
@@ -98,35 +98,55 @@ pub fn add_contexts(
     let mut batch_bytes: Option<usize> = None;
     for index in 0..messages.len() {
         let Some(context) = context_of(index, &messages[index]) else { continue };
-        let bytes = batch_bytes.unwrap_or_else(|| messages.iter().map(check::size).sum());
-        let attributes = &mut messages[index].attributes;
-        let has_context = [STANDARD, GOOGLE].iter().any(|names| attributes.contains_key(names[0]));
+        let bytes = batch_bytes.unwrap_or_else(|| messages.iter().map(size).sum());
+        let Message { attributes, headers, .. } = &mut messages[index];
+        let has_context = [STANDARD, GOOGLE].iter().any(|names| has(attributes, headers, names[0]));
         let room = if has_context { 0 } else { BATCH_BYTES_MAX.saturating_sub(bytes) };
-        batch_bytes = Some(bytes + write(attributes, STANDARD, &context, room));
+        batch_bytes = Some(bytes + write(attributes, headers, STANDARD, &context, room));
     }
 }
 
 /// Copies the context in a message's `attributes` to the ones that Google's libraries read, unless those are set or
 /// would exceed the limits on attributes.
 pub fn copy_context_for_google(attributes: &mut BTreeMap<String, String>) {
-    if let Some(context) = read(attributes, STANDARD) {
-        write(attributes, GOOGLE, &context, usize::MAX);
+    if let Some(context) = read(attributes, &[], STANDARD) {
+        write(attributes, &[], GOOGLE, &context, usize::MAX);
     }
 }
 
-fn read(attributes: &Attributes, [parent, state]: Names) -> Option<TraceContext> {
-    let context = TraceContext::parse(attributes.get(parent)?)?;
-    Some(context.with_state(attributes.get(state).map(String::as_str)))
+fn read(attributes: &Attributes, headers: &[Header], [parent, state]: Names) -> Option<TraceContext> {
+    let context = TraceContext::parse(text(attributes, headers, parent)?)?;
+    Some(context.with_state(text(attributes, headers, state)))
+}
+
+/// Returns the value of the attribute that consumers receive under `name`.
+fn text<'a>(attributes: &'a Attributes, headers: &'a [Header], name: &str) -> Option<&'a str> {
+    if let Some(value) = attributes.get(name) {
+        return Some(value.as_str());
+    }
+    std::str::from_utf8(headers.iter().rfind(|header| header.name == name)?.value.as_deref()?).ok()
+}
+
+fn has(attributes: &Attributes, headers: &[Header], name: &str) -> bool {
+    attributes.contains_key(name) || headers.iter().any(|header| header.name == name)
 }
 
 /// Adds as much of `context` as fits into the limits on attributes and into `room` bytes. Returns the added bytes.
-fn write(attributes: &mut Attributes, [parent, state]: Names, context: &TraceContext, room: usize) -> usize {
-    let room = room.min(ATTRIBUTES_BYTES_MAX.saturating_sub(check::pairs_bytes(attributes)));
+fn write(
+    attributes: &mut Attributes,
+    headers: &[Header],
+    [parent, state]: Names,
+    context: &TraceContext,
+    room: usize,
+) -> usize {
+    let room =
+        room.min(ATTRIBUTES_BYTES_MAX.saturating_sub(pairs_bytes(attributes) + headers_bytes(headers)));
     let mut added = 0;
     let mut add = |name: &str, value: String| {
         let bytes = name.len() + value.len();
-        let fits =
-            attributes.len() < ATTRIBUTES_MAX && added + bytes <= room && !attributes.contains_key(name);
+        let fits = attributes.len() + headers.len() < ATTRIBUTES_MAX
+            && added + bytes <= room
+            && !has(attributes, headers, name);
         if fits {
             attributes.insert(name.to_owned(), value);
             added += bytes;
@@ -145,6 +165,7 @@ fn write(attributes: &mut Attributes, [parent, state]: Names, context: &TraceCon
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check;
 
     const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     const OTHER: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00";
@@ -159,6 +180,10 @@ mod tests {
         let attributes =
             attributes.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         Message { attributes, ..Message::default() }
+    }
+
+    fn with_header(name: &str, value: &'static str, message: Message) -> Message {
+        Message { headers: vec![Header { name: name.to_owned(), value: Some(value.into()) }], ..message }
     }
 
     fn with_count(count: usize) -> Message {
@@ -208,6 +233,9 @@ mod tests {
             (with(&[(TRACEPARENT, OTHER)]), 0),
             (with(&[(TRACEPARENT, "malformed")]), 0),
             (with(&[(GOOGLE[0], OTHER)]), 0),
+            (with_header(TRACEPARENT, OTHER, Message::default()), 0),
+            (with_header("other", "", with_count(ATTRIBUTES_MAX - 2)), 1),
+            (with_header("other", "", with_free_bytes(PARENT_BYTES)), 0),
         ] {
             let mut batch = [message.clone()];
             add_contexts(&mut batch, |_, _| Some(context()));
@@ -233,6 +261,8 @@ mod tests {
         let standard = with(&[(TRACEPARENT, PARENT), (TRACESTATE, "vendor=1")]);
         let google = with(&[(GOOGLE[0], PARENT), (GOOGLE[1], "vendor=1")]);
         assert_eq!([standard.trace_context(), google.trace_context()], [Some(context()), Some(context())]);
+        let in_header = with_header(TRACEPARENT, PARENT, with(&[(TRACESTATE, "vendor=1")]));
+        assert_eq!(in_header.trace_context(), Some(context()));
 
         let mut copied = standard.attributes;
         copy_context_for_google(&mut copied);

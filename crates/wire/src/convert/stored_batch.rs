@@ -30,6 +30,15 @@ impl StoredBatch {
     /// # Panics
     /// As [`RecordBatch::encode`], in particular if `messages` is empty.
     pub fn encode(topic: TopicId, messages: &[StoredMessage], compression: v1::Compression) -> Self {
+        Self::encode_borrowed(topic, &Vec::from_iter(messages), compression)
+    }
+
+    /// Like [`Self::encode`], for messages that have different owners.
+    pub fn encode_borrowed(
+        topic: TopicId,
+        messages: &[&StoredMessage],
+        compression: v1::Compression,
+    ) -> Self {
         let push_time_ms = messages.last().map_or(0, |last| last.properties.push_time_ms);
         let records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
         let uncompressed_bytes = records.as_bytes().len();
