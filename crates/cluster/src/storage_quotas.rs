@@ -74,10 +74,10 @@ impl From<StorageFull> for Status {
     }
 }
 
-/// A message that is about to be appended.
+/// A message, or an encoded batch, that is about to be appended.
 #[derive(Clone, Copy, Debug)]
 pub struct NewMessage {
-    /// The size of its payload, key and attributes.
+    /// The size of its content, without compression.
     pub bytes: u64,
     /// Whether it goes to the topic's delay log.
     pub is_delayed: bool,

@@ -102,8 +102,7 @@ impl Checksum {
     }
 }
 
-/// Returns the checksum of a record's body. The push server computes it, and every later hop up to the pop
-/// server verifies it.
+/// Returns the checksum of some stored bytes, such as a chunk of a large payload.
 pub fn checksum(body: &[u8]) -> u64 {
     hash64(body)
 }

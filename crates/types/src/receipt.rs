@@ -1,5 +1,5 @@
 //! The opaque token that a push returns. It encodes the record's position in its origin log and the checksum
-//! of its body.
+//! of its batch.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -22,7 +22,7 @@ pub struct Receipt {
     pub log: LogId,
     /// The record's position in the log.
     pub sequence: Sequence,
-    /// The checksum of the record's body.
+    /// The checksum of the record's batch.
     pub checksum: u64,
 }
 
@@ -32,19 +32,29 @@ pub struct Receipt {
 pub struct InvalidReceipt;
 
 impl Receipt {
+    /// Returns the receipt of a later record of the same batch.
+    #[must_use]
+    pub fn skip(self, records: u64) -> Self {
+        Self { sequence: self.sequence.saturating_add(records), ..self }
+    }
+
     /// Encodes the receipt as 78 characters of URL-safe base64 without padding.
     pub fn to_text(&self) -> String {
-        let mut bytes = Vec::with_capacity(BYTES);
-        bytes.push(FORMAT);
-        bytes.extend(self.cluster.0.to_be_bytes());
-        bytes.extend(self.topic.0.to_be_bytes());
-        bytes.extend(self.log.node.0.to_be_bytes());
-        bytes.extend(self.log.incarnation.counter.to_be_bytes());
-        bytes.extend(self.log.incarnation.random.to_be_bytes());
-        bytes.push(self.log.lane.0);
-        bytes.extend(self.log.ordinal.0.to_be_bytes());
-        bytes.extend(self.sequence.0.to_be_bytes());
-        bytes.extend(self.checksum.to_be_bytes());
+        let (mut bytes, mut at) = ([0_u8; BYTES], 0_usize);
+        let mut put = |field: &[u8]| {
+            bytes[at..at + field.len()].copy_from_slice(field);
+            at += field.len();
+        };
+        put(&[FORMAT]);
+        put(&self.cluster.0.to_be_bytes());
+        put(&self.topic.0.to_be_bytes());
+        put(&self.log.node.0.to_be_bytes());
+        put(&self.log.incarnation.counter.to_be_bytes());
+        put(&self.log.incarnation.random.to_be_bytes());
+        put(&[self.log.lane.0]);
+        put(&self.log.ordinal.0.to_be_bytes());
+        put(&self.sequence.0.to_be_bytes());
+        put(&self.checksum.to_be_bytes());
         URL_SAFE_NO_PAD.encode(bytes)
     }
 

@@ -10,7 +10,7 @@ use trunkline_api::v1::{AckLevel, Message};
 use trunkline_cluster::access::PerPrincipal;
 use trunkline_rpc::{Budget, Caller, Reservation};
 use trunkline_runtime::Shutdown;
-use trunkline_types::limits::CLIENT_STREAM_WINDOW_BYTES;
+use trunkline_types::limits::{BATCH_MESSAGES_MAX, CLIENT_STREAM_WINDOW_BYTES};
 use trunkline_types::{ByteSizeExt as _, TopicId};
 
 use crate::error::PushError;
@@ -21,6 +21,17 @@ use crate::options::Options;
 const WAITING_CALL_MESSAGES: usize = 8;
 /// Such a push also counts this many bytes for each attribute, as the listener's request budget does until it returns.
 const WAITING_CALL_ATTRIBUTE_BYTES: usize = 128;
+/// The same for each header.
+const WAITING_CALL_HEADER_BYTES: usize = 576;
+
+/// Returns the bytes that the attributes and headers of a waiting push count as, besides their content.
+pub(crate) fn entry_bytes(messages: &[Message]) -> usize {
+    let bytes = |message: &Message| {
+        message.attributes.len() * WAITING_CALL_ATTRIBUTE_BYTES
+            + message.headers.len() * WAITING_CALL_HEADER_BYTES
+    };
+    messages.iter().map(bytes).sum()
+}
 
 /// Reserves capacity, in bytes and messages, before a push is queued.
 ///
@@ -31,7 +42,10 @@ pub(crate) struct Admission {
     local: Arc<Pool>,
     ordered: Arc<Pool>,
     everywhere: Arc<Pool>,
+    /// The most bytes that one request counts as.
     bytes_max: usize,
+    /// The most messages that one request counts as. An encoded batch can have more than a whole pool.
+    messages_max: usize,
     calls: TaskTracker,
     shutdown: Shutdown,
 }
@@ -128,7 +142,8 @@ impl Admission {
         };
         // LOCAL streams wait only for stores in this datacenter, so the listener's own limit is enough for them.
         let (local, ordered, everywhere) = (pool(usize::MAX), pool(bytes_max), pool(bytes_max));
-        Self { local, ordered, everywhere, bytes_max, calls: TaskTracker::new(), shutdown }
+        let messages_max = (options.inflight_messages_max / 2).max(BATCH_MESSAGES_MAX);
+        Self { local, ordered, everywhere, bytes_max, messages_max, calls: TaskTracker::new(), shutdown }
     }
 
     /// Registers a call, or fails if the server is draining. Draining waits until the returned token is
@@ -140,20 +155,23 @@ impl Admission {
         Ok(self.calls.token())
     }
 
-    /// Acquires a permit for a unary push. Fails instead of waiting if the pool is full.
+    /// Acquires a permit for a unary push. Fails instead of waiting if the pool is full. The last argument comes from
+    /// [`entry_bytes`].
     pub(crate) fn try_acquire(
         &self,
         owner: Owner,
         level: AckLevel,
-        messages: &[Message],
+        mut messages: usize,
+        mut bytes: usize,
+        entry_bytes: usize,
     ) -> Result<Arc<Permit>, PushError> {
-        let (mut count, mut bytes) = (messages.len(), messages.iter().map(crate::validate::size).sum());
         if level >= AckLevel::Ordered {
-            let attributes: usize = messages.iter().map(|message| message.attributes.len()).sum();
-            count = count.max(WAITING_CALL_MESSAGES);
-            bytes = self.bytes_max.min(bytes + attributes * WAITING_CALL_ATTRIBUTE_BYTES);
+            messages = messages.max(WAITING_CALL_MESSAGES);
+            bytes += entry_bytes;
         }
-        self.pool(level).try_acquire(owner, count, bytes).ok_or(PushError::Overloaded(level))
+        let permit =
+            self.pool(level).try_acquire(owner, messages.min(self.messages_max), bytes.min(self.bytes_max));
+        permit.ok_or(PushError::Overloaded(level))
     }
 
     /// Waits for a permit, which applies backpressure to the sender of a stream.
@@ -168,7 +186,8 @@ impl Admission {
         bytes: usize,
         deadline: Instant,
     ) -> Result<Arc<Permit>, PushError> {
-        let pool = self.pool(level);
+        let (pool, messages, bytes) =
+            (self.pool(level), messages.min(self.messages_max), bytes.min(self.bytes_max));
         if let Some(permit) = pool.try_acquire(owner, messages, bytes) {
             return Ok(permit);
         }

@@ -1,97 +1,22 @@
 //! The requests that a link sends to a store, and the outcomes that it reports.
 
+use std::num::NonZeroU64;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use trunkline_api::v1::{AckLevel, Message};
-use trunkline_cluster::append::encode_record;
-use trunkline_cluster::topics::TopicInfo;
+use trunkline_api::v1::AckLevel;
 use trunkline_ports::Span;
-use trunkline_types::{Incarnation, NodeId, ProducerSeq, TopicId};
-use trunkline_wire::convert::producer_seq;
-use trunkline_wire::internal::{Barrier, ChunkedPayload, Record, RecordBody, RelativeTimes};
+use trunkline_types::{Incarnation, NodeId, TopicId};
+use trunkline_wire::internal::Barrier;
 
 use crate::admission::Permit;
+use crate::batch::Batch;
 use crate::error::PushError;
-use crate::producers::ProducerScope;
 
 /// Maximum number of outcomes per record: stored, ordered, everywhere, and a final error.
 pub(crate) const OUTCOMES_MAX: usize = 4;
-
-/// The time at which a push arrives, in milliseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PushTime {
-    /// This server's wall clock.
-    pub(crate) wall_ms: u64,
-    /// The estimated commit time of the topic, or `wall_ms` if this server has no estimate.
-    pub(crate) commit_ms: u64,
-    /// Whether delays and TTLs count from the commit time that the record will get, and not from `commit_ms`.
-    pub(crate) is_relative: bool,
-}
-
-/// A message in the form in which stores keep it. It is encoded only once, and its checksum is verified along the path to
-/// the pop server.
-#[derive(Clone, Debug)]
-pub(crate) struct EncodedRecord {
-    pub(crate) record: Record,
-    pub(crate) producer_seq: Option<ProducerSeq>,
-    pub(crate) is_delayed: bool,
-}
-
-impl EncodedRecord {
-    /// Encodes a validated message. `large` describes a payload that was uploaded to the coordinator in chunks.
-    pub(crate) fn new(
-        message: Message,
-        large: Option<ChunkedPayload>,
-        topic: &TopicInfo,
-        now: PushTime,
-        producers: &mut ProducerScope<'_>,
-    ) -> Self {
-        // A due time of 0 means that the message is not delayed.
-        let due_ms = message.due_ms(if now.is_relative { 1 } else { now.commit_ms });
-        let ttl_ms = topic.ttl_of(&message).map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-        let relative_times =
-            (now.is_relative && (due_ms.is_some() || ttl_ms.is_some())).then(|| RelativeTimes {
-                delay_ms: message.due_ms(0).filter(|_| message.delay.is_some()).unwrap_or(0),
-                ttl_ms: ttl_ms.unwrap_or(0),
-            });
-        let Message { payload, key, attributes, producer_id, producer_sequence, .. } = message;
-        let producer_seq =
-            producer_seq(&producer_id, producer_sequence).expect("the caller has validated the message");
-        let producer_seq =
-            producer_seq.map(|key| ProducerSeq { producer: producers.scope(key.producer), ..key });
-        let body = RecordBody {
-            payload,
-            key,
-            attributes,
-            push_time_ms: now.wall_ms,
-            large,
-            provenance: None,
-            restored: None,
-            expire_time_ms: ttl_ms
-                .filter(|_| !now.is_relative)
-                .map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
-            due_ms: due_ms.unwrap_or(0),
-            relative_times,
-        };
-        Self {
-            record: encode_record(topic.id, &body, producer_seq),
-            producer_seq,
-            is_delayed: due_ms.is_some(),
-        }
-    }
-
-    pub(crate) fn checksum(&self) -> u64 {
-        self.record.checksum
-    }
-
-    /// Returns where the record is appended if it is pushed to `topic`: that topic, or its delay log. `topic` differs
-    /// from the one in the record if it was re-created in the meantime.
-    pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
-        if self.is_delayed { topic.delay_log() } else { topic }
-    }
-}
 
 /// Identifies one Append stream to one incarnation of a coordinator.
 ///
@@ -112,70 +37,75 @@ impl AppendStreamId {
     }
 }
 
-/// The content of an [`AppendBatch`].
+/// The content of an [`Append`].
 #[derive(Debug)]
-pub(crate) enum BatchContent {
-    /// Records of one topic and of its delay log, in order.
-    Records {
+pub(crate) enum AppendContent {
+    /// Batches of one topic and of its delay log, in order.
+    Batches {
         topic: TopicId,
-        records: Vec<EncodedRecord>,
+        batches: Vec<Batch>,
         /// The ID of the upload that carried the payload of the only record. `None` if the payloads are inline.
         upload: Option<u64>,
+        /// The tag of the caller's principal.
+        principal: Option<NonZeroU64>,
     },
-    /// Counts as one record, which is reported as `Ordered` once the records that the barrier covers are ordered.
+    /// Counts as a batch of one record, which is reported as `Ordered` once the records that the barrier covers are
+    /// ordered.
     Barrier(Barrier),
 }
 
-/// Records that one caller appends together.
+/// The batches that one caller appends together.
 #[derive(Debug)]
-pub(crate) struct AppendBatch {
-    pub(crate) content: BatchContent,
-    /// The caller's index of the first record. The others follow consecutively.
-    pub(crate) first_index: u64,
+pub(crate) struct Append {
+    pub(crate) content: AppendContent,
+    /// The caller's number of the first batch. The others follow consecutively.
+    pub(crate) first_batch: u64,
     pub(crate) level: AckLevel,
     /// The time after which the caller no longer waits for outcomes.
     pub(crate) deadline: Instant,
-    /// Receives the outcomes of this batch that have arrived together. Must have capacity for every outcome of every
-    /// record in flight, because they may arrive one by one and the link never waits to send them.
-    pub(crate) reply: mpsc::Sender<Vec<AppendUpdate>>,
-    /// Held until the last record of the batch has completed.
+    /// Must have capacity for every outcome of every record in flight, because they may arrive one by one and the link
+    /// never waits to send them.
+    pub(crate) reply: mpsc::Sender<AppendUpdate>,
+    /// Held until the last record has completed.
     pub(crate) permit: Arc<Permit>,
-    /// The stream that must carry the batch. If it has been replaced, the batch is rejected.
+    /// The stream that must carry the batches. If it has been replaced, they are rejected.
     pub(crate) stream: AppendStreamId,
-    /// The value of `AppendRecord.push_stream`: 0, unless the batch is part of a PushStream.
+    /// The value of `TaggedBatch.push_stream`: 0, unless the batches are part of a PushStream.
     pub(crate) push_stream: u64,
-    /// The batch's span, if the trace is sampled.
+    /// The span of the append, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }
 
-impl AppendBatch {
-    /// Reports every record of the batch as not sent.
+impl Append {
+    /// Reports every record as not sent.
     pub(crate) fn reject(self) {
-        let indexes = (self.first_index..).take(self.record_count());
-        let _ =
-            self.reply.try_send(AppendUpdate::for_all(indexes, &AppendOutcome::Rejected(PushError::NotSent)));
+        self.reject_with(&PushError::NotSent);
     }
 
-    pub(crate) fn record_count(&self) -> usize {
-        match &self.content {
-            BatchContent::Records { records, .. } => records.len(),
-            BatchContent::Barrier(_) => 1,
+    /// Reports every record as rejected with `error`.
+    pub(crate) fn reject_with(self, error: &PushError) {
+        let counts: Vec<u32> = match &self.content {
+            AppendContent::Batches { batches, .. } => batches.iter().map(Batch::count).collect(),
+            AppendContent::Barrier(_) => vec![1],
+        };
+        for (batch, count) in (self.first_batch..).zip(counts) {
+            let outcome = AppendOutcome::Rejected(error.clone());
+            let _ = self.reply.try_send(AppendUpdate { batch, offsets: 0..count, outcome, checksum: 0 });
         }
     }
 }
 
-/// An outcome of the record with the caller's `index`.
+/// An outcome of consecutive records of one batch.
 #[derive(Debug)]
 pub(crate) struct AppendUpdate {
-    pub(crate) index: u64,
+    /// The caller's number of the batch.
+    pub(crate) batch: u64,
+    /// The records' offsets in the caller's batch.
+    pub(crate) offsets: Range<u32>,
+    /// The outcome of the first record. [`AppendOutcome::skip`] gives those of the others.
     pub(crate) outcome: AppendOutcome,
-}
-
-impl AppendUpdate {
-    /// Returns the same outcome for each of `indexes`.
-    pub(crate) fn for_all(indexes: impl Iterator<Item = u64>, outcome: &AppendOutcome) -> Vec<Self> {
-        indexes.map(|index| Self { index, outcome: outcome.clone() }).collect()
-    }
+    /// The checksum of the batch that was sent, which may hold other pushes too. 0 if none was sent.
+    pub(crate) checksum: u64,
 }
 
 /// An event reported for a record after it was queued on a store's link.

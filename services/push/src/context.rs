@@ -12,7 +12,7 @@ use trunkline_ports::NodeContext;
 use trunkline_types::{NodeId, TopicId, TopicName};
 
 use crate::admission::Admission;
-use crate::append::PushTime;
+use crate::batch::PushTime;
 use crate::coordinator::{Coordinator, Coordinators};
 use crate::error::{PushError, Rejection};
 use crate::lanes::LaneBarriers;
@@ -78,6 +78,8 @@ impl PushContext {
             PushError::NotSent
             | PushError::CoordinatorLost
             | PushError::Rejected(Rejection::Draining | Rejection::Unreachable, _) => Recovery::Retry,
+            // A retry does not share its batch.
+            PushError::Rejected(Rejection::SharedBatch, _) => Recovery::Retry,
             PushError::Rejected(Rejection::TopicDeleted, _) => {
                 self.topics.mark_deleted(name, topic);
                 Recovery::Retry

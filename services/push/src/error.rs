@@ -71,7 +71,7 @@ pub(crate) enum PushError {
     ClientStream(Status),
 }
 
-/// The reason why a store has rejected a record or an upload.
+/// The reason why a store has rejected a batch or an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
     TopicDeleted,
@@ -82,6 +82,10 @@ pub(crate) enum Rejection {
     /// The store is shutting down.
     Draining,
     Unreachable,
+    /// The batch exceeds a limit on producers.
+    ProducerLimit,
+    /// Like `ProducerLimit`, but the cause may be another push in the same batch.
+    SharedBatch,
     Other,
 }
 
@@ -92,6 +96,7 @@ impl PushError {
             (Code::NotFound, _) => Rejection::TopicDeleted,
             (Code::FailedPrecondition, Some(reason::STALE)) => Rejection::NotReplica,
             (_, Some(reason::DISK_FULL | reason::STALE)) => Rejection::Unwritable,
+            (_, Some(reason::PRODUCER_LIMIT)) => Rejection::ProducerLimit,
             (Code::Unavailable, Some(reason::DRAINING)) => Rejection::Draining,
             (Code::Unavailable, _) => Rejection::Unreachable,
             _ => Rejection::Other,
@@ -255,6 +260,7 @@ mod tests {
             (unavailable(reason::UNREACHABLE, "gone"), Rejection::Unreachable),
             (unavailable(reason::DRAINING, "ending"), Rejection::Draining),
             (overloaded("queue", Duration::from_millis(1)), Rejection::Other),
+            (status::producer_limit("too many"), Rejection::ProducerLimit),
             (invalid("topic", "is wrong"), Rejection::Other),
         ];
         for (cause, expected) in table {

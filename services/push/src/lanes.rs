@@ -15,7 +15,8 @@ use trunkline_types::{Bucket, Lane, ProducerId, TopicId};
 use trunkline_wire::internal::Barrier;
 
 use crate::admission::Permit;
-use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, BatchContent, EncodedRecord, OUTCOMES_MAX};
+use crate::append::{Append, AppendContent, AppendOutcome, AppendStreamId, OUTCOMES_MAX};
+use crate::batch::Batch;
 use crate::coordinator::{Coordinator, Coordinators};
 use crate::error::PushError;
 
@@ -79,27 +80,28 @@ impl LaneBarriers {
         Self { coordinators, large_sends: Mutex::new(LargeSends::new()) }
     }
 
-    /// Waits until all messages that the producers of `records` sent outside `lane` have an ID.
+    /// Waits until all messages that the producers of `batches` sent outside `lane` have an ID.
     ///
     /// # Errors
-    /// Fails if a barrier fails or times out. None of `records` was stored.
+    /// Fails if a barrier fails or times out. None of `batches` was stored.
     pub(crate) async fn await_producers(
         &self,
         lane: Lane,
         coordinator: &Coordinator,
         topic: TopicId,
-        records: &[EncodedRecord],
+        batches: &[Batch],
         permit: &Arc<Permit>,
         deadline: Instant,
     ) -> Result<(), PushError> {
-        let producers = || records.iter().filter_map(|record| Some((topic, record.producer_seq?.producer)));
         if lane == Lane::SMALL {
             loop {
-                let Some(sent) = self.large_sends().find(producers()) else { return Ok(()) };
+                let Some(sent) = self.large_sends().find(producers(topic, batches)) else { return Ok(()) };
                 self.settle(coordinator, sent, permit, deadline).await?;
             }
         }
-        for producer in producers() {
+        // A large message is alone in its batch.
+        let producer = producers(topic, batches).next();
+        if let Some(producer) = producer {
             await_barrier(coordinator, producer_barrier(producer, Lane::SMALL), permit, deadline).await?;
             let oldest = self.large_sends().insert(producer, coordinator.stream);
             if let Some(oldest) = oldest {
@@ -132,6 +134,10 @@ impl LaneBarriers {
     }
 }
 
+fn producers(topic: TopicId, batches: &[Batch]) -> impl Iterator<Item = ProducerKey> {
+    batches.iter().flat_map(|batch| batch.producers()).map(move |producer| (topic, producer))
+}
+
 /// Returns a barrier that covers every record accepted into `lane` of `bucket`.
 pub(crate) fn lane_barrier(bucket: Bucket, lane: Lane) -> Barrier {
     Barrier { bucket: bucket.0.into(), lane: lane.0.into(), ..Barrier::default() }
@@ -155,9 +161,9 @@ pub(crate) async fn await_barrier(
     deadline: Instant,
 ) -> Result<(), PushError> {
     let (reply, mut updates) = mpsc::channel(OUTCOMES_MAX);
-    let batch = AppendBatch {
-        content: BatchContent::Barrier(barrier),
-        first_index: 0,
+    let append = Append {
+        content: AppendContent::Barrier(barrier),
+        first_batch: 0,
         level: AckLevel::Ordered,
         deadline,
         reply,
@@ -167,15 +173,13 @@ pub(crate) async fn await_barrier(
         span: None,
     };
     let waiting = async {
-        coordinator.link.append(batch).await;
-        while let Some(updates) = updates.recv().await {
-            for update in updates {
-                match update.outcome {
-                    AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_) => return Ok(()),
-                    AppendOutcome::Rejected(error) => return Err(error),
-                    AppendOutcome::Lost => return Err(PushError::RejectedToKeepOrder),
-                    _ => {}
-                }
+        coordinator.link.append(append).await;
+        while let Some(update) = updates.recv().await {
+            match update.outcome {
+                AppendOutcome::Ordered(_) | AppendOutcome::Duplicate(_) => return Ok(()),
+                AppendOutcome::Rejected(error) => return Err(error),
+                AppendOutcome::Lost => return Err(PushError::RejectedToKeepOrder),
+                _ => {}
             }
         }
         Err(PushError::RejectedToKeepOrder)

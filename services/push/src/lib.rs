@@ -1,4 +1,4 @@
-//! The push service accepts messages and topic calls from clients, and sends each record to its coordinator.
+//! The push service accepts messages and topic calls from clients, and sends them to their coordinators in batches.
 //!
 //! It is stateless and has no disk. It never crosses the WAN to store a message. It contacts voters in other
 //! datacenters only about topics, such as one that is neither cached nor known locally.
@@ -7,9 +7,11 @@
 //! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
 //! - `validate` checks requests, and `admission` limits the messages in flight.
 //! - `producers` binds producer IDs to the caller.
-//! - `coordinator` selects the store that takes a bucket's records, and `link` maintains the Append stream to it.
+//! - `batch` turns a request into batches, and `members` maps their records back to its messages.
+//! - `coordinator` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
+//!   small pushes into shared batches.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
-//! - `progress` decides when a message has reached its ack level, without I/O.
+//! - `progress` decides when messages have reached their ack level, without I/O.
 //! - `spans` traces the messages, and gives them their trace context.
 //! - `replicas` and `receipt` look up a record's status by its receipt.
 //!
@@ -18,11 +20,13 @@
 
 mod admission;
 mod append;
+mod batch;
 mod context;
 mod coordinator;
 mod error;
 mod lanes;
 mod link;
+mod members;
 mod metrics;
 mod options;
 mod producers;

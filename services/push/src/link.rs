@@ -1,16 +1,17 @@
 //! The connection to one store: a single Append stream that all pushes share and that is reopened when it breaks.
 //!
-//! Records are sent in the order in which their batches were queued. Batches that are already queued share a frame, but
-//! there is no linger. Responses are matched to callers by tag. When the stream breaks, the outcome of records already put
-//! into a frame is unknown, and all other records are rejected as "not stored".
+//! Each caller's batches are sent in the order in which they were queued. Appends that are already queued share a frame,
+//! and small ones a batch, but there is no linger. Results are matched to callers by tag. When the stream breaks, the
+//! outcome of records already put into a frame is unknown, and all other records are rejected as "not stored".
 
+mod frame;
 mod pending;
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::stream::{Dialer, StreamError, expect_node, reject_during};
 use trunkline_ports::{NodeContext, Span};
@@ -19,17 +20,15 @@ use trunkline_rpc::process::next_multiple;
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_types::{Node, NodeId};
-use trunkline_wire::internal::{AppendRecord, AppendRequest, AppendResponse, store_service};
+use trunkline_wire::internal::{AppendRequest, AppendResponse, TaggedBatch, store_service};
 
-use crate::append::{AppendBatch, AppendStreamId};
-use crate::error::level_name;
+use crate::append::{Append, AppendStreamId};
+use crate::error::{PushError, level_name};
+use frame::Frame;
 use pending::PendingAppends;
 
-/// Maximum number of batches queued for a link's task. Admission control bounds their bytes.
-const BATCHES_QUEUED_MAX: usize = 1_024;
-/// Queued batches are added to a frame until it reaches this size. The last batch may exceed it.
-const FRAME_BYTES_TARGET: usize = 1 << 20;
-const FRAME_RECORDS_TARGET: usize = 4_096;
+/// Maximum number of appends queued for a link's task. Admission control bounds their bytes.
+const APPENDS_QUEUED_MAX: usize = 1_024;
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The state of the connection to a store.
@@ -49,14 +48,14 @@ pub(crate) enum LinkState {
 pub(crate) struct Link {
     node: NodeId,
     address: String,
-    batches: mpsc::Sender<AppendBatch>,
+    appends: mpsc::Sender<Append>,
     state: watch::Receiver<LinkState>,
     _task: TaskGuard,
 }
 
 impl Link {
     pub(crate) fn start(ctx: &NodeContext, store: &Node) -> Self {
-        let (batches, queue) = mpsc::channel(BATCHES_QUEUED_MAX);
+        let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
         let task = LinkTask {
             ctx: ctx.clone(),
@@ -68,7 +67,7 @@ impl Link {
             streams_opened: 0,
         };
         let task = ctx.process.spawn("append", task.run());
-        Self { node: store.id, address: store.address.clone(), batches, state, _task: task.abort_on_drop() }
+        Self { node: store.id, address: store.address.clone(), appends, state, _task: task.abort_on_drop() }
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -96,7 +95,7 @@ impl Link {
         }
     }
 
-    /// Starts the span that lasts from sending a batch to its last response. A batch needs its own span because it shares
+    /// Starts the span that lasts from sending an append to its last result. It needs its own span because it shares
     /// the stream. Returns `None` unless `parent` is a sampled `traceparent`.
     pub(crate) fn append_span(
         &self,
@@ -112,10 +111,12 @@ impl Link {
         Some(span)
     }
 
-    /// Queues a batch. Every record gets an outcome through `reply`, unless the deadline passes first.
-    pub(crate) async fn append(&self, batch: AppendBatch) {
-        if let Err(unsent) = self.batches.send(batch).await {
-            unsent.0.reject();
+    /// Queues an append. Every record gets an outcome through `reply`, unless the deadline passes after this call.
+    pub(crate) async fn append(&self, append: Append) {
+        match timeout_at(append.deadline, self.appends.reserve()).await {
+            Ok(Ok(slot)) => slot.send(append),
+            Ok(Err(_)) => append.reject(),
+            Err(_) => append.reject_with(&PushError::TimedOutBeforeSend("sending to the coordinator")),
         }
     }
 }
@@ -125,7 +126,7 @@ struct LinkTask {
     ctx: NodeContext,
     peer: Peer,
     node: NodeId,
-    queue: mpsc::Receiver<AppendBatch>,
+    queue: mpsc::Receiver<Append>,
     state: watch::Sender<LinkState>,
     pending: PendingAppends,
     streams_opened: u64,
@@ -139,24 +140,24 @@ impl LinkTask {
             tracing::debug!(store = %self.node, %error, "the append stream has failed");
             self.pending.mark_all_lost();
             self.state.send_replace(LinkState::Down);
-            reject_during(&mut self.queue, dialer.back_off(), AppendBatch::reject).await;
+            reject_during(&mut self.queue, dialer.back_off(), Append::reject).await;
         }
     }
 
     /// Connects and sends batches until the stream fails. No client data is sent before the handshake.
     async fn run_stream(&mut self, dialer: &mut Dialer) -> Result<Infallible, StreamError> {
-        let hello = AppendRequest { hello: Some(self.ctx.envelope()), records: Vec::new() };
+        let hello = AppendRequest { hello: Some(self.ctx.envelope()), batches: Vec::new() };
         let connecting = dialer.connect(&self.peer, store_service::APPEND, &hello);
         let (mut outbound, mut inbound, response) =
-            reject_during(&mut self.queue, connecting, AppendBatch::reject).await?;
+            reject_during(&mut self.queue, connecting, Append::reject).await?;
         let incarnation = expect_node(response.hello.as_ref(), self.node)?;
         self.streams_opened += 1;
         let stream = AppendStreamId { node: self.node, incarnation, number: self.streams_opened };
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
         loop {
-            // A store applies backpressure by not reading, so batches stay in the queue until they can be sent.
-            let next_batch = async {
+            // A store applies backpressure by not reading, so appends stay in the queue until they can be sent.
+            let next_append = async {
                 outbound.ready().await?;
                 self.queue.recv().await.ok_or(StreamError::Closed)
             };
@@ -167,10 +168,10 @@ impl LinkTask {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
                 }
-                first = next_batch => {
-                    let records = self.build_frame(first?, stream);
-                    if !records.is_empty() {
-                        outbound.send(&AppendRequest { hello: None, records }).await?;
+                first = next_append => {
+                    let batches = self.build_frame(first?, stream);
+                    if !batches.is_empty() {
+                        outbound.send(&AppendRequest { hello: None, batches }).await?;
                     }
                 }
             }
@@ -178,25 +179,23 @@ impl LinkTask {
     }
 
     fn on_response(&mut self, response: AppendResponse) {
-        if self.pending.on_responses(response.results) {
+        if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);
         }
     }
 
-    /// Puts `first` and further queued batches into one frame. Rejects those that were meant for an earlier stream.
-    fn build_frame(&mut self, first: AppendBatch, stream: AppendStreamId) -> Vec<AppendRecord> {
-        let (mut frame, mut bytes) = (Vec::new(), 0);
-        let mut next = Some(first);
-        while let Some(batch) = next {
-            if batch.stream == stream {
-                bytes += self.pending.register(batch, &mut frame);
+    /// Puts `first` and further queued appends into one frame. Rejects those that were meant for an earlier stream.
+    fn build_frame(&mut self, first: Append, stream: AppendStreamId) -> Vec<TaggedBatch> {
+        let (mut frame, mut next) = (Frame::default(), Some(first));
+        while let Some(append) = next {
+            if append.stream == stream {
+                frame.add(append);
             } else {
-                batch.reject();
+                append.reject();
             }
-            let has_capacity = bytes < FRAME_BYTES_TARGET && frame.len() < FRAME_RECORDS_TARGET;
-            next = if has_capacity { self.queue.try_recv().ok() } else { None };
+            next = if frame.is_full() { None } else { self.queue.try_recv().ok() };
         }
-        frame
+        frame.finish(&mut self.pending)
     }
 }
 

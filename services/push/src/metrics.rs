@@ -71,7 +71,7 @@ impl Metrics {
         );
         registry.register(
             "push_bytes",
-            "Bytes of payloads, keys and attributes accepted",
+            "Bytes of accepted messages, without compression",
             metrics.bytes.clone(),
         );
         registry.register("push_streams", "Open PushStream calls", metrics.streams.clone());
@@ -101,23 +101,21 @@ impl Metrics {
         self.quota_rejections.clone()
     }
 
-    /// Records the results of messages that arrived at `since`.
-    pub(crate) fn record_results<'a>(
+    /// Records the result of `count` messages that arrived at `since`.
+    pub(crate) fn record_result(
         &self,
         level: AckLevel,
-        results: impl IntoIterator<Item = &'a MessageResult>,
+        result: &MessageResult,
+        count: usize,
         since: Instant,
     ) {
-        let (level, seconds, mut succeeded) = (level_name(level), since.elapsed().as_secs_f64(), 0);
-        for result in results {
-            match outcome(result) {
-                "ok" => succeeded += 1,
-                outcome => _ = self.messages.get_or_create(&PushLabels { level, outcome }).inc(),
-            }
+        let level = level_name(level);
+        self.messages.get_or_create(&PushLabels { level, outcome: outcome(result) }).inc_by(count as u64);
+        if result.error.is_none() {
+            let (histogram, seconds) =
+                (self.seconds.get_or_create(&LevelLabels { level }), since.elapsed().as_secs_f64());
+            (0..count).for_each(|_| histogram.observe(seconds));
         }
-        self.messages.get_or_create(&PushLabels { level, outcome: "ok" }).inc_by(succeeded);
-        let histogram = self.seconds.get_or_create(&LevelLabels { level });
-        (0..succeeded).for_each(|_| histogram.observe(seconds));
     }
 
     /// Counts messages that were rejected before they were sent to a store.

@@ -1,13 +1,17 @@
-//! A pure state machine that turns the outcomes of one record into its result.
+//! A pure state machine that turns the outcomes of a batch's records into their results. It keeps one state for each
+//! range of records that have had the same outcomes.
+
+use std::ops::Range;
 
 use trunkline_api::status;
 use trunkline_api::v1::{AckLevel, PushResult};
 use trunkline_types::{ClusterId, MessageId, Receipt, TopicId};
 
-use crate::append::AppendOutcome;
+use crate::append::{AppendOutcome, AppendUpdate};
 use crate::error::PushError;
+use crate::members::Members;
 
-/// The result of pushing one message. A failed message reports the progress that it has made.
+/// The result of pushing one message, or the first of a range. A failed message reports the progress that it has made.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MessageResult {
     pub(crate) error: Option<PushError>,
@@ -29,6 +33,48 @@ impl MessageResult {
     pub(crate) fn is_not_stored(&self) -> bool {
         self.error.as_ref().is_some_and(PushError::is_not_stored)
     }
+
+    /// Returns whether `next` succeeds in the same way as the message after a range of `count`.
+    pub(crate) fn continues_with(&self, count: u64, next: &Self) -> bool {
+        self.error.is_none()
+            && next.error.is_none()
+            && self.receipt.map(|receipt| receipt.skip(count)) == next.receipt
+            && skip_id(self.message_id, count) == next.message_id
+            && (self.reached, self.duplicate) == (next.reached, next.duplicate)
+            && self.datacenters == next.datacenters
+    }
+
+    /// Returns the client's results for the range `offsets` of `members`, each with its index in the call.
+    pub(crate) fn expand(
+        self,
+        members: &Members,
+        offsets: Range<u32>,
+    ) -> impl Iterator<Item = (u64, PushResult)> {
+        let (start, receipt, id) = (offsets.start, self.receipt, self.message_id);
+        let (end, count) =
+            if members.is_encoded() { (start + 1, offsets.end - start) } else { (offsets.end, 0) };
+        let shared = PushResult { count, ..PushResult::from(Self { receipt: None, ..self }) };
+        (start..end).map(move |offset| {
+            let skipped = u64::from(offset - start);
+            let result = PushResult {
+                receipt: receipt.map(|receipt| receipt.skip(skipped).to_text()).unwrap_or_default(),
+                message_id: skip_id(id, skipped).map_or(0, |id| id.0),
+                ..shared.clone()
+            };
+            (members.index(offset), result)
+        })
+    }
+
+    /// Returns the result of a later message of the range.
+    fn skip(&self, count: u64) -> Self {
+        let receipt = self.receipt.map(|receipt| receipt.skip(count));
+        Self { receipt, message_id: skip_id(self.message_id, count), ..self.clone() }
+    }
+}
+
+/// The ID 0 stands for an unknown one, so it stays.
+fn skip_id(id: Option<MessageId>, count: u64) -> Option<MessageId> {
+    id.map(|id| if id.0 == 0 { id } else { id.saturating_add(count) })
 }
 
 impl From<MessageResult> for PushResult {
@@ -40,6 +86,7 @@ impl From<MessageResult> for PushResult {
             reached: result.reached.into(),
             datacenters: result.datacenters,
             duplicate: result.duplicate,
+            count: 0,
         }
     }
 }
@@ -51,33 +98,78 @@ pub(crate) enum Step {
     Wait,
     /// Return this final result to the client.
     Done(MessageResult),
-    /// The record is stored. Poll the replicas with this receipt for its further progress.
+    /// The records are stored. Poll the replicas for their further progress. Holds the receipt of the first.
     PollReplicas(Receipt),
 }
 
-/// The progress of one message towards its requested ack level.
-#[derive(Clone, Debug)]
-pub(crate) struct MessageProgress {
+/// The progress of a batch's messages towards their requested ack level.
+#[derive(Debug)]
+pub(crate) struct BatchProgress {
+    /// The offsets of the messages that have no result yet, in ascending order.
+    pending: Vec<(Range<u32>, MessageProgress)>,
+}
+
+impl BatchProgress {
+    /// Starts tracking `count` messages that are appended to `topic`, which can be a delay log. `level` must not be
+    /// `UNSPECIFIED`.
+    pub(crate) fn new(cluster: ClusterId, topic: TopicId, count: u32, level: AckLevel) -> Self {
+        let progress = MessageProgress { cluster, topic, level, so_far: MessageResult::default() };
+        Self { pending: vec![(0..count, progress)] }
+    }
+
+    /// Applies an update. Returns the next action for each of its ranges that had no result yet.
+    pub(crate) fn step(&mut self, update: &AppendUpdate) -> Vec<(Range<u32>, Step)> {
+        let affected = self.split_at(update.offsets.start)..self.split_at(update.offsets.end);
+        let mut steps = Vec::new();
+        let completed = self.pending.extract_if(affected, |(offsets, progress)| {
+            let outcome = update.outcome.clone().skip((offsets.start - update.offsets.start).into());
+            let step = progress.step(outcome, update.checksum);
+            let is_done = matches!(step, Step::Done(_));
+            steps.push((offsets.clone(), step));
+            is_done
+        });
+        completed.for_each(drop);
+        steps
+    }
+
+    /// Completes the remaining messages, because their deadline has passed.
+    pub(crate) fn time_out(&mut self) -> Vec<(Range<u32>, MessageResult)> {
+        self.pending.drain(..).map(|(offsets, progress)| (offsets, progress.timed_out())).collect()
+    }
+
+    /// Makes sure that no range has offsets both below and from `offset` on. Returns the number of those below.
+    fn split_at(&mut self, offset: u32) -> usize {
+        let at = self.pending.partition_point(|(offsets, _)| offsets.end <= offset);
+        let Some((offsets, progress)) =
+            self.pending.get_mut(at).filter(|(offsets, _)| offsets.start < offset)
+        else {
+            return at;
+        };
+        let so_far = progress.so_far.skip((offset - offsets.start).into());
+        let rest = (offset..offsets.end, MessageProgress { so_far, ..*progress });
+        offsets.end = offset;
+        self.pending.insert(at + 1, rest);
+        at + 1
+    }
+}
+
+/// The progress of the first message of a range.
+#[derive(Debug)]
+struct MessageProgress {
     cluster: ClusterId,
     topic: TopicId,
-    checksum: u64,
     level: AckLevel,
     so_far: MessageResult,
 }
 
 impl MessageProgress {
-    /// Starts tracking a message that is appended to `topic`, which can be a delay log. `level` must not be `UNSPECIFIED`.
-    pub(crate) fn new(cluster: ClusterId, topic: TopicId, checksum: u64, level: AckLevel) -> Self {
-        Self { cluster, topic, checksum, level, so_far: MessageResult::default() }
-    }
-
-    /// Applies an outcome and returns the next action.
-    pub(crate) fn step(&mut self, outcome: AppendOutcome) -> Step {
+    /// Applies an outcome and returns the next action. `checksum` is that of the stored batch.
+    fn step(&mut self, outcome: AppendOutcome, checksum: u64) -> Step {
         let so_far = &mut self.so_far;
         match outcome {
             AppendOutcome::Accepted => self.reach(AckLevel::None),
             AppendOutcome::Stored(log, sequence, duplicate) => {
-                let (cluster, topic, checksum) = (self.cluster, self.topic, self.checksum);
+                let (cluster, topic) = (self.cluster, self.topic);
                 so_far.receipt = Some(Receipt { cluster, topic, log, sequence, checksum });
                 so_far.duplicate |= duplicate;
                 self.reach(AckLevel::Local)
@@ -110,7 +202,7 @@ impl MessageProgress {
     }
 
     /// Returns the result for a message whose deadline has passed.
-    pub(crate) fn timed_out(&self) -> MessageResult {
+    fn timed_out(&self) -> MessageResult {
         self.failed(PushError::LevelNotReached { requested: self.level, reached: self.so_far.reached })
     }
 
@@ -140,12 +232,13 @@ mod tests {
     }
 
     fn run(level: AckLevel, outcomes: &[AppendOutcome]) -> (MessageProgress, Step) {
-        let mut progress = MessageProgress::new(ClusterId(9), TOPIC, 42, level);
+        let mut progress =
+            MessageProgress { cluster: ClusterId(9), topic: TOPIC, level, so_far: MessageResult::default() };
         let (last, before) = outcomes.split_last().expect("at least one outcome");
         for outcome in before {
-            assert!(matches!(progress.step(outcome.clone()), Step::Wait), "{outcome:?} is not the last");
+            assert!(matches!(progress.step(outcome.clone(), 42), Step::Wait), "{outcome:?} is not the last");
         }
-        let step = progress.step(last.clone());
+        let step = progress.step(last.clone(), 42);
         (progress, step)
     }
 
@@ -178,6 +271,29 @@ mod tests {
         let everywhere =
             done(AckLevel::Everywhere, &[stored, ordered, AppendOutcome::Everywhere(all.clone())]);
         assert_eq!((everywhere.reached(), everywhere.datacenters), (AckLevel::Everywhere, all));
+    }
+
+    #[test]
+    fn parts_of_a_range_keep_their_own_sequences_and_ids() {
+        let mut batch = BatchProgress::new(ClusterId(9), TOPIC, 10, AckLevel::Everywhere);
+        // Returns the offsets, the sequence and the ID of each completed range.
+        let mut step = |offsets: Range<u32>, outcome: AppendOutcome| {
+            let mut done = Vec::new();
+            for (offsets, step) in batch.step(&AppendUpdate { batch: 0, offsets, outcome, checksum: 42 }) {
+                if let Step::Done(result) = step {
+                    done.push((offsets, result.receipt.unwrap().sequence.0, result.message_id.unwrap().0));
+                }
+            }
+            done
+        };
+        let everywhere = || AppendOutcome::Everywhere(Vec::new());
+        assert!(step(0..10, AppendOutcome::Stored(log(), Sequence(100), false)).is_empty());
+        assert!(step(2..8, AppendOutcome::Ordered(MessageId(50))).is_empty());
+        assert_eq!(step(4..5, everywhere()), [(4..5, 104, 52)]);
+        assert_eq!(step(3..8, everywhere()), [(3..4, 103, 51), (5..8, 105, 53)]);
+        let late = batch.time_out().into_iter().map(|(offsets, result)| (offsets, result.reached));
+        let expected = [(0..2, AckLevel::Local), (2..3, AckLevel::Ordered), (8..10, AckLevel::Local)];
+        assert_eq!(late.collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use trunkline_api::Status;
 use trunkline_api::v1::{
-    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushResult, PushStreamRequest,
-    PushStreamResponse,
+    GetReceiptRequest, GetReceiptResponse, PushRequest, PushResponse, PushStreamRequest, PushStreamResponse,
 };
 use trunkline_ports::services::PushService;
 use trunkline_rpc::{
@@ -47,7 +46,6 @@ impl PushService for PushHandlers {
         let spans = SendSpans::new(&self.0.node.traces, &call.caller);
         let results = unary::push(&self.0, &call.caller, &spans, request, respond_by(call.deadline)).await;
         let results = results.map_err(|error| self.to_status(error, &spans))?;
-        let results: Vec<PushResult> = results.into_iter().map(Into::into).collect();
         spans.finish((0_u64..).zip(&results));
         Ok(PushResponse { results })
     }
@@ -70,6 +68,6 @@ impl PushService for PushHandlers {
         request: GetReceiptRequest,
     ) -> Result<GetReceiptResponse, Status> {
         let _call = self.0.admission.enter()?;
-        Ok(receipt::get(&self.0, &call.caller, &request.receipt, respond_by(call.deadline)).await?)
+        Ok(receipt::get(&self.0, &call.caller, &request, respond_by(call.deadline)).await?)
     }
 }

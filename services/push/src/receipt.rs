@@ -6,7 +6,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::{invalid, permission_denied, reason, unavailable};
-use trunkline_api::v1::{GetReceiptResponse, ReceiptState};
+use trunkline_api::v1::{GetReceiptRequest, GetReceiptResponse, ReceiptState};
 use trunkline_cluster::topics::Reach;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
@@ -49,10 +49,12 @@ impl From<ReceiptError> for Status {
 pub(crate) async fn get(
     ctx: &PushContext,
     caller: &Caller,
-    text: &str,
+    request: &GetReceiptRequest,
     deadline: Instant,
 ) -> Result<GetReceiptResponse, ReceiptError> {
-    let receipt = Receipt::from_text(text).map_err(|error| ReceiptError::Invalid(error.to_string()))?;
+    let receipt =
+        Receipt::from_text(&request.receipt).map_err(|error| ReceiptError::Invalid(error.to_string()))?;
+    let receipt = receipt.skip(request.offset.into());
     let map = ctx.node.map();
     if receipt.cluster != map.cluster {
         return Err(ReceiptError::Invalid("belongs to another cluster".to_owned()));

@@ -1,10 +1,11 @@
 //! Looks up a record's status by its receipt, on the bucket's replicas in all datacenters.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::stream::{self, BoxStream, FuturesUnordered};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
@@ -16,7 +17,7 @@ use trunkline_rpc::{Backoff, Caller, Peer, TrafficClass, trace};
 use trunkline_types::{DatacenterName, MessageId, Receipt};
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 
-use crate::append::AppendOutcome;
+use crate::append::{AppendOutcome, AppendUpdate};
 
 /// Time to wait for the replicas in one round of requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -136,9 +137,31 @@ impl Replicas {
         status
     }
 
-    /// Polls the replicas until a stored record has reached `level`, when its coordinator cannot report that. Returns the
-    /// final outcomes that the coordinator would have sent, or none at the deadline.
-    pub(crate) async fn poll(
+    /// Polls the replicas until stored records have reached `level`, when their coordinator cannot report that. The
+    /// records are at `offsets` in the caller's `batch`, and `first` is the receipt of the first.
+    ///
+    /// Each record is polled separately, because the originals of duplicates can have any IDs.
+    pub(crate) fn poll<'a>(
+        &'a self,
+        caller: &'a Caller,
+        batch: u64,
+        offsets: Range<u32>,
+        first: Receipt,
+        level: AckLevel,
+        deadline: Instant,
+    ) -> BoxStream<'a, AppendUpdate> {
+        let (start, checksum) = (offsets.start, first.checksum);
+        let poll = move |offset: u32| async move {
+            let outcomes = self.poll_one(caller, first.skip((offset - start).into()), level, deadline).await;
+            let update = |outcome| AppendUpdate { batch, offsets: offset..offset + 1, outcome, checksum };
+            outcomes.into_iter().map(update).collect::<Vec<_>>()
+        };
+        let in_time = offsets.take_while(move |_| Instant::now() < deadline);
+        stream::iter(in_time).map(poll).buffer_unordered(POLLS_MAX).flat_map(stream::iter).boxed()
+    }
+
+    /// Returns the final outcomes that the coordinator would have sent for one record, or none at the deadline.
+    async fn poll_one(
         &self,
         caller: &Caller,
         receipt: Receipt,

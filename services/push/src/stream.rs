@@ -1,7 +1,8 @@
 //! The PushStream call, which appends messages in order and returns each result as soon as it is final.
 //!
 //! Three parts run in one task:
-//! - The [`reader`] validates requests and turns them into batches, while the stream's [`window`] has capacity.
+//! - The [`reader`] validates requests and turns them into batches, while the stream's [`window`] has capacity. A
+//!   request is admitted as a whole, so that its messages get consecutive IDs (I11).
 //! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
 //! - The [`writer`] waits for the outcomes and responds.
@@ -22,6 +23,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use trunkline_api::v1::{PushStreamRequest, PushStreamResponse};
 use trunkline_rpc::{CallContext, Receiver, Responder};
+use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
 
 use crate::append::OUTCOMES_MAX;
 use crate::context::PushContext;
@@ -52,8 +54,9 @@ pub(crate) async fn serve(
     // Cancelled when the stream's order can no longer be guaranteed.
     let broken = CancellationToken::new();
     let (events_tx, events) = mpsc::channel(EVENTS_MAX);
+    let in_flight_max = ctx.options.stream_messages_max.max(ENCODED_BATCH_RECORDS_MAX as usize);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
-    let (updates_tx, updates) = mpsc::channel(ctx.options.stream_messages_max * OUTCOMES_MAX * 2);
+    let (updates_tx, updates) = mpsc::channel(in_flight_max * OUTCOMES_MAX * 2);
     let submitter = Submitter::new(ctx, &access, &window, spans, events_tx, updates_tx, &broken);
     let mut reading =
         pin!(Reader::new(ctx, &access, call.deadline, &window, spans, submitter, &broken).run(requests));

@@ -1,6 +1,7 @@
 //! Test fixture: a real push server with fake stores and voters on a simulated network.
 
 mod backlogs;
+mod batches;
 mod large;
 mod metadata_quotas;
 mod permissions;

@@ -1,155 +1,247 @@
 //! The unary Push call, which appends a request's messages to one topic in order.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::stream::{BoxStream, SelectAll};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout_at};
-use trunkline_api::v1::{AckLevel, Message, PushRequest};
+use tokio::time::{Instant, sleep_until};
+use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResult};
+use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::{Lane, Receipt, TopicId, TopicName};
+use trunkline_types::{Lane, TopicId, TopicName};
 
-use crate::admission::{Owner, Permit};
-use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent, EncodedRecord, OUTCOMES_MAX};
+use crate::admission::{Owner, Permit, entry_bytes};
+use crate::append::{Append, AppendContent, AppendUpdate, OUTCOMES_MAX};
+use crate::batch::{Batch, CheckedBatch, Encoder};
 use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Rejection};
+use crate::members::Members;
 use crate::producers::ProducerScope;
-use crate::progress::{MessageProgress, MessageResult, Step};
+use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
-use crate::validate;
+use crate::validate::{self, LargestPayload};
 
-/// Maximum number of attempts to append a request's messages, not counting those at stores that are not replicas.
+/// Maximum number of attempts to append a request's messages. An attempt does not count if its store is not a replica, or
+/// if it may have failed because of another push.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Returns one result per message. The call as a whole fails only if it is certain that no message was stored.
+/// The results of all messages of one batch, by their offsets.
+type BatchResults = Vec<(Range<u32>, MessageResult)>;
+
+/// A valid request that has been charged to its caller's quota.
+struct Request {
+    name: TopicName,
+    level: AckLevel,
+    require_topic: bool,
+    content: Content,
+}
+
+enum Content {
+    Messages(Vec<Message>),
+    Encoded(Box<CheckedBatch>),
+}
+
+impl Content {
+    /// Returns the messages with their delays and TTLs.
+    fn fields(&self) -> &[Message] {
+        match self {
+            Self::Messages(messages) => messages,
+            Self::Encoded(batch) => batch.fields(),
+        }
+    }
+
+    fn members(&self) -> Members {
+        match self {
+            Self::Messages(messages) => Members::Listed((0..).zip(sizes(messages)).collect()),
+            Self::Encoded(batch) => batch.members(0),
+        }
+    }
+}
+
+fn sizes(messages: &[Message]) -> impl Iterator<Item = u64> {
+    messages.iter().map(|message| validate::size(message) as u64)
+}
+
+/// Returns the results in the order of the request. The call as a whole fails only if it is certain that no message was
+/// stored. Messages that are certainly not stored do not count toward the quota.
 pub(crate) async fn push(
     ctx: &PushContext,
     caller: &Caller,
     spans: &SendSpans<'_>,
     request: PushRequest,
     deadline: Instant,
-) -> Result<Vec<MessageResult>, PushError> {
-    let (since, count, requested_level) = (Instant::now(), request.messages.len(), request.ack_level());
-    let pushed = admit_and_push(ctx, caller, spans, request, deadline).await;
-    let (level, results) = pushed.inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
-    ctx.metrics.record_results(level, &results, since);
-    Ok(results)
+) -> Result<Vec<PushResult>, PushError> {
+    let (since, requested_level) = (Instant::now(), request.ack_level());
+    // The number of messages in an invalid batch is unknown.
+    let count = request.messages.len() + usize::from(request.batch.is_some());
+    let request = admit(ctx, caller, spans, request)
+        .inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
+    let all = request.content.members();
+    let (level, batches) = push_request(ctx, caller, request, deadline).await.inspect_err(|_| {
+        ctx.metrics.record_rejected(requested_level, all.offsets().len());
+        ctx.quotas.refund(caller, all.refunds(all.offsets()));
+    })?;
+    let mut response = Vec::new();
+    for (members, results) in batches {
+        for (offsets, result) in merge_ranges(results) {
+            ctx.metrics.record_result(level, &result, offsets.len(), since);
+            if result.is_not_stored() {
+                ctx.quotas.refund(caller, members.refunds(offsets.clone()));
+            }
+            response.extend(result.expand(&members, offsets));
+        }
+    }
+    response.sort_unstable_by_key(|(index, _)| *index);
+    Ok(response.into_iter().map(|(_, result)| result).collect())
 }
 
-/// Checks the request, the caller's permission and its quota, and pushes. Messages that are certainly not stored do
-/// not count toward the quota.
-async fn admit_and_push(
+/// Checks the request, the caller's permission and its quota.
+fn admit(
     ctx: &PushContext,
     caller: &Caller,
     spans: &SendSpans<'_>,
-    mut request: PushRequest,
-    deadline: Instant,
-) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
-    let name = validate::topic(request.topic).map_err(PushError::Invalid)?;
-    let level = validate::ack_level(request.ack_level).map_err(PushError::Invalid)?;
+    request: PushRequest,
+) -> Result<Request, PushError> {
+    let PushRequest { topic, mut messages, ack_level, require_topic, batch } = request;
+    let name = validate::topic(topic).map_err(PushError::Invalid)?;
+    let level = validate::ack_level(ack_level).map_err(PushError::Invalid)?;
     ctx.authorizer.check(caller, Permission::Push, &name)?;
-    validate::messages(&request.messages).map_err(PushError::Invalid)?;
-    spans.start(&name, 0, &mut request.messages);
-    // Only principals have quotas.
-    let counted = caller.principal().map_or(&[][..], |_| &request.messages);
-    let sizes: Vec<u64> = counted.iter().map(|message| validate::size(message) as u64).collect();
-    ctx.quotas.admit(caller, sizes.iter().copied())?;
-    let pushed =
-        push_messages(ctx, caller, &name, level, request.messages, request.require_topic, deadline).await;
-    for (index, bytes) in sizes.into_iter().enumerate() {
-        if pushed.as_ref().map_or(true, |(_, results)| results[index].is_not_stored()) {
-            ctx.quotas.refund(caller, [bytes]);
-        }
-    }
-    pushed
+    validate::one_form(&messages, batch.as_ref()).map_err(PushError::Invalid)?;
+    let content = if let Some(batch) = batch {
+        Content::Encoded(Box::new(CheckedBatch::admit(&batch, &ctx.quotas, caller)?))
+    } else {
+        validate::messages(&messages).map_err(PushError::Invalid)?;
+        spans.start(&name, 0, &mut messages);
+        ctx.quotas.admit(caller, sizes(&messages))?;
+        Content::Messages(messages)
+    };
+    Ok(Request { name, level, require_topic, content })
 }
 
-/// Returns the effective ack level and the results.
-async fn push_messages(
+/// Returns the effective ack level, and the members and results of each batch.
+async fn push_request(
     ctx: &PushContext,
     caller: &Caller,
-    name: &TopicName,
-    level: AckLevel,
-    messages: Vec<Message>,
-    require_topic: bool,
+    request: Request,
     deadline: Instant,
-) -> Result<(AckLevel, Vec<MessageResult>), PushError> {
-    let mut topic = ctx.topics.for_push(name, caller, require_topic, deadline).await?;
-    let level = topic.effective_level(level);
-    ctx.await_commit_time(&topic, &messages, deadline).await;
-    let now = ctx.push_time(topic.id);
-    for (index, message) in messages.iter().enumerate().filter(|(_, message)| message.is_delayed()) {
-        validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
-            .map_err(PushError::Invalid)?;
-    }
-    let permit = ctx.admission.try_acquire(Owner::new(caller, topic.id), level, &messages)?;
-    ctx.storage.admit(name, topic.id, messages.iter().map(|message| validate::to_store(message, 0)))?;
-    ctx.metrics.record_bytes(messages.iter().map(validate::size).sum());
-    let largest = largest(&messages);
-    let mut producers = ProducerScope::new(caller);
-    let records: Vec<_> = messages
-        .into_iter()
-        .map(|message| EncodedRecord::new(message, None, &topic, now, &mut producers))
-        .collect();
-
-    let push = UnaryPush { ctx, caller, level, permit, deadline };
-    let mut attempts = Attempts::default();
-    // Returns the error that has ended the attempts.
-    let attempting = async {
-        let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
-        let mut search = ReplicaSearch::new(&ctx.node, deadline);
-        loop {
-            if let Some((index, message)) = &largest {
-                validate::payload_of_topic(*index, message, topic.message_bytes_max)
+) -> Result<(AckLevel, Vec<(Members, BatchResults)>), PushError> {
+    let Request { name, level, require_topic, content } = request;
+    let topic = ctx.topics.for_push(&name, caller, require_topic, deadline).await?;
+    let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
+    ctx.await_commit_time(&topic, content.fields(), deadline).await;
+    let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
+    let (permit, largest, (batches, members)) = match content {
+        Content::Messages(messages) => {
+            for (index, message) in messages.iter().enumerate() {
+                validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
                     .map_err(PushError::Invalid)?;
             }
-            let coordinator = match fallback.take() {
-                Some(coordinator) => coordinator,
-                None => ctx.coordinators.for_bucket(topic.id.bucket(), deadline).await?,
-            };
-            let remaining = &records[attempts.done.len()..];
-            let results = push.attempt(&coordinator, topic.id, remaining).await?;
-            let Some(cause) = attempts.record(results, remaining) else { return Ok(()) };
-            attempts_left -= usize::from(!matches!(cause, PushError::Rejected(Rejection::NotReplica, _)));
-            if attempts_left == 0 {
-                return Err(cause);
-            }
-            let store = coordinator.stream.node;
-            match ctx.recover(&cause, name, topic.id, store) {
-                Recovery::None => return Err(cause),
-                Recovery::Retry => {}
-                Recovery::FindReplica => search.rejected(store, topic.id.bucket(), cause).await?,
-                Recovery::FailOver(other) => fallback = Some(other),
-            }
-            topic = ctx.topics.for_push(name, caller, require_topic, deadline).await?;
+            let bytes: usize = messages.iter().map(validate::size).sum();
+            let permit =
+                ctx.admission.try_acquire(owner, level, messages.len(), bytes, entry_bytes(&messages))?;
+            ctx.storage.admit(
+                &name,
+                topic.id,
+                messages.iter().map(|message| validate::to_store(message, 0)),
+            )?;
+            ctx.metrics.record_bytes(bytes);
+            let largest = LargestPayload::of_messages(&messages);
+            (permit, largest, Encoder::new(&topic, now, &mut producers).messages((0..).zip(messages)))
+        }
+        Content::Encoded(batch) => {
+            let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
+            ctx.storage.admit(&name, topic.id, [batch.to_store()])?;
+            ctx.metrics.record_bytes(batch.uncompressed_bytes());
+            let (largest, members) = (batch.largest_payload(), batch.members(0));
+            (permit, largest, (vec![Encoder::new(&topic, now, &mut producers).wrap(*batch)], vec![members]))
         }
     };
-    match attempting.await {
-        Ok(()) => Ok((level, attempts.done)),
-        Err(cause) => Ok((level, attempts.finish(cause)?)),
-    }
+    let push = UnaryPush { ctx, caller, name, require_topic, level, largest, permit, deadline };
+    let results = push.run(topic, batches).await?;
+    Ok((level, members.into_iter().zip(results).collect()))
 }
 
-/// Returns the index and payload of the largest message, the only one that must be checked against the topic's limit.
-fn largest(messages: &[Message]) -> Option<(usize, Message)> {
-    let (index, message) = messages.iter().enumerate().max_by_key(|(_, message)| message.payload.len())?;
-    Some((index, Message { payload: message.payload.clone(), ..Message::default() }))
+/// Sorts the results of a batch, and joins neighbors that one result can describe.
+fn merge_ranges(mut results: BatchResults) -> BatchResults {
+    results.sort_unstable_by_key(|(offsets, _)| offsets.start);
+    results.dedup_by(|(next_offsets, next), (offsets, result)| {
+        let continues = result.continues_with((offsets.end - offsets.start).into(), next);
+        if continues {
+            offsets.end = next_offsets.end;
+        }
+        continues
+    });
+    results
 }
 
 /// An admitted request.
 struct UnaryPush<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
+    name: TopicName,
+    require_topic: bool,
     level: AckLevel,
+    largest: LargestPayload,
     permit: Arc<Permit>,
     deadline: Instant,
 }
 
 impl UnaryPush<'_> {
-    /// Sends the records to the coordinator and waits until each reaches the ack level or the deadline passes.
+    /// Appends `batches` to one topic, and retries where that is safe. Returns the results of each batch.
+    ///
+    /// # Errors
+    /// Fails if it is certain that none of them was stored.
+    async fn run(&self, topic: TopicInfo, batches: Vec<Batch>) -> Result<Vec<BatchResults>, PushError> {
+        let mut attempts = Attempts::default();
+        match self.retry(topic, batches, &mut attempts).await {
+            Ok(()) => Ok(attempts.done),
+            Err(cause) => attempts.finish(cause),
+        }
+    }
+
+    /// Makes attempts until none is needed. Otherwise returns the error that has ended them.
+    async fn retry(
+        &self,
+        mut topic: TopicInfo,
+        mut batches: Vec<Batch>,
+        attempts: &mut Attempts,
+    ) -> Result<(), PushError> {
+        let (ctx, deadline) = (self.ctx, self.deadline);
+        let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
+        let mut search = ReplicaSearch::new(&ctx.node, deadline);
+        loop {
+            self.largest.check(&topic).map_err(PushError::Invalid)?;
+            let coordinator = match fallback.take() {
+                Some(coordinator) => coordinator,
+                None => ctx.coordinators.for_bucket(topic.id.bucket(), deadline).await?,
+            };
+            let remaining = &batches[attempts.done.len()..];
+            let results = self.attempt(&coordinator, topic.id, remaining).await?;
+            let is_deduplicated = remaining.iter().all(Batch::is_deduplicated);
+            let Some(cause) = attempts.record(results, is_deduplicated) else { return Ok(()) };
+            let is_free =
+                matches!(cause, PushError::Rejected(Rejection::NotReplica | Rejection::SharedBatch, _));
+            attempts_left -= usize::from(!is_free);
+            if attempts_left == 0 {
+                return Err(cause);
+            }
+            let store = coordinator.stream.node;
+            match ctx.recover(&cause, &self.name, topic.id, store) {
+                Recovery::None => return Err(cause),
+                Recovery::Retry => {}
+                Recovery::FindReplica => search.rejected(store, topic.id.bucket(), cause).await?,
+                Recovery::FailOver(other) => fallback = Some(other),
+            }
+            topic = ctx.topics.for_push(&self.name, self.caller, self.require_topic, deadline).await?;
+            batches.iter_mut().for_each(|batch| batch.isolate(topic.id));
+        }
+    }
+
+    /// Sends the batches to the coordinator and waits until each message reaches the ack level or the deadline passes.
     ///
     /// # Errors
     /// Fails without sending anything if earlier large messages of the same producers are not ordered in time.
@@ -157,15 +249,17 @@ impl UnaryPush<'_> {
         &self,
         coordinator: &Coordinator,
         topic: TopicId,
-        records: &[EncodedRecord],
-    ) -> Result<Vec<MessageResult>, PushError> {
-        let (ctx, level, deadline) = (self.ctx, self.level, self.deadline);
-        ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, records, &self.permit, deadline).await?;
-        let (reply, mut updates) = mpsc::channel(records.len() * OUTCOMES_MAX);
-        let span = coordinator.link.append_span(&ctx.node, trace::current(), level, records.len());
-        let batch = AppendBatch {
-            content: BatchContent::Records { topic, records: records.to_vec(), upload: None },
-            first_index: 0,
+        batches: &[Batch],
+    ) -> Result<Vec<BatchResults>, PushError> {
+        let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
+        ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, batches, &self.permit, deadline).await?;
+        let mut remaining: usize = batches.iter().map(|batch| batch.count() as usize).sum();
+        let (reply, mut updates) = mpsc::channel(remaining * OUTCOMES_MAX);
+        let span = coordinator.link.append_span(&ctx.node, trace::current(), level, remaining);
+        let principal = caller.principal_tag();
+        let append = Append {
+            content: AppendContent::Batches { topic, batches: batches.to_vec(), upload: None, principal },
+            first_batch: 0,
             level,
             deadline,
             reply,
@@ -174,144 +268,119 @@ impl UnaryPush<'_> {
             push_stream: 0,
             span: span.clone(),
         };
-        if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {
-            let error = PushError::TimedOutBeforeSend("sending to the coordinator");
-            return Ok(vec![MessageResult::failed(error); records.len()]);
-        }
+        coordinator.link.append(append).await;
         let cluster = ctx.node.map().cluster;
-        let start = |record: &EncodedRecord| {
-            (MessageProgress::new(cluster, record.destination(topic), record.checksum(), level), None)
-        };
-        let mut waiting =
-            InFlightMessages { remaining: records.len(), entries: records.iter().map(start).collect() };
-        let mut polls = FuturesUnordered::new();
-        while waiting.remaining > 0 {
-            tokio::select! {
+        let mut in_flight: Vec<(BatchProgress, BatchResults)> = batches
+            .iter()
+            .map(|batch| {
+                (BatchProgress::new(cluster, batch.destination(topic), batch.count(), level), Vec::new())
+            })
+            .collect();
+        let mut polls: SelectAll<BoxStream<'_, AppendUpdate>> = SelectAll::new();
+        while remaining > 0 {
+            let update = tokio::select! {
                 biased;
-                Some(updates) = updates.recv() => {
-                    for AppendUpdate { index, outcome } in updates {
-                        if let Some(receipt) = waiting.step(index, outcome) {
-                            let poll = ctx.replicas.poll(self.caller, receipt, level, deadline);
-                            polls.push(async move { (index, poll.await) });
-                        }
-                    }
-                }
-                Some((index, outcomes)) = polls.next() => {
-                    for outcome in outcomes {
-                        waiting.step(index, outcome);
-                    }
-                }
+                Some(update) = updates.recv() => update,
+                Some(update) = polls.next() => update,
                 () = sleep_until(deadline) => break,
+            };
+            let (progress, results) =
+                &mut in_flight[usize::try_from(update.batch).expect("the number is ours")];
+            for (offsets, step) in progress.step(&update) {
+                match step {
+                    Step::Wait => {}
+                    Step::PollReplicas(receipt) => {
+                        polls.push(ctx.replicas.poll(
+                            caller,
+                            update.batch,
+                            offsets,
+                            receipt,
+                            level,
+                            deadline,
+                        ));
+                    }
+                    Step::Done(result) => {
+                        remaining -= offsets.len();
+                        results.push((offsets, result));
+                    }
+                }
             }
         }
-        Ok(waiting.results())
+        for (progress, results) in &mut in_flight {
+            results.extend(progress.time_out());
+        }
+        Ok(in_flight.into_iter().map(|(_, results)| results).collect())
     }
 }
 
-/// The results of a request's messages across attempts.
+/// The results of a request's batches across attempts.
 #[derive(Default)]
 struct Attempts {
-    /// Final results, for a prefix of the request.
-    done: Vec<MessageResult>,
-    /// The last attempt's results for the remaining messages, which may be retried.
-    failed: Vec<MessageResult>,
+    /// Final results, for a prefix of the batches.
+    done: Vec<BatchResults>,
+    /// The last attempt's results for the remaining batches, which may be retried.
+    failed: Vec<BatchResults>,
 }
 
 impl Attempts {
     /// Records the results of an attempt. Returns the first error of the retryable suffix, or `None` if nothing can be
     /// retried.
     ///
-    /// A failed message is retryable if it was certainly not stored, or if it has a producer ID and is therefore
-    /// deduplicated. It is never retried if a later message of the request was stored, because that would reorder them.
-    fn record(&mut self, mut results: Vec<MessageResult>, records: &[EncodedRecord]) -> Option<PushError> {
+    /// A failed batch is retryable if it was certainly not stored, or if all messages of the attempt have a producer ID
+    /// and are therefore deduplicated. It is never retried if a later batch was stored, because that would reorder them.
+    fn record(&mut self, mut results: Vec<BatchResults>, is_deduplicated: bool) -> Option<PushError> {
         for (current, previous) in results.iter_mut().zip(&self.failed) {
-            if current.is_not_stored() && !previous.is_not_stored() {
+            if is_not_stored(current) && !is_not_stored(previous) {
                 // This attempt stored nothing, but the previous one may have.
                 current.clone_from(previous);
             }
         }
-        let has_producer = records.iter().all(|record| record.producer_seq.is_some());
         let is_retryable = |result: &MessageResult| {
-            result.error.is_some() && result.receipt.is_none() && (has_producer || result.is_not_stored())
+            result.error.is_some() && result.receipt.is_none() && (is_deduplicated || result.is_not_stored())
         };
-        let failing = results.iter().rev().take_while(|result| is_retryable(result)).count();
-        let mut first = results.len() - failing;
-        if first > 0 && !has_producer {
+        let failing =
+            results.iter().rev().take_while(|batch| batch.iter().all(|(_, result)| is_retryable(result)));
+        let mut first = results.len() - failing.count();
+        if first > 0 && !is_deduplicated {
             first = results.len();
         }
         self.failed = results.split_off(first);
         self.done.append(&mut results);
-        self.failed.first()?.error.clone()
+        self.failed.first()?.first()?.1.error.clone()
     }
 
     /// Returns the final results, or fails with `cause` if it is certain that nothing was stored.
-    fn finish(mut self, cause: PushError) -> Result<Vec<MessageResult>, PushError> {
+    fn finish(mut self, cause: PushError) -> Result<Vec<BatchResults>, PushError> {
         self.done.append(&mut self.failed);
-        if self.done.iter().all(MessageResult::is_not_stored) { Err(cause) } else { Ok(self.done) }
+        if self.done.iter().all(|batch| is_not_stored(batch)) { Err(cause) } else { Ok(self.done) }
     }
 }
 
-/// The messages of one attempt, each with its result once it has completed.
-struct InFlightMessages {
-    remaining: usize,
-    entries: Vec<(MessageProgress, Option<MessageResult>)>,
-}
-
-impl InFlightMessages {
-    /// Applies an outcome to message `index`. Returns a receipt if the replicas must be polled next.
-    fn step(&mut self, index: u64, outcome: AppendOutcome) -> Option<Receipt> {
-        let entry = usize::try_from(index).ok().and_then(|index| self.entries.get_mut(index));
-        let Some((progress, result @ None)) = entry else { return None };
-        match progress.step(outcome) {
-            Step::Wait => None,
-            Step::PollReplicas(receipt) => Some(receipt),
-            Step::Done(done) => {
-                *result = Some(done);
-                self.remaining -= 1;
-                None
-            }
-        }
-    }
-
-    fn results(self) -> Vec<MessageResult> {
-        self.entries
-            .into_iter()
-            .map(|(progress, result)| result.unwrap_or_else(|| progress.timed_out()))
-            .collect()
-    }
+fn is_not_stored(batch: &[(Range<u32>, MessageResult)]) -> bool {
+    batch.iter().all(|(_, result)| result.is_not_stored())
 }
 
 #[cfg(test)]
 mod tests {
-    use trunkline_types::{
-        ClusterId, Incarnation, LogId, NodeId, Ordinal, ProducerId, ProducerSeq, Sequence,
-    };
+    use trunkline_types::{ClusterId, Incarnation, LogId, NodeId, Ordinal, Sequence};
 
     use super::*;
+    use crate::append::AppendOutcome;
 
-    fn record(has_producer: bool) -> EncodedRecord {
-        let producer_seq = ProducerSeq { producer: ProducerId([1; 16]), sequence: 1 };
-        EncodedRecord {
-            record: Default::default(),
-            producer_seq: has_producer.then_some(producer_seq),
-            is_delayed: false,
-        }
+    fn ok() -> BatchResults {
+        vec![(0..1, MessageResult::default())]
     }
 
-    fn ok() -> MessageResult {
-        MessageResult::default()
+    fn not_sent() -> BatchResults {
+        vec![(0..1, MessageResult::failed(PushError::NotSent))]
     }
 
-    fn not_sent() -> MessageResult {
-        MessageResult::failed(PushError::NotSent)
+    fn lost() -> BatchResults {
+        vec![(0..1, MessageResult::failed(PushError::CoordinatorLost))]
     }
 
-    fn lost() -> MessageResult {
-        MessageResult::failed(PushError::CoordinatorLost)
-    }
-
-    /// Returns the result of a message that was stored but did not reach its ack level.
-    fn timed_out() -> MessageResult {
+    /// Returns the results of a batch whose first message was stored, and which did not reach its ack level.
+    fn timed_out() -> BatchResults {
         let (topic, incarnation) = (TopicId(1), Incarnation { counter: 1, random: 1 });
         let log = LogId {
             bucket: topic.bucket(),
@@ -320,9 +389,10 @@ mod tests {
             lane: Lane::SMALL,
             ordinal: Ordinal(1),
         };
-        let mut progress = MessageProgress::new(ClusterId(1), topic, 0, AckLevel::Ordered);
-        progress.step(AppendOutcome::Stored(log, Sequence(1), false));
-        progress.timed_out()
+        let mut progress = BatchProgress::new(ClusterId(1), topic, 2, AckLevel::Ordered);
+        let outcome = AppendOutcome::Stored(log, Sequence(1), false);
+        progress.step(&AppendUpdate { batch: 0, offsets: 0..1, outcome, checksum: 0 });
+        progress.time_out()
     }
 
     #[test]
@@ -340,19 +410,19 @@ mod tests {
             (true, vec![lost(), timed_out()], 2, false),
             (true, vec![ok(), ok()], 2, false),
         ] {
-            let (mut attempts, records) = (Attempts::default(), vec![record(has_producer); results.len()]);
-            let cause = attempts.record(results.clone(), &records);
+            let mut attempts = Attempts::default();
+            let cause = attempts.record(results.clone(), has_producer);
             assert_eq!((attempts.done.len(), cause.is_some()), (done, again), "{has_producer}: {results:?}");
         }
     }
 
     #[test]
     fn retry_keeps_earlier_uncertainty() {
-        let (mut attempts, records) = (Attempts::default(), vec![record(true); 2]);
-        attempts.record(vec![not_sent(), lost()], &records);
-        let cause = attempts.record(vec![not_sent(), not_sent()], &records).expect("again");
+        let mut attempts = Attempts::default();
+        attempts.record(vec![not_sent(), lost()], true);
+        let cause = attempts.record(vec![not_sent(), not_sent()], true).expect("again");
         let results = attempts.finish(cause).expect("the second may have been stored");
-        assert_eq!(results.iter().map(MessageResult::is_not_stored).collect::<Vec<_>>(), [true, false]);
+        assert_eq!(results.iter().map(|batch| is_not_stored(batch)).collect::<Vec<_>>(), [true, false]);
     }
 
     #[test]
@@ -363,7 +433,7 @@ mod tests {
             (vec![not_sent(), ok()], false),
         ] {
             let mut attempts = Attempts::default();
-            attempts.record(results.clone(), &[record(false)]);
+            attempts.record(results.clone(), false);
             assert_eq!(attempts.finish(PushError::NotSent).is_err(), fails, "{results:?}");
         }
     }

@@ -3,15 +3,19 @@
 use std::fmt::Display;
 use std::time::Duration;
 
+use trunkline_api::batch::Records;
 pub(crate) use trunkline_api::check::{batch, large, message, messages, size, topic_options};
 use trunkline_api::status::invalid;
-use trunkline_api::v1::{AckLevel, Message};
+use trunkline_api::v1::{AckLevel, EncodedBatch, Message};
 use trunkline_api::{Status, check};
 use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::TopicName;
 use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::convert::duration;
+
+/// The end of an error about the topic's size limit.
+const IN_THIS_TOPIC: &str = "are allowed in this topic";
 
 /// Parses the field `topic` as a topic name.
 pub(crate) fn topic(name: String) -> Result<TopicName, Status> {
@@ -24,14 +28,58 @@ pub(crate) fn ack_level(level: i32) -> Result<AckLevel, Status> {
         .map_err(|_| invalid("ack_level", format!("is {level}, which is not an ack level")))
 }
 
+/// Checks that a request has its messages in at most one form.
+pub(crate) fn one_form(messages: &[Message], batch: Option<&EncodedBatch>) -> Result<(), Status> {
+    if batch.is_some() && !messages.is_empty() {
+        return Err(invalid("batch", "cannot be combined with messages"));
+    }
+    Ok(())
+}
+
+/// The largest payload of a request, which is the only one that must be checked against a topic's size limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LargestPayload {
+    /// The fields of the request and of the message that hold it.
+    fields: [&'static str; 2],
+    index: usize,
+    bytes: usize,
+}
+
+impl LargestPayload {
+    pub(crate) fn of_messages(messages: &[Message]) -> Self {
+        Self::find(["messages", "payload"], messages.iter().map(|message| message.payload.len()))
+    }
+
+    pub(crate) fn of_records(records: &Records) -> Self {
+        Self::find(
+            ["batch.records", "value"],
+            records.iter().map(|record| record.value.map_or(0, <[u8]>::len)),
+        )
+    }
+
+    fn find(fields: [&'static str; 2], sizes: impl Iterator<Item = usize>) -> Self {
+        let (index, bytes) = sizes.enumerate().max_by_key(|(_, bytes)| *bytes).unwrap_or_default();
+        Self { fields, index, bytes }
+    }
+
+    pub(crate) fn check(self, topic: &TopicInfo) -> Result<(), Status> {
+        let (Self { fields: [list, field], index, bytes }, max) = (self, topic.message_bytes_max);
+        if bytes as u64 > max {
+            let problem = format!("is {bytes} bytes long, at most {max} {IN_THIS_TOPIC}");
+            return Err(invalid(format!("{list}[{index}].{field}"), problem));
+        }
+        Ok(())
+    }
+}
+
 /// Checks a message's payload against the topic's size limit.
 pub(crate) fn payload_of_topic(index: usize, message: &Message, bytes_max: u64) -> Result<(), Status> {
-    check::payload(index, message, bytes_max, "are allowed in this topic")
+    check::payload(index, message, bytes_max, IN_THIS_TOPIC)
 }
 
 /// Checks the announced size of a large payload against the topic's size limit.
 pub(crate) fn large_of_topic(bytes: u64, bytes_max: u64) -> Result<(), Status> {
-    check::payload_bytes(bytes, bytes_max, "are allowed in this topic")
+    check::payload_bytes(bytes, bytes_max, IN_THIS_TOPIC)
 }
 
 /// Checks that a validated message is due within the topic's retention age and before its TTL ends, if it is pushed at

@@ -50,6 +50,7 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         restore: _,
         default_ttl,
         retain_within_limits,
+        compression,
     } = requested;
     let stored_level = i32::from(stored.default_ack_level().max(AckLevel::Local));
     let options = [
@@ -62,6 +63,7 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         ("declared_lost_below", conflicts(declared_lost_below, &stored.declared_lost_below)),
         ("default_ttl", conflicts(default_ttl, &stored.default_ttl)),
         ("retain_within_limits", conflicts(retain_within_limits, &stored.retain_within_limits)),
+        ("compression", conflicts(compression, &stored.compression)),
     ];
     options.into_iter().find_map(|(name, is_different)| is_different.then_some(name))
 }

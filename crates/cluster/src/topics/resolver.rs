@@ -14,7 +14,7 @@ use lru::LruCache;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
-use trunkline_api::v1::{AckLevel, Message, Topic, TopicOptions};
+use trunkline_api::v1::{AckLevel, Compression, Message, Topic, TopicOptions};
 use trunkline_api::{Message as _, Status, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
@@ -79,6 +79,8 @@ pub struct TopicInfo {
     pub default_ttl: Option<Duration>,
     /// The age at which messages expire, which is also the longest delay.
     pub retention_age: Duration,
+    /// The compression of batches that their producer has not compressed.
+    pub compression: Compression,
 }
 
 impl TopicInfo {
@@ -93,7 +95,8 @@ impl TopicInfo {
         };
         let retention_age = options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
         let default_ttl = options.default_ttl.and_then(to_std);
-        Self { id, default_level, message_bytes_max, default_ttl, retention_age }
+        let compression = options.compression();
+        Self { id, default_level, message_bytes_max, default_ttl, retention_age, compression }
     }
 
     /// Returns the TTL that applies to a validated message: its own, or else the topic's default.
@@ -159,6 +162,7 @@ impl CachedTopic {
         let Some(&MetadataChange {
             index,
             default_ack_level,
+            compression,
             message_bytes_max,
             default_ttl,
             retention_age,
@@ -169,6 +173,7 @@ impl CachedTopic {
         };
         let options = TopicOptions {
             default_ack_level,
+            compression,
             message_bytes_max,
             default_ttl,
             retention_age,

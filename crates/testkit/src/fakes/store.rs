@@ -11,15 +11,17 @@ use trunkline_api::{Status, status};
 use trunkline_rpc::{Receiver, Responder, Router};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, READ_THROUGH_AFTER};
 use trunkline_types::{Lane, LogId, Ordinal, TopicId, checksum};
+use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{
-    Accepted, AppendRecord, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered,
+    Accepted, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered,
     ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadResult, ReadsRequest,
-    ReadsResponse, ResolveResponse, StoreFindTopicRequest, StoreFindTopicResponse, Stored, TaggedRead,
-    UploadRequest, UploadResponse, read_payload_request, read_result, store_service,
+    ReadsResponse, ResolveResponse, SelectedBatch, StoreFindTopicRequest, StoreFindTopicResponse, Stored,
+    StoredBatch, TaggedBatch, TaggedRead, UploadRequest, UploadResponse, read_payload_request, read_result,
+    store_service,
 };
 
-use super::topics::{CHUNK_BYTES, FakeTopics, chunked};
+use super::topics::{CHUNK_BYTES, FakeTopics, chunked, dedup_keys};
 use crate::fixture::SimulatedNode;
 
 /// How a [`FakeStore`] responds to appends.
@@ -40,17 +42,20 @@ pub enum AppendBehavior {
     Reject(Status),
     /// Rejects the records of this topic and stores the others.
     RejectTopic(TopicId, Status),
-    /// Rejects the records with this tag and stores the others.
+    /// Rejects the batches that have a record with this tag, and stores the others.
     RejectTag(u64, Status),
-    /// Rejects the records that have a producer ID with `PRODUCER_LIMIT`, and stores the others.
+    /// Rejects the batches that have a producer ID with `PRODUCER_LIMIT`, and stores the others.
     RejectProducers,
 }
 
 #[derive(Debug, Default)]
 struct State {
     behavior: AppendBehavior,
-    received: Vec<AppendRecord>,
+    received: Vec<TaggedBatch>,
+    /// The number of records and barriers in `received`.
+    received_count: usize,
     resolved: ResolveResponse,
+    resolved_sequences: Vec<u64>,
     /// If set, the store resolves only these names.
     known_topics: Option<BTreeMap<String, TopicId>>,
     /// The uploaded bytes, by upload ID.
@@ -59,7 +64,7 @@ struct State {
     upload_error: Option<Status>,
     watermark_max: Option<u64>,
     index_end: Option<u64>,
-    /// The message IDs whose record and payload are corrupt.
+    /// The message IDs whose batch and payload are corrupt.
     corrupt: BTreeSet<u64>,
     chunks_before_failure: Option<u32>,
     /// The traceparent of each read, or an empty string if it had none.
@@ -119,7 +124,7 @@ impl FakeStore {
         self.state().index_end = Some(end);
     }
 
-    /// Corrupts this store's copy of message `id` in every topic.
+    /// Corrupts this store's copy of message `id`, and so its whole batch, in every topic.
     pub fn corrupt(&self, id: u64) {
         self.state().corrupt.insert(id);
     }
@@ -129,19 +134,31 @@ impl FakeStore {
         self.state().chunks_before_failure = Some(chunks);
     }
 
-    /// Returns the received records in order, except those that [`AppendBehavior::Reject`] has rejected.
-    pub fn appends(&self) -> Vec<AppendRecord> {
+    /// Returns the received batches and barriers in order, except those that [`AppendBehavior::Reject`] has rejected.
+    pub fn appends(&self) -> Vec<TaggedBatch> {
         self.state().received.clone()
     }
 
-    /// Returns the number of [`Self::appends`].
-    pub fn received_count(&self) -> usize {
-        self.state().received.len()
+    /// Returns the messages in [`Self::appends`].
+    pub fn messages(&self) -> Vec<StoredMessage> {
+        let batches = self.appends().into_iter().filter_map(|append| append.batch);
+        batches.flat_map(|batch| SelectedBatch::whole(batch).messages().expect("a valid batch")).collect()
     }
 
-    /// Returns the producer sequence numbers of [`Self::appends`].
+    /// Returns the number of messages and barriers in [`Self::appends`].
+    pub fn received_count(&self) -> usize {
+        self.state().received_count
+    }
+
+    /// Returns the producer sequence number of each of [`Self::messages`], or 0 if it has none.
     pub fn producer_sequences(&self) -> Vec<u64> {
-        self.appends().into_iter().map(|append| append.record.unwrap_or_default().producer_sequence).collect()
+        let batches = self.appends().into_iter().filter_map(|append| append.batch);
+        batches.flat_map(|batch| dedup_keys(&batch)).map(|key| key.map_or(0, |key| key.sequence)).collect()
+    }
+
+    /// Returns the sequence of each `Resolve` call so far.
+    pub fn resolved_sequences(&self) -> Vec<u64> {
+        self.state().resolved_sequences.clone()
     }
 
     /// Returns the traceparents of [`Self::appends`].
@@ -188,7 +205,11 @@ impl FakeStore {
                 read.state().read_traces.push(String::new());
                 ready(Ok(read.read(&request)))
             })
-            .unary(store_service::RESOLVE, move |_, _| ready(Ok(resolve.state().resolved)))
+            .unary(store_service::RESOLVE, move |_, request| {
+                let mut state = resolve.state();
+                state.resolved_sequences.push(request.sequence);
+                ready(Ok(state.resolved))
+            })
             .unary(store_service::FIND_TIME, move |_, request| {
                 let end = time.state().index_end.unwrap_or(u64::MAX);
                 let mut found = time.topics.find_time(&request);
@@ -230,13 +251,7 @@ impl FakeStore {
             return std::future::pending().await;
         }
         loop {
-            let mut results = Vec::new();
-            for append in request.records {
-                let tag = append.tag;
-                results.extend(
-                    self.append(append).into_iter().map(|kind| AppendResult { tag, kind: Some(kind) }),
-                );
-            }
+            let results = request.batches.into_iter().flat_map(|append| self.append(append)).collect();
             sleep(Duration::from_millis(1)).await;
             // A response without results is a heartbeat.
             if responses.send(&AppendResponse { hello: None, results }).await.is_err() {
@@ -250,18 +265,23 @@ impl FakeStore {
         }
     }
 
-    /// Appends one record, and returns the progress to report.
-    fn append(&self, append: AppendRecord) -> Vec<Kind> {
-        let reject = |error: &Status| vec![Kind::Rejected(status::to_message(&status::not_stored(error)))];
+    /// Appends one batch, and returns the progress to report.
+    fn append(&self, append: TaggedBatch) -> Vec<AppendResult> {
+        let (tag, level) = (append.tag, append.level());
+        // A barrier has no batch.
+        let (topic, count) = append.batch.as_ref().map_or((1, 1), |batch| (batch.topic_id, batch.count));
+        let (topic, tags) = (TopicId(topic), tag..tag + u64::from(count));
+        let whole = |kind: Kind| AppendResult { tag, count, kind: Some(kind) };
+        let reject =
+            |error: &Status| vec![whole(Kind::Rejected(status::to_message(&status::not_stored(error))))];
         let mut state = self.state();
         if let AppendBehavior::Reject(error) = &state.behavior {
             return reject(error);
         }
+        let sequence = state.received_count as u64 + 1;
         state.received.push(append.clone());
-        let (level, sequence) = (append.level(), state.received.len() as u64);
-        // A barrier has no record.
-        let topic = TopicId(append.record.as_ref().map_or(1, |record| record.topic_id));
-        let has_producer = append.record.as_ref().is_some_and(|record| !record.producer_id.is_empty());
+        state.received_count += count as usize;
+        let has_producer = append.batch.as_ref().is_some_and(|batch| !batch.producers.is_empty());
         let identity = &self.node.ctx.identity;
         let log = LogId {
             bucket: topic.bucket(),
@@ -270,36 +290,29 @@ impl FakeStore {
             lane: Lane(0),
             ordinal: Ordinal(1),
         };
-        let stored = Kind::Stored(Stored { log: Some(log.into()), sequence, duplicate: false });
+        let stored = whole(Kind::Stored(Stored { log: Some(log.into()), sequence, duplicate: false }));
         let reach = match &state.behavior {
             _ if self.topics.is_deleted(topic) => return reject(&status::not_found("the topic was deleted")),
             AppendBehavior::RejectTopic(rejected, error) if *rejected == topic => return reject(error),
-            AppendBehavior::RejectTag(tag, error) if *tag == append.tag => return reject(error),
+            AppendBehavior::RejectTag(rejected, error) if tags.contains(rejected) => return reject(error),
             AppendBehavior::RejectProducers if has_producer => {
                 return reject(&status::producer_limit("too many producers"));
             }
             AppendBehavior::Silent => return Vec::new(),
-            AppendBehavior::Duplicates => return vec![stored, Kind::Duplicate(Duplicate {})],
+            AppendBehavior::Duplicates => return vec![stored, whole(Kind::Duplicate(Duplicate {}))],
             AppendBehavior::Reach(reach) => *reach,
             _ => AckLevel::Everywhere,
         };
-        let message_id = match append.record.filter(|_| reach >= AckLevel::Ordered) {
-            Some(record) => self.topics.order(record, state.uploads.get(&append.upload).cloned()),
-            None => Some(sequence),
+        let ids = match append.batch.filter(|_| reach >= AckLevel::Ordered) {
+            Some(batch) => self.topics.order(batch, state.uploads.get(&append.upload).cloned()),
+            None => vec![Some(sequence)],
         };
         if level == AckLevel::None {
-            return vec![Kind::Accepted(Accepted {})];
+            return vec![whole(Kind::Accepted(Accepted {}))];
         }
         let mut steps = vec![(AckLevel::Local, stored)];
-        match message_id {
-            Some(message_id) => {
-                let datacenters = ["mci", "nyc", "sea"].map(str::to_owned).to_vec();
-                steps.push((AckLevel::Ordered, Kind::Ordered(Ordered { message_id })));
-                steps.push((AckLevel::Everywhere, Kind::Everywhere(Everywhere { datacenters })));
-            }
-            None => steps.push((AckLevel::Ordered, Kind::Duplicate(Duplicate {}))),
-        }
-        steps.into_iter().filter(|(step, _)| *step <= level.min(reach)).map(|(_, kind)| kind).collect()
+        steps.extend(ordering_steps(tag, &ids));
+        steps.into_iter().filter(|(step, _)| *step <= level.min(reach)).map(|(_, result)| result).collect()
     }
 
     async fn serve_upload(
@@ -343,8 +356,12 @@ impl FakeStore {
     fn read(&self, request: &ReadRequest) -> ReadResponse {
         let state = self.state();
         let mut response = self.topics.read(request, state.watermark_max.unwrap_or(u64::MAX));
-        for (record, id) in response.records.iter_mut().zip(response.first_id..) {
-            record.checksum ^= u64::from(state.corrupt.contains(&id));
+        let mut first_id = response.first_id;
+        for selected in &mut response.batches {
+            let ids = first_id..first_id + selected.count();
+            first_id = ids.end;
+            let is_corrupt = state.corrupt.range(ids).next().is_some();
+            selected.batch.as_mut().expect("a batch").checksum ^= u64::from(is_corrupt);
         }
         response
     }
@@ -379,9 +396,10 @@ impl FakeStore {
                 }
                 let late = ordered_at.is_some_and(|at| at.elapsed() >= READ_THROUGH_AFTER);
                 let ends_wait = found.unknown_topic || found.topic_deleted || found.lost || late;
-                let is_complete = !pending.wait || !found.records.is_empty() || ends_wait;
+                let is_complete = !pending.wait || !found.batches.is_empty() || ends_wait;
                 if is_complete {
-                    let counted_bytes = found.records.iter().map(|record| record.body.len() as u64).sum();
+                    let batches = found.batches.iter().filter_map(|selected| selected.batch.as_ref());
+                    let counted_bytes = batches.map(StoredBatch::stored_bytes).sum();
                     let result = Some(read_result::Kind::Read(found));
                     results.push(ReadResult { tag: pending.tag, counted_bytes, kind: result });
                 }
@@ -447,6 +465,25 @@ impl FakeStore {
         }
         Ok(())
     }
+}
+
+/// Returns the results of ordered records from `tag` on, each with its ack level. A duplicate has no ID.
+fn ordering_steps(mut tag: u64, ids: &[Option<u64>]) -> Vec<(AckLevel, AppendResult)> {
+    let mut steps = Vec::new();
+    for run in ids.chunk_by(|one, next| one.is_some() == next.is_some()) {
+        let count = u32::try_from(run.len()).expect("the count of a batch has 32 bits");
+        let result = |kind: Kind| AppendResult { tag, count, kind: Some(kind) };
+        match run[0] {
+            Some(message_id) => {
+                let datacenters = ["mci", "nyc", "sea"].map(str::to_owned).to_vec();
+                steps.push((AckLevel::Ordered, result(Kind::Ordered(Ordered { message_id }))));
+                steps.push((AckLevel::Everywhere, result(Kind::Everywhere(Everywhere { datacenters }))));
+            }
+            None => steps.push((AckLevel::Ordered, result(Kind::Duplicate(Duplicate {})))),
+        }
+        tag += u64::from(count);
+    }
+    steps
 }
 
 /// Counts an upload stream as open until it is dropped.

@@ -7,21 +7,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{Topic, TopicOptions, TopicStats};
-use trunkline_api::{Message as _, Status};
+use trunkline_api::v1::{Compression, Message, Topic, TopicOptions, TopicStats};
 use trunkline_cluster::metadata::Feed;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
 use trunkline_types::clock::TimeRange;
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName, checksum};
+use trunkline_types::{ClusterMap, GroupId, ProducerSeq, TopicId, TopicName, checksum};
+use trunkline_wire::convert::{StoredMessage, from_producer_seq};
 use trunkline_wire::internal::{
     ChunkedPayload, CommitTimeRow, DescribeTopicsResponse, MeasureStorageResponse, MetadataChange,
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest,
     OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
-    OrderUpdateTopicResponse, Range, ReadRequest, ReadResponse, Record, RecordBody, StoreFindTimeRequest,
-    StoreFindTimeResponse, TopicDescription, TopicQuery, order_service,
+    OrderUpdateTopicResponse, Range, ReadRequest, ReadResponse, RecordProperties, SelectedBatch,
+    StoreFindTimeRequest, StoreFindTimeResponse, StoredBatch, TopicDescription, TopicQuery, order_service,
 };
 
 /// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
@@ -32,7 +33,8 @@ const CREATE_DELAY: Duration = Duration::from_millis(40);
 /// The ordered messages of one topic. Message `id` has index `id - 1`.
 #[derive(Debug, Default)]
 struct Messages {
-    records: Vec<Record>,
+    /// The batch of each message, and its offset there.
+    records: Vec<(Arc<StoredBatch>, u32)>,
     commit_times_ms: Vec<u64>,
     /// The large payloads, by message ID.
     payloads: BTreeMap<u64, Vec<u8>>,
@@ -159,22 +161,24 @@ impl FakeTopics {
         let topic = self.create(name);
         for &key in keys {
             let payload = self.next_id(topic).to_string().into();
-            let body = RecordBody { payload, key: key.to_owned(), push_time_ms, ..RecordBody::default() };
-            self.order(record(topic, &body), None);
+            let content = Message { payload, key: key.to_owned(), ..Message::default() };
+            let properties = RecordProperties { push_time_ms, ..RecordProperties::default() };
+            self.order(alone(topic, content, properties), None);
         }
     }
 
-    /// Appends `count` copies of a record body.
-    pub fn push_bodies(&self, name: &str, body: &RecordBody, count: usize) {
-        for record in std::iter::repeat_n(record(self.create(name), body), count) {
-            self.order(record, None);
+    /// Appends `count` copies of a message without its deduplication key, each in a batch of its own.
+    pub fn push_bodies(&self, name: &str, message: &StoredMessage, count: usize) {
+        let batch = alone(self.create(name), message.content.clone(), message.properties.clone());
+        for batch in std::iter::repeat_n(batch, count) {
+            self.order(batch, None);
         }
     }
 
     /// Appends one message with a large payload.
     pub fn push_large(&self, name: &str, payload: &[u8]) {
-        let body = RecordBody { large: Some(chunked(payload)), ..RecordBody::default() };
-        self.order(record(self.create(name), &body), Some(payload.to_vec()));
+        let properties = RecordProperties { large: Some(chunked(payload)), ..RecordProperties::default() };
+        self.order(alone(self.create(name), Message::default(), properties), Some(payload.to_vec()));
     }
 
     /// Advances the commit time by `ms`.
@@ -193,18 +197,17 @@ impl FakeTopics {
         self.state().declared_lost = Some(id);
     }
 
-    /// Returns the records of a topic in ID order, or none if the topic does not exist.
-    pub fn records(&self, name: &str) -> Vec<Record> {
+    /// Returns the messages of a topic in ID order, or none if the topic does not exist.
+    pub fn records(&self, name: &str) -> Vec<StoredMessage> {
         let state = self.state();
-        state.ids.get(name).map(|topic| state.messages[topic].records.clone()).unwrap_or_default()
+        let records = state.ids.get(name).map_or(&[][..], |topic| &state.messages[topic].records[..]);
+        let batches = records.chunk_by(in_same_batch).map(select);
+        batches.flat_map(|batch| batch.messages().expect("a valid batch")).collect()
     }
 
-    /// Like [`Self::records`], and decodes their bodies.
-    pub fn bodies(&self, name: &str) -> Vec<RecordBody> {
+    /// The same as [`Self::records`].
+    pub fn bodies(&self, name: &str) -> Vec<StoredMessage> {
         self.records(name)
-            .into_iter()
-            .map(|record| RecordBody::decode(record.body).expect("a valid body"))
-            .collect()
     }
 
     /// Returns the payload of large message `id`.
@@ -346,24 +349,27 @@ impl FakeTopics {
         self.changed.subscribe()
     }
 
-    /// Gives a record the next ID of its topic. Returns `None` if it is a duplicate.
-    pub(super) fn order(&self, record: Record, payload: Option<Vec<u8>>) -> Option<u64> {
+    /// Gives the records of a batch the next IDs of their topic. Returns each record's ID, or `None` for a duplicate.
+    pub(super) fn order(&self, batch: StoredBatch, mut payload: Option<Vec<u8>>) -> Vec<Option<u64>> {
         let now_ms = {
             let mut state = self.state();
             // 0 means "unknown" on the wire.
             state.commit_time_ms = state.commit_time_ms.max(1);
             state.commit_time_ms
         };
-        self.change(TopicId(record.topic_id), |messages| {
-            let key = (record.producer_id.clone(), record.producer_sequence);
-            if !key.0.is_empty() && !messages.dedup_keys.insert(key) {
-                return None;
-            }
-            messages.records.push(record);
-            messages.commit_times_ms.push(now_ms);
-            let id = messages.records.len() as u64;
-            messages.payloads.extend(payload.map(|payload| (id, payload)));
-            Some(id)
+        let batch = Arc::new(batch);
+        self.change(TopicId(batch.topic_id), |messages| {
+            let order_one = |(offset, key): (u32, Option<ProducerSeq>)| {
+                if key.is_some() && !messages.dedup_keys.insert(from_producer_seq(key)) {
+                    return None;
+                }
+                messages.records.push((batch.clone(), offset));
+                messages.commit_times_ms.push(now_ms);
+                let id = messages.records.len() as u64;
+                messages.payloads.extend(payload.take().map(|payload| (id, payload)));
+                Some(id)
+            };
+            (0_u32..).zip(dedup_keys(&batch)).map(order_one).collect()
         })
     }
 
@@ -376,10 +382,18 @@ impl FakeTopics {
         let indexed = messages.records.len() as u64;
         let (watermark, earliest) = (watermark_max.min(indexed), messages.earliest.max(1));
         let from = request.from.max(earliest);
-        let until = (watermark + 1).min(from.saturating_add(request.max_messages.into()));
-        let lost = state.declared_lost.filter(|id| (from..until).contains(id));
+        let lost = state.declared_lost.filter(|id| (from..=watermark).contains(id));
+        let readable = messages.records.get(index_of(from)..index_of(lost.unwrap_or(watermark + 1)));
+        let (mut batches, mut count) = (Vec::new(), 0);
+        for records in readable.unwrap_or_default().chunk_by(in_same_batch) {
+            if count >= request.max_messages as usize {
+                break;
+            }
+            count += records.len();
+            batches.push(select(records));
+        }
         ReadResponse {
-            records: (from..lost.unwrap_or(until)).map(|id| messages.records[index_of(id)].clone()).collect(),
+            batches,
             first_id: from,
             watermark,
             indexed,
@@ -416,8 +430,9 @@ impl FakeTopics {
             let Some(messages) = state.messages.get(&topic) else { return 0 };
             let retained = (1_u64..).zip(&messages.records).filter(|(id, _)| *id >= messages.earliest);
             retained
-                .map(|(id, record)| {
-                    (record.body.len() + messages.payloads.get(&id).map_or(0, Vec::len)) as u64
+                .map(|(id, (batch, offset))| {
+                    let payload_bytes = messages.payloads.get(&id).map_or(0, Vec::len) as u64;
+                    batch.stored_bytes_of(*offset..*offset + 1) + payload_bytes
                 })
                 .sum::<u64>()
         };
@@ -484,9 +499,30 @@ fn index_of(id: u64) -> usize {
     usize::try_from(id - 1).expect("the ID fits in usize")
 }
 
-fn record(topic: TopicId, body: &RecordBody) -> Record {
-    let body = Bytes::from(body.encode_to_vec());
-    Record { topic_id: topic.0, checksum: checksum(&body), body, ..Record::default() }
+/// Returns a batch of one message.
+fn alone(topic: TopicId, content: Message, properties: RecordProperties) -> StoredBatch {
+    let message = StoredMessage { content, properties, producer_seq: None };
+    StoredBatch::encode(topic, &[message], Compression::Unspecified)
+}
+
+fn in_same_batch(one: &(Arc<StoredBatch>, u32), next: &(Arc<StoredBatch>, u32)) -> bool {
+    Arc::ptr_eq(&one.0, &next.0)
+}
+
+/// Selects some records of one batch.
+fn select(records: &[(Arc<StoredBatch>, u32)]) -> SelectedBatch {
+    let runs = records.chunk_by(|one, next| one.1 + 1 == next.1);
+    let ranges = runs.flat_map(|run| [run[0].1, run[run.len() - 1].1 + 1]).collect();
+    SelectedBatch { batch: Some(StoredBatch::clone(&records[0].0)), ranges }
+}
+
+/// Returns the deduplication key of each record.
+pub(super) fn dedup_keys(batch: &StoredBatch) -> Vec<Option<ProducerSeq>> {
+    let mut keys = Vec::new();
+    for (offsets, first) in batch.producer_runs().expect("valid producers") {
+        keys.extend((0..offsets.len() as u64).map(|count| first.map(|first| first.plus(count))));
+    }
+    keys
 }
 
 /// Returns the description of a large payload.

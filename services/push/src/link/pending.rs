@@ -1,146 +1,119 @@
-//! Matches a store's append responses to the callers that wait for them.
+//! Matches a store's append results to the callers that wait for them.
 
 use std::collections::BTreeMap;
-use std::iter;
+use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_api::v1::AckLevel;
-use trunkline_cluster::append::timeout_ms;
-use trunkline_wire::internal::{AppendRecord, AppendResult, Record};
+use trunkline_types::IntervalSet;
+use trunkline_wire::internal::AppendResult;
 
 use crate::admission::Permit;
-use crate::append::{AppendBatch, AppendOutcome, AppendUpdate, BatchContent};
+use crate::append::{AppendOutcome, AppendUpdate};
 use crate::error::{PushError, Rejection};
 
-/// A batch with records that have not received their final response.
+/// The recipient of the outcomes of one caller's batch.
 #[derive(Debug)]
-struct Waiter {
-    /// The caller's index of the first record.
-    first_index: u64,
-    /// For each record, whether it still waits.
-    is_pending: Vec<bool>,
-    /// The number of records that still wait.
-    remaining: usize,
-    level: AckLevel,
-    deadline: Instant,
-    reply: mpsc::Sender<Vec<AppendUpdate>>,
-    _permit: Arc<Permit>,
+pub(super) struct Waiter {
+    /// The caller's number of the batch.
+    pub(super) batch: u64,
+    /// The number of the caller's records.
+    pub(super) count: u32,
+    pub(super) level: AckLevel,
+    pub(super) deadline: Instant,
+    pub(super) reply: mpsc::Sender<AppendUpdate>,
+    pub(super) _permit: Arc<Permit>,
 }
 
-impl Waiter {
-    /// Applies a response to the record at `offset`. Returns `None` if that record no longer waits, or if this version
-    /// cannot decode the response.
-    fn update(&mut self, offset: u64, response: AppendResult) -> Option<AppendUpdate> {
-        let is_pending =
-            self.is_pending.get_mut(usize::try_from(offset).ok()?).filter(|pending| **pending)?;
-        let outcome = AppendOutcome::decode(response.kind, PushError::rejected)?;
-        if outcome.is_final(self.level) {
-            *is_pending = false;
-            self.remaining -= 1;
+/// A caller's records, of which at least one has no final result.
+#[derive(Debug)]
+struct Sent {
+    waiter: Waiter,
+    tags: Range<u64>,
+    /// The tags that have their final result.
+    completed: IntervalSet,
+    /// The checksum of the batch that holds the records.
+    checksum: u64,
+    /// Whether that batch also holds the records of other waiters.
+    is_shared: bool,
+}
+
+impl Sent {
+    /// Reports an outcome to the caller, for those of `tags` that are its own and still wait. `outcome` is that of the
+    /// first of `tags`.
+    fn report(&mut self, tags: &Range<u64>, outcome: &AppendOutcome) {
+        let own = tags.start.max(self.tags.start)..tags.end.min(self.tags.end);
+        let offset = |tag: u64| u32::try_from(tag - self.tags.start).expect("the tag is in the batch");
+        for waiting in self.completed.gaps(own.clone()) {
+            let outcome = match outcome.clone().skip(waiting.start - tags.start) {
+                AppendOutcome::Rejected(PushError::Rejected(Rejection::ProducerLimit, status))
+                    if self.is_shared =>
+                {
+                    AppendOutcome::Rejected(PushError::Rejected(Rejection::SharedBatch, status))
+                }
+                outcome => outcome,
+            };
+            let offsets = offset(waiting.start)..offset(waiting.end);
+            let update = AppendUpdate { batch: self.waiter.batch, offsets, outcome, checksum: self.checksum };
+            let _ = self.waiter.reply.try_send(update);
         }
-        Some(AppendUpdate { index: self.first_index + offset, outcome })
+        if outcome.is_final(self.waiter.level) && !own.is_empty() {
+            self.completed.insert(own);
+        }
     }
 }
 
-/// The records that were sent and have not received their final response. Tags increase over the link's whole
-/// lifetime.
+/// The records that were sent and have not received their final result. Tags increase over the link's whole lifetime.
 #[derive(Debug, Default)]
 pub(super) struct PendingAppends {
-    /// By the tag of their first record. The other tags follow consecutively.
-    waiters: BTreeMap<u64, Waiter>,
+    /// By their first tag.
+    sent: BTreeMap<u64, Sent>,
     last_tag: u64,
 }
 
 impl PendingAppends {
-    /// Registers a batch's records and appends their wire form to `frame`. Returns the bytes of their bodies.
-    pub(super) fn register(&mut self, batch: AppendBatch, frame: &mut Vec<AppendRecord>) -> usize {
-        let timeout_ms = timeout_ms(batch.deadline);
-        let traceparent = batch.span.as_ref().map(|span| span.traceparent());
-        let (count, mut bytes) = (batch.record_count(), 0);
-        let waiter = Waiter {
-            first_index: batch.first_index,
-            is_pending: vec![true; count],
-            remaining: count,
-            level: batch.level,
-            deadline: batch.deadline,
-            reply: batch.reply,
-            _permit: batch.permit,
-        };
-        self.waiters.insert(self.last_tag + 1, waiter);
-        frame.reserve(count);
-        let push_stream = batch.push_stream;
-        let mut add = |record, upload, barrier| {
-            self.last_tag += 1;
-            let (tag, level, traceparent) = (self.last_tag, batch.level.into(), String::new());
-            frame.push(AppendRecord {
-                tag,
-                record,
-                level,
-                timeout_ms,
-                traceparent,
-                upload,
-                barrier,
-                push_stream,
-            });
-        };
-        match batch.content {
-            BatchContent::Records { topic, records, upload } => {
-                for record in records {
-                    let record = Record { topic_id: record.destination(topic).0, ..record.record };
-                    bytes += record.body.len();
-                    add(Some(record), upload.unwrap_or(0), None);
-                }
-            }
-            BatchContent::Barrier(barrier) => add(None, 0, Some(barrier)),
+    /// Registers a batch that holds the records of `waiters`, in this order. Returns the tag of its first record.
+    pub(super) fn register(&mut self, checksum: u64, waiters: Vec<Waiter>) -> u64 {
+        let (first_tag, is_shared) = (self.last_tag + 1, waiters.len() > 1);
+        for waiter in waiters {
+            let first = self.last_tag + 1;
+            self.last_tag += u64::from(waiter.count);
+            let (tags, completed) = (first..self.last_tag + 1, IntervalSet::new());
+            self.sent.insert(first, Sent { waiter, tags, completed, checksum, is_shared });
         }
-        // A log keeps its records in order, so tracing the last record covers the whole batch.
-        if let (Some(last), Some(traceparent)) = (frame.last_mut(), traceparent) {
-            last.traceparent = traceparent;
-        }
-        bytes
+        first_tag
     }
 
-    /// Forwards a store's responses to their callers. Returns whether the store reported that it is draining.
-    pub(super) fn on_responses(&mut self, responses: Vec<AppendResult>) -> bool {
-        let (mut responses, mut is_draining) = (responses.into_iter().peekable(), false);
-        while let Some(response) = responses.next() {
-            let Some((&first, waiter)) = self.waiters.range_mut(..=response.tag).next_back() else {
-                continue; // The caller no longer waits.
-            };
-            let tags = first..first + waiter.is_pending.len() as u64;
-            let following = iter::from_fn(|| responses.next_if(|next| tags.contains(&next.tag)));
-            let responses = iter::once(response).chain(following);
-            let updates: Vec<_> =
-                responses.filter_map(|response| waiter.update(response.tag - first, response)).collect();
-            is_draining |= updates.iter().any(|update| {
-                matches!(
-                    &update.outcome,
-                    AppendOutcome::Rejected(PushError::Rejected(Rejection::Draining, _))
-                )
+    /// Forwards a store's results to their callers. Returns whether the store reported that it is draining.
+    pub(super) fn on_results(&mut self, results: Vec<AppendResult>) -> bool {
+        let mut is_draining = false;
+        for AppendResult { tag, count, kind } in results {
+            let Some(outcome) = AppendOutcome::decode(kind, PushError::rejected) else { continue };
+            is_draining |=
+                matches!(outcome, AppendOutcome::Rejected(PushError::Rejected(Rejection::Draining, _)));
+            let tags = tag..tag.saturating_add(count.into());
+            let from = self.sent.range(..=tag).next_back().map_or(tag, |(first, _)| *first);
+            let completed = self.sent.extract_if(from..tags.end, |_, sent| {
+                sent.report(&tags, &outcome);
+                sent.completed.contains_range(sent.tags.clone())
             });
-            if !updates.is_empty() {
-                let _ = waiter.reply.try_send(updates);
-            }
-            if waiter.remaining == 0 {
-                self.waiters.remove(&first);
-            }
+            completed.for_each(drop);
         }
         is_draining
     }
 
     /// Reports `Lost` for every pending record, after the stream has broken.
     pub(super) fn mark_all_lost(&mut self) {
-        for waiter in std::mem::take(&mut self.waiters).into_values() {
-            let records = (waiter.first_index..).zip(waiter.is_pending);
-            let pending = records.filter_map(|(index, is_pending)| is_pending.then_some(index));
-            let _ = waiter.reply.try_send(AppendUpdate::for_all(pending, &AppendOutcome::Lost));
+        for mut sent in std::mem::take(&mut self.sent).into_values() {
+            let tags = sent.tags.clone();
+            sent.report(&tags, &AppendOutcome::Lost);
         }
     }
 
     /// Removes the records whose deadline has passed.
     pub(super) fn remove_expired(&mut self, now: Instant) {
-        self.waiters.retain(|_, waiter| waiter.deadline > now);
+        self.sent.retain(|_, sent| sent.waiter.deadline > now);
     }
 }

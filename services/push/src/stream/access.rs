@@ -21,7 +21,7 @@ pub(super) struct StreamAccess<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
     topics: Mutex<LruCache<TopicName, ()>>,
-    /// Held while a batch is passed to the writer and the link.
+    /// Held while a request is passed to the writer and the link.
     appending: tokio::sync::Mutex<()>,
 }
 

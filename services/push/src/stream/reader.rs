@@ -10,8 +10,9 @@ use futures::future::{OptionFuture, poll_immediate};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_api::Status;
+use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::status::{invalid, throttle_delay};
-use trunkline_api::v1::{AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest};
+use trunkline_api::v1::{AckLevel, EncodedBatch, LargeMessage, Message, PayloadChunk, PushStreamRequest};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Receiver;
@@ -21,12 +22,13 @@ use trunkline_types::limits::{
 };
 
 use super::access::StreamAccess;
-use super::submitter::{StreamBatch, Submitter};
+use super::submitter::{Submission, Submitter};
 use super::window::StreamWindow;
-use crate::append::{EncodedRecord, PushTime};
+use crate::batch::{CheckedBatch, Encoder, PushTime};
 use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
+use crate::members::Members;
 use crate::producers::ProducerScope;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
@@ -36,11 +38,10 @@ use crate::validate;
 /// payload is slow.
 const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
 
-/// The small messages of one request.
-struct Messages {
-    count: usize,
-    /// Those that have been neither accepted nor rejected yet.
-    rest: std::vec::IntoIter<Message>,
+/// The topic that a request names.
+struct Target {
+    name: TopicName,
+    require_topic: bool,
 }
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
@@ -82,8 +83,8 @@ struct ActiveUpload<'a> {
     message: Message,
     coordinator: Coordinator,
     upload: ClientUpload,
-    /// The batch that will carry the record after the last chunk.
-    batch: StreamBatch<'a>,
+    /// Gets the message's batch after the last chunk.
+    submission: Submission<'a>,
     /// The upload is abandoned if no chunk arrives by this time.
     idle_deadline: Instant,
 }
@@ -163,95 +164,83 @@ impl<'a> Reader<'a> {
     }
 
     async fn on_request(&mut self, mut request: PushStreamRequest) -> Result<(), PushError> {
-        let count = request.messages.len() + usize::from(request.large.is_some());
+        let has_messages = !request.messages.is_empty() || request.batch.is_some() || request.large.is_some();
         if let Some(chunk) = request.chunk {
-            if count > 0 {
-                return Err(PushError::Invalid(invalid(
-                    "chunk",
-                    "cannot be in the same request as messages or large",
-                )));
+            if has_messages {
+                let problem = "cannot be in the same request as messages, batch or large";
+                return Err(PushError::Invalid(invalid("chunk", problem)));
             }
             return self.on_chunk(chunk).await;
         }
         let name = self.apply_settings(&request).map_err(PushError::Invalid)?;
         self.access.caller().trace.set_names(name.as_str(), "");
         self.access.check(&name)?;
-        if count > 0 {
+        if has_messages {
             self.abandon_upload().await;
             self.chunks = if request.large.is_some() { Chunks::Dropped } else { Chunks::Unexpected };
         }
+        validate::one_form(&request.messages, request.batch.as_ref()).map_err(PushError::Invalid)?;
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
         self.spans.start(&name, self.next, &mut request.messages);
-        if let Some(message) = request.large.as_mut().and_then(|large| large.message.as_mut()) {
-            self.spans.start(&name, self.next + request.messages.len() as u64, std::slice::from_mut(message));
+        let target = Target { name, require_topic: request.require_topic };
+        if let Some(batch) = request.batch {
+            self.on_encoded_batch(&target, batch).await?;
+        } else if !request.messages.is_empty() {
+            self.on_messages(&target, request.messages).await?;
+        } else if !has_messages {
+            // A request without messages creates its topic too. It has no result that could report a failure.
+            let _ = self.begin(&target, false).await?;
         }
-        let mut messages = Messages { count: request.messages.len(), rest: request.messages.into_iter() };
-        let large = request.large.as_ref();
-        while !self.take_messages(&name, request.require_topic, &mut messages, large).await? {}
-        Ok(())
+        match request.large {
+            Some(large) => self.on_large(&target, large).await,
+            None => Ok(()),
+        }
     }
 
-    /// Waits for the caller's rate quota, and takes as many of `messages` and `large` as it admits. Returns whether that
-    /// was all of them.
-    async fn take_messages(
+    /// Waits for the caller's rate quota if there are messages, looks up the topic, and returns an empty submission. The
+    /// inner error concerns only the messages of this request.
+    async fn begin(
         &mut self,
-        name: &TopicName,
-        require_topic: bool,
-        messages: &mut Messages,
-        large: Option<&LargeMessage>,
-    ) -> Result<bool, PushError> {
-        let count = messages.rest.len() + usize::from(large.is_some());
-        if count > 0 {
-            self.wait_for_rate().await?;
-        }
-        let since = Instant::now();
-        let deadline = self.deadline.min(since + self.ctx.options.stream_deadline);
-        let topic = match self
-            .ctx
-            .topics
-            .for_push(name, self.access.caller(), require_topic, deadline)
-            .await
-            .map_err(PushError::from)
-        {
-            Ok(topic) => topic,
-            // The topic must be created, and that has a rate of its own.
-            Err(PushError::Topic(LookupError::OverQuota(error)))
-                if let Some(delay) = throttle_delay(&error) =>
-            {
-                let is_in_time = self.pause(sleep(delay.min(THROTTLE_NOTICE_INTERVAL))).await?;
-                return if is_in_time { Ok(false) } else { Err(LookupError::OverQuota(error).into()) };
+        target: &Target,
+        has_messages: bool,
+    ) -> Result<Result<Submission<'a>, PushError>, PushError> {
+        let (ctx, caller) = (self.ctx, self.access.caller());
+        loop {
+            if has_messages {
+                self.wait_for_rate().await?;
             }
-            Err(error) if error.is_policy_error() => return Err(error),
-            Err(error) => {
-                self.reject_next(count, &error).await;
-                return Ok(true);
-            }
-        };
-        let requested_level = self.level;
-        let new_batch = |first| StreamBatch {
-            name: name.clone(),
-            topic,
-            requested_level,
-            first,
-            since,
-            deadline,
-            records: Vec::new(),
-            charged_bytes: Vec::new(),
-            permit: None,
-            bytes: 0,
-        };
-        self.on_small_messages(messages, new_batch).await?;
-        if !messages.rest.as_slice().is_empty() {
-            return Ok(false);
+            let since = Instant::now();
+            let deadline = self.deadline.min(since + ctx.options.stream_deadline);
+            let found = ctx.topics.for_push(&target.name, caller, target.require_topic, deadline).await;
+            let topic = match found.map_err(PushError::from) {
+                Ok(topic) => topic,
+                // The topic must be created, and that has a rate of its own.
+                Err(PushError::Topic(LookupError::OverQuota(error)))
+                    if let Some(delay) = throttle_delay(&error) =>
+                {
+                    if self.pause(sleep(delay.min(THROTTLE_NOTICE_INTERVAL))).await? {
+                        continue;
+                    }
+                    return Err(LookupError::OverQuota(error).into());
+                }
+                Err(error) if error.is_policy_error() => return Err(error),
+                Err(error) => return Ok(Err(error)),
+            };
+            return Ok(Ok(Submission {
+                name: target.name.clone(),
+                topic,
+                requested_level: self.level,
+                indexes: self.next..self.next,
+                since,
+                deadline,
+                batches: Vec::new(),
+                members: Vec::new(),
+                invalid: Vec::new(),
+                permit: None,
+                bytes: 0,
+                uncompressed_bytes: 0,
+            }));
         }
-        let Some(large) = large else { return Ok(true) };
-        match self.begin_upload(large.clone(), new_batch(self.next)).await {
-            Ok(()) => {}
-            Err(PushError::OverQuota(_)) => return Ok(false),
-            Err(error) if error.is_policy_error() => return Err(error),
-            Err(error) => self.reject_next(1, &error).await,
-        }
-        Ok(true)
     }
 
     /// Pauses the stream until the caller's rate quota allows more messages. All earlier ones must have been submitted.
@@ -299,51 +288,106 @@ impl<'a> Reader<'a> {
         self.topic.clone().ok_or_else(|| invalid("topic", "must not be empty in a stream's first request"))
     }
 
-    /// Sends consecutive valid messages as one batch. An invalid message ends the batch and is rejected individually.
-    ///
-    /// Stops before the first message that exceeds the caller's rate quota. Fails before the first one that a storage quota
-    /// has no room for.
-    async fn on_small_messages(
-        &mut self,
-        messages: &mut Messages,
-        new_batch: impl Fn(u64) -> StreamBatch<'a>,
-    ) -> Result<(), PushError> {
-        let mut batch = new_batch(self.next);
-        self.ctx.await_commit_time(&batch.topic, messages.rest.as_slice(), batch.deadline).await;
-        let now = self.push_time(&batch.topic, messages.rest.as_slice());
-        while let Some(message) = messages.rest.as_slice().first() {
-            let index = messages.count - messages.rest.len();
-            let (checked, bytes) =
-                (check(index, message, &batch.topic, now.commit_ms), validate::size(message));
-            if let Err(status) = checked {
-                messages.rest.next();
-                self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next + 1))).await?;
-                self.reject_next(1, &PushError::Invalid(status)).await;
-                continue;
+    /// Sends the valid messages together, and rejects each invalid one. Fails if a storage quota has no room for them.
+    async fn on_messages(&mut self, target: &Target, messages: Vec<Message>) -> Result<(), PushError> {
+        let (ctx, caller) = (self.ctx, self.access.caller());
+        let (mut submission, now) = loop {
+            let mut submission = match self.begin(target, true).await? {
+                Ok(submission) => submission,
+                Err(error) => {
+                    self.reject_next(messages.len() as u64, false, &error).await;
+                    return Ok(());
+                }
+            };
+            ctx.await_commit_time(&submission.topic, &messages, submission.deadline).await;
+            let now = self.push_time(&submission.topic, &messages);
+            for (index, message) in messages.iter().enumerate() {
+                if let Err(status) = check(index, message, &submission.topic, now.commit_ms) {
+                    submission.invalid.push((self.next + index as u64, PushError::Invalid(status)));
+                }
             }
-            if !batch.records.is_empty()
-                && !self.window.has_capacity(batch.records.len() + 1, batch.bytes + bytes)
-            {
-                // Send the current batch first, because only its results free the window for this message.
-                self.submitter.send_small(std::mem::replace(&mut batch, new_batch(self.next))).await?;
+            let sizes =
+                valid(&submission.invalid, self.next, &messages).map(|(_, one)| validate::size(one) as u64);
+            // Otherwise another call has used the rate in the meantime.
+            if ctx.stream_quotas.admit(caller, sizes).is_ok() {
+                break (submission, now);
             }
-            if self.ctx.stream_quotas.admit(self.access.caller(), [bytes as u64]).is_err() {
-                break;
-            }
-            let Some(message) = messages.rest.next() else { break };
-            if let Err(full) =
-                self.ctx.storage.admit(&batch.name, batch.topic.id, [validate::to_store(&message, 0)])
-            {
-                self.ctx.stream_quotas.refund(self.access.caller(), [bytes as u64]);
-                self.submitter.send_small(batch).await?;
-                return Err(full.into());
-            }
-            batch.charged_bytes.push(bytes as u64);
-            batch.records.push(EncodedRecord::new(message, None, &batch.topic, now, &mut self.producers));
-            batch.bytes += bytes;
-            self.next += 1;
+        };
+        submission.indexes.end += messages.len() as u64;
+        let accepted = || valid(&submission.invalid, self.next, &messages).map(|(_, message)| message);
+        let new_messages = accepted().map(|message| validate::to_store(message, 0));
+        if let Err(full) = ctx.storage.admit(&target.name, submission.topic.id, new_messages) {
+            ctx.stream_quotas.refund(caller, accepted().map(|message| validate::size(message) as u64));
+            return Err(full.into());
         }
-        self.submitter.send_small(batch).await
+        let bytes: usize = accepted().map(validate::size).sum();
+        (submission.bytes, submission.uncompressed_bytes) = (bytes, bytes);
+        (submission.batches, submission.members) = Encoder::new(&submission.topic, now, &mut self.producers)
+            .messages(valid(&submission.invalid, self.next, messages));
+        self.next = submission.indexes.end;
+        self.submitter.send_small(submission).await
+    }
+
+    /// Sends a batch that the producer has encoded. Fails if it is invalid, or if a storage quota has no room for it.
+    async fn on_encoded_batch(&mut self, target: &Target, batch: EncodedBatch) -> Result<(), PushError> {
+        let ctx = self.ctx;
+        let (mut submission, checked) = loop {
+            let submission = match self.begin(target, true).await? {
+                Ok(submission) => submission,
+                Err(error) => {
+                    let malformed =
+                        |error: BatchError| PushError::Invalid(invalid("batch.records", error.to_string()));
+                    let count = RecordBatch::parse(batch.records).map_err(malformed)?.count();
+                    self.reject_next(count.into(), true, &error).await;
+                    return Ok(());
+                }
+            };
+            match CheckedBatch::admit(&batch, &ctx.stream_quotas, self.access.caller()) {
+                // Another call has used the rate in the meantime.
+                Err(PushError::OverQuota(_)) => {}
+                checked => break (submission, checked?),
+            }
+        };
+        drop(batch);
+        submission.indexes.end += checked.count() as u64;
+        submission.members.push(checked.members(self.next));
+        self.next = submission.indexes.end;
+        if let Err(status) = checked.largest_payload().check(&submission.topic) {
+            self.submitter.reject(&submission, &PushError::Invalid(status)).await;
+            return Ok(());
+        }
+        if let Err(full) = ctx.storage.admit(&target.name, submission.topic.id, [checked.to_store()]) {
+            self.submitter.refund(&submission);
+            return Err(full.into());
+        }
+        ctx.await_commit_time(&submission.topic, checked.fields(), submission.deadline).await;
+        let now = self.push_time(&submission.topic, checked.fields());
+        (submission.bytes, submission.uncompressed_bytes) =
+            (checked.encoded_bytes(), checked.uncompressed_bytes());
+        submission.batches.push(Encoder::new(&submission.topic, now, &mut self.producers).wrap(checked));
+        self.submitter.send_small(submission).await
+    }
+
+    async fn on_large(&mut self, target: &Target, mut large: LargeMessage) -> Result<(), PushError> {
+        if let Some(message) = &mut large.message {
+            self.spans.start(&target.name, self.next, std::slice::from_mut(message));
+        }
+        loop {
+            let begun = match self.begin(target, true).await? {
+                Ok(submission) => self.begin_upload(large.clone(), submission).await,
+                Err(error) => Err(error),
+            };
+            match begun {
+                Ok(()) => return Ok(()),
+                // Another call has used the rate in the meantime.
+                Err(PushError::OverQuota(_)) => {}
+                Err(error) if error.is_policy_error() => return Err(error),
+                Err(error) => {
+                    self.reject_next(1, false, &error).await;
+                    return Ok(());
+                }
+            }
+        }
     }
 
     /// Starts a large message and charges its declared size, before any of its chunks is read. Any error other than a
@@ -351,35 +395,35 @@ impl<'a> Reader<'a> {
     async fn begin_upload(
         &mut self,
         large: LargeMessage,
-        mut batch: StreamBatch<'a>,
+        mut submission: Submission<'a>,
     ) -> Result<(), PushError> {
-        let options = &self.ctx.options;
+        let (options, topic) = (&self.ctx.options, submission.topic);
         validate::large(&large, options.inline_bytes_max.as_u64()).map_err(PushError::Invalid)?;
-        validate::large_of_topic(large.payload_bytes, batch.topic.message_bytes_max)
-            .map_err(PushError::Invalid)?;
+        validate::large_of_topic(large.payload_bytes, topic.message_bytes_max).map_err(PushError::Invalid)?;
         let (quotas, caller) = (&self.ctx.stream_quotas, self.access.caller());
         let message = large.message.unwrap_or_default();
-        let commit_ms = self.ctx.push_time(batch.topic.id).commit_ms;
-        validate::delay_of_topic("large.message", &message, commit_ms, &batch.topic)
-            .map_err(PushError::Invalid)?;
+        let commit_ms = self.ctx.push_time(topic.id).commit_ms;
+        validate::delay_of_topic("large.message", &message, commit_ms, &topic).map_err(PushError::Invalid)?;
         let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
         quotas.admit(caller, [charged_bytes])?;
         let admitted = self.ctx.storage.admit(
-            &batch.name,
-            batch.topic.id,
+            &submission.name,
+            topic.id,
             [validate::to_store(&message, large.payload_bytes)],
         );
         admitted.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         // Only a few chunks are in memory at a time, so only their size is reserved.
-        batch.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
-        batch.charged_bytes.push(charged_bytes);
-        batch.permit = Some(self.window.acquire(1, batch.bytes).await);
-        let opened = self.submitter.open_upload(&batch, large.payload_bytes, message.is_delayed()).await;
+        submission.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
+        submission.uncompressed_bytes = usize::try_from(charged_bytes).unwrap_or(usize::MAX);
+        submission.indexes.end += 1;
+        submission.members.push(Members::Listed(vec![(self.next, charged_bytes)]));
+        submission.permit = Some(self.window.acquire(1, submission.bytes).await);
+        let opened = self.submitter.open_upload(&submission, large.payload_bytes, message.is_delayed()).await;
         let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
         self.next += 1;
         let idle_deadline = Instant::now() + PAYLOAD_IDLE_MAX;
-        self.chunks =
-            Chunks::Uploading(Box::new(ActiveUpload { message, coordinator, upload, batch, idle_deadline }));
+        let active = ActiveUpload { message, coordinator, upload, submission, idle_deadline };
+        self.chunks = Chunks::Uploading(Box::new(active));
         Ok(())
     }
 
@@ -389,14 +433,16 @@ impl<'a> Reader<'a> {
             Chunks::Dropped => return Ok(()),
             Chunks::Uploading(active) => active,
         };
-        self.access.check(&active.batch.name)?;
+        self.access.check(&active.submission.name)?;
         let bytes = chunk.data.len() as u64;
         if let Err(error) = active.upload.send(chunk).await {
-            self.submitter.reject_batch(&active.batch, &error).await;
+            self.submitter.reject(&active.submission, &error).await;
             return Ok(());
         }
         // The store writes the chunk to disk, so it is not refunded if the message is abandoned later.
-        active.batch.charged_bytes[0] -= bytes;
+        if let Members::Listed(list) = &mut active.submission.members[0] {
+            list[0].1 -= bytes;
+        }
         if active.upload.is_sent() {
             self.chunks = Chunks::Unexpected;
             self.finish_upload(*active).await?;
@@ -409,25 +455,21 @@ impl<'a> Reader<'a> {
 
     /// Waits until the store has written the last chunk, and appends the record.
     async fn finish_upload(&mut self, active: ActiveUpload<'a>) -> Result<(), PushError> {
-        let ActiveUpload { message, coordinator, mut upload, mut batch, .. } = active;
+        let ActiveUpload { message, coordinator, mut upload, mut submission, .. } = active;
         let payload = match upload.finish().await {
             Ok(payload) => payload,
             Err(error) => {
-                self.submitter.reject_batch(&batch, &error).await;
+                self.submitter.reject(&submission, &error).await;
                 return Ok(());
             }
         };
-        batch.since = Instant::now();
-        batch.deadline = self.deadline.min(batch.since + LARGE_ACK_TIMEOUT);
-        let now = self.push_time(&batch.topic, std::slice::from_ref(&message));
-        batch.records.push(EncodedRecord::new(
-            message,
-            Some(payload),
-            &batch.topic,
-            now,
-            &mut self.producers,
-        ));
-        self.submitter.send(batch, &coordinator, Some(Box::new(upload))).await
+        submission.since = Instant::now();
+        submission.deadline = self.deadline.min(submission.since + LARGE_ACK_TIMEOUT);
+        let now = self.push_time(&submission.topic, std::slice::from_ref(&message));
+        submission
+            .batches
+            .push(Encoder::new(&submission.topic, now, &mut self.producers).large(message, payload));
+        self.submitter.send(submission, &coordinator, Some(Box::new(upload))).await
     }
 
     /// Returns the time at which `messages` are pushed. After one relative due time, all later ones of the stream are
@@ -441,17 +483,27 @@ impl<'a> Reader<'a> {
     /// Rejects the open large message, if any, because its remaining chunks will not arrive.
     async fn abandon_upload(&mut self) {
         if let Chunks::Uploading(active) = &self.chunks {
-            self.submitter.reject_batch(&active.batch, &PushError::PayloadNotSent).await;
+            self.submitter.reject(&active.submission, &PushError::PayloadNotSent).await;
             self.chunks = Chunks::Dropped;
         }
     }
 
     /// Assigns indexes to the next `count` messages and rejects them.
-    async fn reject_next(&mut self, count: usize, error: &PushError) {
+    async fn reject_next(&mut self, count: u64, is_encoded: bool, error: &PushError) {
         let first = self.next;
-        self.next += count as u64;
-        self.submitter.reject(first..self.next, self.level, error).await;
+        self.next += count;
+        self.submitter.reject_range(first..self.next, is_encoded, self.level, error).await;
     }
+}
+
+/// Returns those of a request's `messages` that are not `invalid`, with their stream indexes, which start at `first`.
+fn valid<M>(
+    invalid: &[(u64, PushError)],
+    first: u64,
+    messages: impl IntoIterator<Item = M>,
+) -> impl Iterator<Item = (u64, M)> {
+    let is_valid = move |index: &u64| invalid.binary_search_by_key(index, |(other, _)| *other).is_err();
+    (first..).zip(messages).filter(move |(index, _)| is_valid(index))
 }
 
 fn check(index: usize, message: &Message, topic: &TopicInfo, commit_ms: u64) -> Result<(), Status> {

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::topics::TopicInfo;
@@ -13,46 +13,51 @@ use trunkline_types::{Bucket, Lane, TopicName};
 
 use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};
-use super::writer::{InFlightBatch, StreamEvent};
+use super::writer::{InFlightAppend, StreamEvent};
 use crate::admission::{Owner, Permit};
-use crate::append::{AppendBatch, AppendOutcome, AppendStreamId, AppendUpdate, BatchContent, EncodedRecord};
+use crate::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
+use crate::batch::Batch;
 use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
-use crate::progress::MessageProgress;
+use crate::members::Members;
+use crate::progress::BatchProgress;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
 
-/// Consecutive valid messages of one request, which are sent to the coordinator together.
+/// The small messages of one request, or one large message. They are sent to the coordinator together.
 #[derive(Debug)]
-pub(super) struct StreamBatch<'a> {
+pub(super) struct Submission<'a> {
     pub(super) name: TopicName,
     pub(super) topic: TopicInfo,
     /// The stream's ack level. `UNSPECIFIED` selects the topic's default.
     pub(super) requested_level: AckLevel,
-    /// The stream index of the first message.
-    pub(super) first: u64,
+    /// The stream indexes of the messages, including the invalid ones.
+    pub(super) indexes: Range<u64>,
     /// The start of the messages' latency.
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    pub(super) records: Vec<EncodedRecord>,
-    /// For each message, the bytes to refund to the caller's quota if it is rejected. A large message has its entry
-    /// before it has a record.
-    pub(super) charged_bytes: Vec<u64>,
-    /// Acquired before the batch is sent, or before the upload of a large message starts.
+    pub(super) batches: Vec<Batch>,
+    /// The members of each batch. A large message has its entry before it has a batch.
+    pub(super) members: Vec<Members>,
+    /// The indexes and errors of the messages that are in no batch.
+    pub(super) invalid: Vec<(u64, PushError)>,
+    /// Acquired before the batches are sent, or before the upload of a large message starts.
     pub(super) permit: Option<WindowPermit<'a>>,
     /// The bytes to reserve in the window and in admission control.
     pub(super) bytes: usize,
+    /// The size of the valid messages without compression.
+    pub(super) uncompressed_bytes: usize,
 }
 
-impl StreamBatch<'_> {
-    /// Returns the stream indexes of the messages.
-    fn indexes(&self) -> Range<u64> {
-        self.first..self.first + self.charged_bytes.len() as u64
+impl Submission<'_> {
+    /// Returns the number of valid messages.
+    fn count(&self) -> usize {
+        self.members.iter().map(|members| members.offsets().len()).sum()
     }
 }
 
@@ -72,12 +77,14 @@ pub(super) struct Submitter<'a> {
     window: &'a StreamWindow,
     spans: &'a SendSpans<'a>,
     events: mpsc::Sender<StreamEvent<'a>>,
-    updates: mpsc::Sender<Vec<AppendUpdate>>,
+    updates: mpsc::Sender<AppendUpdate>,
     broken: &'a CancellationToken,
     /// Has an entry for each bucket used so far.
     last_sent: BTreeMap<Bucket, LastSent>,
-    /// The number of messages passed to the writer. They are passed in index order.
+    /// The number of messages passed to the writer. They are always a prefix of the stream.
     submitted: u64,
+    /// The number of the next batch, by which the writer recognizes its outcomes.
+    next_batch: u64,
 }
 
 impl<'a> Submitter<'a> {
@@ -87,10 +94,11 @@ impl<'a> Submitter<'a> {
         window: &'a StreamWindow,
         spans: &'a SendSpans<'a>,
         events: mpsc::Sender<StreamEvent<'a>>,
-        updates: mpsc::Sender<Vec<AppendUpdate>>,
+        updates: mpsc::Sender<AppendUpdate>,
         broken: &'a CancellationToken,
     ) -> Self {
-        Self { ctx, access, window, spans, events, updates, broken, last_sent: BTreeMap::new(), submitted: 0 }
+        let last_sent = BTreeMap::new();
+        Self { ctx, access, window, spans, events, updates, broken, last_sent, submitted: 0, next_batch: 0 }
     }
 
     /// Returns the number of messages that have a result or will get one. No later message has been sent to a store.
@@ -98,35 +106,38 @@ impl<'a> Submitter<'a> {
         self.submitted
     }
 
-    /// Waits until a batch of small messages fits into the window, and sends it to its bucket's coordinator.
+    /// Waits until small messages fit into the window, and sends them to their bucket's coordinator.
     ///
     /// # Errors
-    /// An error ends the stream. That includes an unreachable coordinator, because each later batch would wait for it in
+    /// An error ends the stream. That includes an unreachable coordinator, because each later request would wait for it in
     /// turn, while the client could continue in another datacenter.
-    pub(super) async fn send_small(&mut self, mut batch: StreamBatch<'a>) -> Result<(), PushError> {
-        if batch.records.is_empty() {
+    pub(super) async fn send_small(&mut self, mut submission: Submission<'a>) -> Result<(), PushError> {
+        if submission.batches.is_empty() {
+            for (index, error) in &submission.invalid {
+                self.reject_range(*index..index + 1, false, submission.requested_level, error).await;
+            }
             return Ok(());
         }
-        batch.permit = Some(self.window.acquire(batch.records.len(), batch.bytes).await);
-        match self.ctx.coordinators.for_bucket(batch.topic.id.bucket(), batch.deadline).await {
-            Ok(coordinator) => self.send(batch, &coordinator, None).await,
+        submission.permit = Some(self.window.acquire(submission.count(), submission.bytes).await);
+        match self.ctx.coordinators.for_bucket(submission.topic.id.bucket(), submission.deadline).await {
+            Ok(coordinator) => self.send(submission, &coordinator, None).await,
             Err(cause) => {
-                self.ctx.stream_quotas.refund(self.access.caller(), batch.charged_bytes);
+                self.refund(&submission);
                 Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted })
             }
         }
     }
 
-    /// Opens an upload of `bytes` at the batch's coordinator. Fails over to another store if that cannot reorder the stream.
+    /// Opens an upload of `bytes` at the topic's coordinator. Fails over to another store if that cannot reorder the stream.
     pub(super) async fn open_upload(
         &self,
-        batch: &StreamBatch<'a>,
+        submission: &Submission<'a>,
         bytes: u64,
         is_delayed: bool,
     ) -> Result<(Coordinator, ClientUpload), PushError> {
-        let (ctx, topic, bucket) = (self.ctx, batch.topic.id, batch.topic.id.bucket());
-        let mut coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
-        let mut search = ReplicaSearch::new(&ctx.node, batch.deadline);
+        let (ctx, topic, bucket) = (self.ctx, submission.topic.id, submission.topic.id.bucket());
+        let mut coordinator = ctx.coordinators.for_bucket(bucket, submission.deadline).await?;
+        let mut search = ReplicaSearch::new(&ctx.node, submission.deadline);
         let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
         while attempts_left > 0 {
             let opening = ClientUpload::begin(
@@ -142,14 +153,14 @@ impl<'a> Submitter<'a> {
                 Err(error) => error,
             };
             let store = coordinator.stream.node;
-            match ctx.recover(&error, &batch.name, topic, store) {
+            match ctx.recover(&error, &submission.name, topic, store) {
                 recovery if recovery.changes_coordinator() && self.last_sent.contains_key(&bucket) => {
                     self.broken.cancel();
                     return Err(error);
                 }
                 Recovery::FindReplica => {
                     search.rejected(store, bucket, error).await?;
-                    coordinator = ctx.coordinators.for_bucket(bucket, batch.deadline).await?;
+                    coordinator = ctx.coordinators.for_bucket(bucket, submission.deadline).await?;
                 }
                 Recovery::FailOver(other) => (coordinator, attempts_left) = (other, attempts_left - 1),
                 Recovery::Retry | Recovery::None => return Err(error),
@@ -158,42 +169,42 @@ impl<'a> Submitter<'a> {
         Err(PushError::NoCoordinator(bucket))
     }
 
-    /// Sends a batch to `coordinator`. With an `upload`, the batch is one large message.
+    /// Sends messages to `coordinator`. With an `upload`, they are one large message.
     ///
     /// # Errors
-    /// Rejects the batch and returns [`PushError::OrderNotKept`] if it could overtake earlier messages.
+    /// Rejects them and returns [`PushError::OrderNotKept`] if they could overtake earlier messages.
     pub(super) async fn send(
         &mut self,
-        batch: StreamBatch<'a>,
+        submission: Submission<'a>,
         coordinator: &Coordinator,
         upload: Option<Box<ClientUpload>>,
     ) -> Result<(), PushError> {
-        let (bucket, count) = (batch.topic.id.bucket(), batch.records.len());
-        let level = batch.topic.effective_level(batch.requested_level);
+        let (bucket, count) = (submission.topic.id.bucket(), submission.count());
+        let level = submission.topic.effective_level(submission.requested_level);
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
-        let owner = Owner::new(self.access.caller(), batch.topic.id);
-        let permit = match self.ctx.admission.acquire(owner, level, count, batch.bytes, batch.deadline).await
-        {
+        let owner = Owner::new(self.access.caller(), submission.topic.id);
+        let (bytes, deadline) = (submission.bytes, submission.deadline);
+        let permit = match self.ctx.admission.acquire(owner, level, count, bytes, deadline).await {
             Ok(permit) => permit,
             Err(error) => {
-                self.reject_batch(&batch, &error).await;
+                self.reject(&submission, &error).await;
                 return Ok(());
             }
         };
         if self.could_overtake(bucket, coordinator.stream, count) || self.broken.is_cancelled() {
-            self.reject_batch(&batch, &PushError::RejectedToKeepOrder).await;
+            self.reject(&submission, &PushError::RejectedToKeepOrder).await;
             return Err(PushError::OrderNotKept { accepted: self.submitted });
         }
-        match self.await_lane_switch(lane, coordinator, &batch, &permit).await {
+        match self.await_lane_switch(lane, coordinator, &submission, &permit).await {
             Ok(()) => {
                 let push_stream = match self.last_sent.get(&bucket) {
                     Some(last) => last.push_stream,
                     None => self.ctx.coordinators.next_stream_number(),
                 };
                 self.last_sent.insert(bucket, LastSent { stream: coordinator.stream, lane, push_stream });
-                self.append(batch, level, coordinator, push_stream, permit, upload).await;
+                self.append(submission, coordinator, push_stream, permit, upload).await;
             }
-            Err(error) => self.reject_batch(&batch, &error).await,
+            Err(error) => self.reject(&submission, &error).await,
         }
         Ok(())
     }
@@ -205,23 +216,23 @@ impl<'a> Submitter<'a> {
         })
     }
 
-    /// Waits until the messages that this stream, or a producer in the batch, sent to the bucket in the other lane have an
+    /// Waits until the messages that this stream, or a producer in `submission`, sent to the bucket in the other lane have an
     /// ID.
     async fn await_lane_switch(
         &self,
         lane: Lane,
         coordinator: &Coordinator,
-        batch: &StreamBatch<'a>,
+        submission: &Submission<'a>,
         permit: &Arc<Permit>,
     ) -> Result<(), PushError> {
-        let (topic, deadline) = (batch.topic.id, batch.deadline);
+        let (topic, batches, deadline) = (submission.topic.id, &submission.batches, submission.deadline);
         let waiting = async {
             if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(&topic.bucket())
                 && previous != lane
             {
                 await_barrier(coordinator, lane_barrier(topic.bucket(), previous), permit, deadline).await?;
             }
-            self.ctx.lanes.await_producers(lane, coordinator, topic, &batch.records, permit, deadline).await
+            self.ctx.lanes.await_producers(lane, coordinator, topic, batches, permit, deadline).await
         };
         tokio::select! {
             biased;
@@ -233,8 +244,7 @@ impl<'a> Submitter<'a> {
     /// Registers the messages with the writer, and then queues them on the coordinator's link.
     async fn append(
         &mut self,
-        batch: StreamBatch<'a>,
-        level: AckLevel,
+        submission: Submission<'a>,
         coordinator: &Coordinator,
         push_stream: u64,
         permit: Arc<Permit>,
@@ -242,36 +252,50 @@ impl<'a> Submitter<'a> {
     ) {
         // A message that the writer knows must also reach the link, or it would have no result before its deadline.
         let _deferred = self.access.defer_revocation().await;
-        let (indexes, topic, upload_id) =
-            (batch.indexes(), batch.topic.id, upload.as_ref().map(|upload| upload.id()));
-        let StreamBatch {
-            name, since, deadline, records, charged_bytes, permit: window_permit, bytes, ..
-        } = batch;
-        self.ctx.metrics.record_bytes(bytes);
+        let (count, topic, requested_level) =
+            (submission.count(), submission.topic.id, submission.requested_level);
+        let level = submission.topic.effective_level(requested_level);
+        self.ctx.metrics.record_bytes(submission.uncompressed_bytes);
+        let Submission {
+            name,
+            indexes,
+            since,
+            deadline,
+            batches,
+            members,
+            invalid,
+            permit: window_permit,
+            ..
+        } = submission;
         let parent = self.spans.last_traceparent(indexes.clone());
-        let span = coordinator.link.append_span(&self.ctx.node, parent, level, records.len());
+        for (index, error) in invalid {
+            self.ctx.metrics.record_rejected(requested_level, 1);
+            self.notify(StreamEvent::Rejected { index, count: 0, error }).await;
+        }
+        let span = coordinator.link.append_span(&self.ctx.node, parent, level, count);
+        let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
+        self.next_batch += batches.len() as u64;
         let cluster = self.ctx.node.map().cluster;
-        let start = |record: &EncodedRecord| {
-            Some(MessageProgress::new(cluster, record.destination(topic), record.checksum(), level))
-        };
-        let in_flight = InFlightBatch {
+        let start =
+            |batch: &Batch| BatchProgress::new(cluster, batch.destination(topic), batch.count(), level);
+        let in_flight = InFlightAppend {
             topic: (name, topic),
             coordinator: coordinator.stream.node,
             level,
-            messages: records.iter().map(start).collect(),
-            remaining: records.len(),
-            charged_bytes,
+            batches: batches.iter().map(start).zip(members).collect(),
+            remaining: count,
             since,
             deadline,
             _permit: window_permit,
             _span: span.clone(),
             _upload: upload,
         };
-        self.notify(StreamEvent::Sent(indexes.start, in_flight)).await;
+        self.notify(StreamEvent::Sent(first_batch, Box::new(in_flight))).await;
         self.submitted = indexes.end;
-        let batch = AppendBatch {
-            content: BatchContent::Records { topic, records, upload: upload_id },
-            first_index: indexes.start,
+        let principal = self.access.caller().principal_tag();
+        let append = Append {
+            content: AppendContent::Batches { topic, batches, upload: upload_id, principal },
+            first_batch,
             level,
             deadline,
             reply: self.updates.clone(),
@@ -280,24 +304,41 @@ impl<'a> Submitter<'a> {
             push_stream,
             span,
         };
-        if timeout_at(deadline, coordinator.link.append(batch)).await.is_err() {
-            // The link never received the batch, so report the rejections in its place.
-            let outcome =
-                AppendOutcome::Rejected(PushError::TimedOutBeforeSend("sending to the coordinator"));
-            let _ = self.updates.send(AppendUpdate::for_all(indexes, &outcome)).await;
+        coordinator.link.append(append).await;
+    }
+
+    /// Takes back the charge for messages that will not be sent.
+    pub(super) fn refund(&self, submission: &Submission<'a>) {
+        for members in &submission.members {
+            self.ctx.stream_quotas.refund(self.access.caller(), members.refunds(members.offsets()));
         }
     }
 
-    pub(super) async fn reject_batch(&mut self, batch: &StreamBatch<'a>, error: &PushError) {
-        self.ctx.stream_quotas.refund(self.access.caller(), batch.charged_bytes.iter().copied());
-        self.reject(batch.indexes(), batch.requested_level, error).await;
+    /// Rejects all messages of `submission`.
+    pub(super) async fn reject(&mut self, submission: &Submission<'a>, error: &PushError) {
+        self.refund(submission);
+        let is_encoded = submission.members.iter().any(Members::is_encoded);
+        self.reject_range(submission.indexes.clone(), is_encoded, submission.requested_level, error).await;
     }
 
-    /// Rejects the messages with these stream indexes. `level` is the label for the metrics.
-    pub(super) async fn reject(&mut self, indexes: Range<u64>, level: AckLevel, error: &PushError) {
-        self.ctx.metrics.record_rejected(level, indexes.clone().count());
+    /// Rejects the messages with these stream indexes. An encoded batch gets one result. `level` is the label for the
+    /// metrics.
+    pub(super) async fn reject_range(
+        &mut self,
+        indexes: Range<u64>,
+        is_encoded: bool,
+        level: AckLevel,
+        error: &PushError,
+    ) {
+        let count = u32::try_from(indexes.end - indexes.start).expect("they belong to one request");
+        self.ctx.metrics.record_rejected(level, count as usize);
+        if is_encoded {
+            self.notify(StreamEvent::Rejected { index: indexes.start, count, error: error.clone() }).await;
+            self.submitted = indexes.end;
+            return;
+        }
         for index in indexes {
-            self.notify(StreamEvent::Rejected(index, error.clone())).await;
+            self.notify(StreamEvent::Rejected { index, count: 0, error: error.clone() }).await;
             self.submitted = index + 1;
         }
     }

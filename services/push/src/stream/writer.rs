@@ -1,15 +1,16 @@
 //! The writing half of a PushStream. It turns outcomes into results and sends them to the client.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use futures::StreamExt as _;
-use futures::future::{BoxFuture, OptionFuture};
-use futures::stream::FuturesUnordered;
+use futures::future::OptionFuture;
+use futures::stream::{BoxStream, SelectAll};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use trunkline_api::Status;
-use trunkline_api::v1::{AckLevel, PushStreamResponse, PushStreamResult};
+use trunkline_api::v1::{AckLevel, PushResult, PushStreamResponse, PushStreamResult};
 use trunkline_ports::Span;
 use trunkline_rpc::{Caller, Responder};
 use trunkline_types::{NodeId, TopicId, TopicName};
@@ -18,36 +19,34 @@ use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};
 use crate::context::PushContext;
 use crate::error::{PushError, Rejection};
-use crate::progress::{MessageProgress, MessageResult, Step};
+use crate::members::Members;
+use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
 
 /// Maximum number of results in one response.
 const RESULTS_MAX: usize = 1_000;
 
-/// An event for the writer. The numbers are stream indexes.
+/// An event for the writer.
 pub(super) enum StreamEvent<'a> {
-    /// The batch that starts at this index is about to be sent. This event precedes the batch's first outcome.
-    Sent(u64, InFlightBatch<'a>),
-    /// A message was rejected without being sent to a store.
-    Rejected(u64, PushError),
+    /// The batches from this number on are about to be sent. This event precedes their first outcome.
+    Sent(u64, Box<InFlightAppend<'a>>),
+    /// The message with this stream index was rejected without being sent to a store. `count` is that of `PushResult`.
+    Rejected { index: u64, count: u32, error: PushError },
     /// The reader waits for a rate quota.
     Throttled,
     /// No more messages follow. The stream ends with this result once all messages in flight have completed.
     Ended(Result<(), PushError>),
 }
 
-/// Messages that were sent to their coordinator together, and of which at least one has no result yet.
-pub(super) struct InFlightBatch<'a> {
+/// Batches that were sent to their coordinator together, and in which at least one message has no result yet.
+pub(super) struct InFlightAppend<'a> {
     pub(super) topic: (TopicName, TopicId),
     pub(super) coordinator: NodeId,
     pub(super) level: AckLevel,
-    /// The progress of each message, or `None` once it has a result.
-    pub(super) messages: Vec<Option<MessageProgress>>,
+    pub(super) batches: Vec<(BatchProgress, Members)>,
     /// The number of messages without a result.
     pub(super) remaining: usize,
-    /// For each message, the bytes to refund to the caller's quota if it is not stored.
-    pub(super) charged_bytes: Vec<u64>,
     pub(super) since: Instant,
     pub(super) deadline: Instant,
     pub(super) _permit: Option<WindowPermit<'a>>,
@@ -62,15 +61,14 @@ pub(super) struct Writer<'a> {
     caller: &'a Caller,
     spans: &'a SendSpans<'a>,
     events: mpsc::Receiver<StreamEvent<'a>>,
-    updates: mpsc::Receiver<Vec<AppendUpdate>>,
+    updates: mpsc::Receiver<AppendUpdate>,
     broken: &'a CancellationToken,
-    /// The batches in flight, by the index of their first message.
-    in_flight: BTreeMap<u64, InFlightBatch<'a>>,
-    /// Their deadlines and indexes. The order can differ from index order, because large messages have a
-    /// longer timeout.
+    /// By the number of their first batch.
+    in_flight: BTreeMap<u64, Box<InFlightAppend<'a>>>,
+    /// Their deadlines and numbers. The two orders can differ, because large messages have a longer timeout.
     deadlines: BTreeSet<(Instant, u64)>,
-    /// Polls of the replicas, each for one message.
-    polls: FuturesUnordered<BoxFuture<'a, Vec<AppendUpdate>>>,
+    /// Polls of the replicas, each for one range of messages.
+    polls: SelectAll<BoxStream<'a, AppendUpdate>>,
     results: Vec<PushStreamResult>,
     /// Whether the next response reports that the stream is throttled.
     is_throttled: bool,
@@ -83,7 +81,7 @@ impl<'a> Writer<'a> {
         caller: &'a Caller,
         spans: &'a SendSpans<'a>,
         events: mpsc::Receiver<StreamEvent<'a>>,
-        updates: mpsc::Receiver<Vec<AppendUpdate>>,
+        updates: mpsc::Receiver<AppendUpdate>,
         broken: &'a CancellationToken,
     ) -> Self {
         Self {
@@ -95,7 +93,7 @@ impl<'a> Writer<'a> {
             broken,
             in_flight: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            polls: FuturesUnordered::new(),
+            polls: SelectAll::new(),
             results: Vec::new(),
             is_throttled: false,
             ended: None,
@@ -132,8 +130,8 @@ impl<'a> Writer<'a> {
         tokio::select! {
             biased;
             Some(event) = self.events.recv() => self.on_event(event),
-            Some(updates) = self.updates.recv() => self.step(updates),
-            Some(updates) = self.polls.next() => self.step(updates),
+            Some(update) = self.updates.recv() => self.step(&update),
+            Some(update) = self.polls.next() => self.step(&update),
             Some(()) = OptionFuture::from(next_deadline.map(sleep_until)) => self.expire_timed_out(),
             else => {}
         }
@@ -144,8 +142,8 @@ impl<'a> Writer<'a> {
         while self.results.len() < RESULTS_MAX {
             if let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
-            } else if let Ok(updates) = self.updates.try_recv() {
-                self.step(updates);
+            } else if let Ok(update) = self.updates.try_recv() {
+                self.step(&update);
             } else {
                 return;
             }
@@ -154,44 +152,44 @@ impl<'a> Writer<'a> {
 
     fn on_event(&mut self, event: StreamEvent<'a>) {
         match event {
-            StreamEvent::Sent(first, batch) => {
-                self.deadlines.insert((batch.deadline, first));
-                self.in_flight.insert(first, batch);
+            StreamEvent::Sent(first, sent) => {
+                self.deadlines.insert((sent.deadline, first));
+                self.in_flight.insert(first, sent);
             }
-            StreamEvent::Rejected(index, error) => {
-                self.results.push(stream_result(index, MessageResult::failed(error), self.broken));
+            StreamEvent::Rejected { index, count, error } => {
+                let result = PushResult::from(for_stream(MessageResult::failed(error), self.broken));
+                self.results.push(PushStreamResult { index, result: Some(PushResult { count, ..result }) });
             }
             StreamEvent::Throttled => self.is_throttled = true,
             StreamEvent::Ended(result) => self.ended = Some(result),
         }
     }
 
-    /// Applies outcomes that all belong to the same batch.
-    fn step(&mut self, updates: Vec<AppendUpdate>) {
-        let found = updates.first().and_then(|update| self.in_flight.range_mut(..=update.index).next_back());
-        let Some((&first, batch)) = found else { return };
-        let mut results = Vec::with_capacity(updates.len());
-        for AppendUpdate { index, outcome } in updates {
-            let offset = usize::try_from(index - first).unwrap_or(usize::MAX);
-            let Some(Some(progress)) = batch.messages.get_mut(offset) else { continue };
-            if matches!(outcome, AppendOutcome::Lost) {
+    fn step(&mut self, update: &AppendUpdate) {
+        let Some((&first, sent)) = self.in_flight.range_mut(..=update.batch).next_back() else { return };
+        let (level, deadline) = (sent.level, sent.deadline);
+        let position = usize::try_from(update.batch - first).unwrap_or(usize::MAX);
+        let Some((progress, _)) = sent.batches.get_mut(position) else { return };
+        for (offsets, step) in progress.step(update) {
+            if matches!(update.outcome, AppendOutcome::Lost) {
                 self.broken.cancel();
             }
-            match progress.step(outcome) {
+            match step {
                 Step::Wait => {}
-                Step::Done(result) => {
-                    batch.messages[offset] = None;
-                    results.push((offset, result));
-                }
+                Step::Done(result) => self.complete(first, position, offsets, result),
                 Step::PollReplicas(receipt) => {
-                    let poll = self.ctx.replicas.poll(self.caller, receipt, batch.level, batch.deadline);
-                    self.polls.push(Box::pin(async move {
-                        poll.await.into_iter().map(|outcome| AppendUpdate { index, outcome }).collect()
-                    }));
+                    let (ctx, caller) = (self.ctx, self.caller);
+                    self.polls.push(ctx.replicas.poll(
+                        caller,
+                        update.batch,
+                        offsets,
+                        receipt,
+                        level,
+                        deadline,
+                    ));
                 }
             }
         }
-        self.complete(first, results);
     }
 
     /// Completes every message whose deadline has passed.
@@ -199,37 +197,36 @@ impl<'a> Writer<'a> {
         let now = Instant::now();
         while let Some((_, first)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now)
         {
-            let messages = self.in_flight[&first].messages.iter().enumerate();
-            let results =
-                messages.filter_map(|(offset, progress)| Some((offset, progress.as_ref()?.timed_out())));
-            self.complete(first, results.collect());
+            let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
+            let late: Vec<_> = sent.batches.iter_mut().map(|(progress, _)| progress.time_out()).collect();
+            for (position, results) in late.into_iter().enumerate() {
+                for (offsets, result) in results {
+                    self.complete(first, position, offsets, result);
+                }
+            }
         }
     }
 
-    /// Queues the final results of messages of the batch that starts at index `first`. Each result comes with its
-    /// message's offset in the batch.
-    fn complete(&mut self, first: u64, results: Vec<(usize, MessageResult)>) {
-        if results.is_empty() {
-            return;
+    /// Queues the final result of the messages at `offsets`. Their batch has this `position` in the append `first`.
+    fn complete(&mut self, first: u64, position: usize, offsets: Range<u32>, result: MessageResult) {
+        let sent = self.in_flight.get_mut(&first).expect("an append is in flight until its last result");
+        sent.remaining -= offsets.len();
+        let ((name, topic), (_, members)) = (&sent.topic, &sent.batches[position]);
+        self.ctx.metrics.record_result(sent.level, &result, offsets.len(), sent.since);
+        if result.is_not_stored() {
+            self.ctx.stream_quotas.refund(self.caller, members.refunds(offsets.clone()));
         }
-        let batch = self.in_flight.get_mut(&first).expect("a batch is in flight until its last result");
-        batch.remaining -= results.len();
-        self.ctx.metrics.record_results(batch.level, results.iter().map(|(_, result)| result), batch.since);
-        let (name, topic) = &batch.topic;
-        for (offset, result) in results {
-            if result.is_not_stored() {
-                self.ctx.stream_quotas.refund(self.caller, [batch.charged_bytes[offset]]);
-            }
-            // The submitter detects a lost store from the link's state.
-            if let Some(error) = &result.error
-                && self.ctx.recover(error, name, *topic, batch.coordinator).changes_coordinator()
-            {
-                self.broken.cancel();
-            }
-            self.results.push(stream_result(first + offset as u64, result, self.broken));
+        // The submitter detects a lost store from the link's state.
+        if let Some(error) = &result.error
+            && self.ctx.recover(error, name, *topic, sent.coordinator).changes_coordinator()
+        {
+            self.broken.cancel();
         }
-        if batch.remaining == 0 {
-            self.deadlines.remove(&(batch.deadline, first));
+        for (index, result) in for_stream(result, self.broken).expand(members, offsets) {
+            self.results.push(PushStreamResult { index, result: Some(result) });
+        }
+        if sent.remaining == 0 {
+            self.deadlines.remove(&(sent.deadline, first));
             self.in_flight.remove(&first);
         }
     }
@@ -237,10 +234,10 @@ impl<'a> Writer<'a> {
 
 /// Returns the result for the client. Cancels `broken` if the bucket has moved to another store, because the old one
 /// rejects the rest of this stream, even after it has become a replica again.
-fn stream_result(index: u64, mut result: MessageResult, broken: &CancellationToken) -> PushStreamResult {
+fn for_stream(mut result: MessageResult, broken: &CancellationToken) -> MessageResult {
     if let Some(PushError::Rejected(Rejection::NotReplica, _)) = result.error {
         result.error = Some(PushError::RejectedToKeepOrder);
         broken.cancel();
     }
-    PushStreamResult { index, result: Some(result.into()) }
+    result
 }

@@ -8,11 +8,11 @@ use trunkline_api::v1::{
     AckLevel, LargeMessage, Message, PayloadChunk, PushStreamRequest, PushStreamResponse, PushStreamResult,
     TopicOptions, push_service,
 };
-use trunkline_api::{Code, Message as _, Status};
+use trunkline_api::{Code, Status};
 use trunkline_rpc::{CallOptions, Receiver, Sender};
 use trunkline_testkit::fakes::{AppendBehavior, FakeStore};
 use trunkline_types::{ByteSize, ClusterMap, checksum};
-use trunkline_wire::internal::{AppendRecord, RecordBody};
+use trunkline_wire::internal::TaggedBatch;
 
 use super::Cluster;
 use crate::Options;
@@ -99,15 +99,16 @@ fn payload(bytes: usize) -> Vec<u8> {
     (0..bytes).map(|at| u8::try_from(at % 251).expect("small")).collect()
 }
 
-/// Returns a label for each record and barrier that the store received.
+/// Returns a label for each message and barrier that the store received.
 fn append_labels(store: &FakeStore) -> Vec<&'static str> {
-    let label = |append: &AppendRecord| match (&append.barrier, append.upload) {
+    let label = |append: &TaggedBatch| match (&append.barrier, append.upload) {
         (Some(barrier), _) if barrier.lane == 0 => "after small",
         (Some(_), _) => "after large",
         (None, 0) => "small",
         (None, _) => "large",
     };
-    store.appends().iter().map(label).collect()
+    let count = |append: &TaggedBatch| append.batch.as_ref().map_or(1, |batch| batch.count as usize);
+    store.appends().iter().flat_map(|append| std::iter::repeat_n(label(append), count(append))).collect()
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,14 +126,13 @@ async fn stream_changes_lanes_behind_barriers() {
     let store = cluster.ranked("orders")[0];
     let expected = ["small", "small", "after small", "large", "large", "after large", "small"];
     assert_eq!(append_labels(store), expected);
-    let appends = store.appends();
-    let record = appends[3].record.as_ref().expect("a record");
-    let body = RecordBody::decode(record.body.clone()).expect("a body");
-    let large = body.large.expect("a reference");
-    assert_eq!((body.payload.len(), body.key.as_str(), large.bytes), (0, "k", payload.len() as u64));
+    let stored = store.messages().remove(2);
+    let (content, large) = (stored.content, stored.properties.large.expect("a reference"));
+    assert_eq!((content.payload.len(), content.key.as_str(), large.bytes), (0, "k", payload.len() as u64));
     assert_eq!(large.checksum, checksum(&payload));
     assert_eq!(large.chunks, payload.chunks(CHUNK).map(checksum).collect::<Vec<_>>());
-    assert_eq!(store.uploaded(appends[3].upload), payload);
+    let append = store.appends().into_iter().find(|append| append.upload > 0).expect("an upload");
+    assert_eq!(store.uploaded(append.upload), payload);
     drop(stream);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(store.uploads_open(), 0, "uploads are closed once their messages complete");
@@ -165,7 +165,7 @@ async fn producer_barrier_spans_push_and_stream() {
         ["small", "after small", "large", "small", "after large", "small", "small"]
     );
     let producer_ids =
-        |append: &AppendRecord| append.barrier.as_ref().map(|barrier| barrier.producer_id.to_vec());
+        |append: &TaggedBatch| append.barrier.as_ref().map(|barrier| barrier.producer_id.to_vec());
     let producer_ids: Vec<_> = store.appends().iter().filter_map(producer_ids).collect();
     assert_eq!(producer_ids, [vec![1; 16], vec![1; 16]]);
 }

@@ -208,8 +208,9 @@ async fn accepted_message_gets_its_result_after_revocation() {
 }
 
 async fn receipt_error(session: &Session, receipt: &Receipt) -> Option<(Code, String)> {
-    let response =
-        session.call(push_service::GET_RECEIPT, GetReceiptRequest { receipt: receipt.to_text() }).await;
+    let response = session
+        .call(push_service::GET_RECEIPT, GetReceiptRequest { receipt: receipt.to_text(), offset: 0 })
+        .await;
     response.err().map(|error| (error.code(), error.message().to_owned()))
 }
 
@@ -304,8 +305,7 @@ async fn producer_ids_belong_to_their_principal() {
         .await
         .expect("sent");
     results(&mut stream, 1).await;
-    let appends = cluster.ranked("a")[0].appends();
-    let ids: Vec<_> =
-        appends.into_iter().map(|append| append.record.expect("a record").producer_id).collect();
+    let messages = cluster.ranked("a")[0].messages();
+    let ids: Vec<_> = messages.iter().map(|message| message.producer_seq.expect("a key").producer).collect();
     assert!(ids[0] != ids[1] && ids[0] == ids[2], "{ids:?}");
 }

@@ -375,7 +375,7 @@ async fn any_replica_resolves_a_receipt() {
     let response = cluster.push("orders", AckLevel::Local, TIMEOUT).await.expect("pushed");
     let receipt = single_result(&response).0.receipt.clone();
     let get = async |text: &str| {
-        let request = GetReceiptRequest { receipt: text.to_owned() };
+        let request = GetReceiptRequest { receipt: text.to_owned(), offset: 0 };
         let options = CallOptions::until(Instant::now() + TIMEOUT);
         cluster.client.call(&cluster.peer(), push_service::GET_RECEIPT, &request, options).await
     };

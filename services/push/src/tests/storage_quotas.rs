@@ -7,7 +7,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
 use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
-use trunkline_wire::internal::RecordBody;
+use trunkline_wire::convert::StoredMessage;
 
 use super::Cluster;
 use super::streaming::{end, open, request};
@@ -67,17 +67,19 @@ async fn total_counts_all_topics_and_delayed_messages_until_they_expire() {
 #[tokio::test(start_paused = true)]
 async fn messages_of_other_servers_count_after_a_measurement() {
     let cluster = cluster(total(MIB)).await;
-    let body = RecordBody { payload: vec![1; 600_000].into(), ..RecordBody::default() };
+    let body = StoredMessage { content: message(600_000), ..StoredMessage::default() };
     cluster.topics.push_bodies("a.1", &body, 2);
     sleep(MEASURED).await;
     assert_full(push(&cluster, "a.2", message(1)).await, "prefix \"a.\"");
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_stores_nothing_after_the_first_message_without_room() {
+async fn stream_stores_nothing_after_the_first_request_without_room() {
     let cluster = cluster(total(MIB)).await;
     let mut stream = open(&cluster).await;
-    stream.0.send(&request("a.1", AckLevel::Local, &[600_000, 600_000, 1, 1])).await.expect("sent");
+    for payloads in [[600_000, 600_000], [1, 1]] {
+        stream.0.send(&request("a.1", AckLevel::Local, &payloads)).await.expect("sent");
+    }
     let (results, ended) = end(&mut stream).await;
     let accepted = metadata_of(&ended.expect_err("no room"), "accepted");
     assert_eq!((results.len(), accepted.as_deref(), cluster.topics.records("a.1").len()), (2, Some("2"), 2));

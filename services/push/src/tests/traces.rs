@@ -33,13 +33,13 @@ async fn push(cluster: &Cluster, trace: Option<&str>, count: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn last_record_carries_traceparent() {
+async fn batch_carries_traceparent() {
     let cluster = Cluster::start().await;
     push(&cluster, Some(RECORDED), 3).await;
     let spans = cluster.traces.spans();
     let [_, _, _, span] = &spans[..] else { panic!("three messages and their batch: {spans:?}") };
     assert_eq!((span.name.as_str(), span.parent.as_str(), span.ended), ("append", RECORDED, true));
-    assert_eq!(cluster.ranked("orders")[0].traceparents(), ["", "", &span.traceparent]);
+    assert_eq!(cluster.ranked("orders")[0].traceparents(), [span.traceparent.as_str()]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +79,7 @@ async fn batch_span_ends_with_last_result() {
     assert!(sends.iter().all(|span| span.parent == RECORDED));
     assert_eq!([&first.parent, &second.parent], [&sends[1].traceparent, &sends[2].traceparent]);
     assert_eq!([first.ended, sends[1].ended, second.ended, sends[2].ended], [true, true, false, false]);
-    assert_eq!(store.traceparents(), ["", &first.traceparent, &second.traceparent]);
+    assert_eq!(store.traceparents(), [first.traceparent.as_str(), second.traceparent.as_str()]);
 }
 
 fn with_own_context() -> Message {
@@ -101,7 +101,7 @@ async fn message_gets_a_context_unless_it_has_one_or_is_full() {
 
     let (spans, bodies) = (cluster.traces.named("send orders"), cluster.topics.bodies("orders"));
     let stored: Vec<_> =
-        bodies.iter().map(|body| body.attributes.get(TRACEPARENT).map(String::as_str)).collect();
+        bodies.iter().map(|body| body.content.attributes.get(TRACEPARENT).map(String::as_str)).collect();
     assert_eq!(stored, [Some(spans[0].traceparent.as_str()), Some(OWN), None]);
     assert_eq!(spans[1].links, [OWN]);
     let ids: Vec<_> = spans.iter().map(|span| span.attributes["messaging.message.id"].as_str()).collect();

@@ -1,7 +1,6 @@
 //! The end of a message's TTL, as the push server stores it.
 
-use trunkline_api::Message as _;
-use trunkline_wire::internal::{MetadataChange, RecordBody, RelativeTimes};
+use trunkline_wire::internal::{MetadataChange, RecordProperties, RelativeTimes};
 
 use super::*;
 
@@ -12,13 +11,12 @@ fn seconds(seconds: i64) -> Option<prost_types::Duration> {
     Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-/// Pushes a message with this TTL, and returns the body that the coordinator has received.
-async fn push(cluster: &Cluster, ttl: Option<prost_types::Duration>) -> RecordBody {
+/// Pushes a message with this TTL, and returns the properties that the coordinator has received.
+async fn push(cluster: &Cluster, ttl: Option<prost_types::Duration>) -> RecordProperties {
     let messages = vec![Message { ttl, ..Message::default() }];
     let response = cluster.push_all("orders", messages, AckLevel::Local, Duration::from_secs(5)).await;
     assert_eq!(code(&response.expect("accepted")), None);
-    let record = cluster.ranked("orders")[0].appends().pop().and_then(|append| append.record);
-    RecordBody::decode(record.expect("one append").body).expect("a valid body")
+    cluster.ranked("orders")[0].messages().pop().expect("a message").properties
 }
 
 #[tokio::test(start_paused = true)]
@@ -37,9 +35,9 @@ async fn ttl_counts_from_commit_time_and_defaults_to_that_of_topic() {
 #[tokio::test(start_paused = true)]
 async fn ttl_is_relative_without_a_commit_time() {
     let cluster = Cluster::start().await;
-    let body = push(&cluster, seconds(5)).await;
+    let stored = push(&cluster, seconds(5)).await;
     let relative = RelativeTimes { delay_ms: 0, ttl_ms: 5_000 };
-    assert_eq!((body.expire_time_ms, body.relative_times), (0, Some(relative)));
+    assert_eq!((stored.expire_time_ms, stored.relative_times), (0, Some(relative)));
     assert_eq!(push(&cluster, None).await.relative_times, None);
 }
 

@@ -1,0 +1,316 @@
+//! Turns the valid messages of a request into the batches that stores keep.
+//!
+//! The undelayed messages form one batch, and therefore get consecutive IDs (I11). Delayed messages go to the topic's
+//! delay log, in one batch for each run of equal due times, because reading one message loads its whole batch.
+
+use std::sync::Arc;
+
+use trunkline_api::batch::RecordBatch;
+use trunkline_api::check;
+use trunkline_api::v1::{Compression, EncodedBatch, Message};
+use trunkline_cluster::access::QuotaTracker;
+use trunkline_cluster::storage_quotas::NewMessage;
+use trunkline_cluster::topics::TopicInfo;
+use trunkline_rpc::Caller;
+use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
+use trunkline_types::{ProducerId, ProducerSeq, TopicId};
+use trunkline_wire::convert::{StoredMessage, producer, producer_seq};
+use trunkline_wire::internal::{ChunkedPayload, ProducerRun, RecordProperties, RelativeTimes, StoredBatch};
+
+use crate::error::PushError;
+use crate::members::Members;
+use crate::producers::ProducerScope;
+use crate::validate::LargestPayload;
+
+/// A larger push is encoded and compressed in its own task, so that it does not delay a link.
+const SMALL_PUSH_BYTES_MAX: usize = 16 << 10;
+/// The memory that an attribute or a header needs besides its name and value.
+const ENTRY_BYTES: usize = 64;
+
+/// The time at which a push arrives, in milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PushTime {
+    /// This server's wall clock.
+    pub(crate) wall_ms: u64,
+    /// The estimated commit time of the topic, or `wall_ms` if this server has no estimate.
+    pub(crate) commit_ms: u64,
+    /// Whether delays and TTLs count from the commit time that the record will get, and not from `commit_ms`.
+    pub(crate) is_relative: bool,
+}
+
+/// Messages that a store accepts or rejects together. Clones share the content.
+#[derive(Clone, Debug)]
+pub(crate) enum Batch {
+    /// The link encodes these messages, together with other small pushes.
+    Small(Arc<SmallPush>),
+    Encoded(StoredBatch),
+}
+
+/// All messages of a request, if they are few and none is delayed.
+#[derive(Debug)]
+pub(crate) struct SmallPush {
+    pub(crate) messages: Vec<StoredMessage>,
+    /// Their size, with [`ENTRY_BYTES`] for each attribute and header.
+    pub(crate) bytes: usize,
+    pub(crate) has_timestamps: bool,
+    pub(crate) compression: Compression,
+}
+
+impl Batch {
+    /// Returns the number of messages, which is at least 1.
+    pub(crate) fn count(&self) -> u32 {
+        match self {
+            Self::Small(push) => u32::try_from(push.messages.len()).expect("a request has few messages"),
+            Self::Encoded(batch) => batch.count,
+        }
+    }
+
+    /// Returns where the batch is appended if it is pushed to `topic`: that topic, or its delay log. `topic` differs from
+    /// the one for which the batch was encoded if it was re-created in the meantime.
+    pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
+        match self {
+            Self::Encoded(batch) if TopicId(batch.topic_id).is_delay_log() => topic.delay_log(),
+            Self::Encoded(_) | Self::Small(_) => topic,
+        }
+    }
+
+    /// Returns the producers of the messages. The same one can appear several times.
+    pub(crate) fn producers(&self) -> impl Iterator<Item = ProducerId> {
+        let (messages, runs): (&[StoredMessage], &[ProducerRun]) = match self {
+            Self::Small(push) => (&push.messages[..], &[][..]),
+            Self::Encoded(batch) => (&[][..], &batch.producers[..]),
+        };
+        let of_runs = runs.iter().filter_map(|run| producer(&run.producer_id).ok());
+        messages.iter().filter_map(|message| Some(message.producer_seq?.producer)).chain(of_runs)
+    }
+
+    /// Returns whether every message has a producer, so that the batch can safely be stored twice.
+    pub(crate) fn is_deduplicated(&self) -> bool {
+        match self {
+            Self::Small(push) => push.messages.iter().all(|message| message.producer_seq.is_some()),
+            Self::Encoded(batch) => {
+                !batch.producers.is_empty() && batch.producers.iter().all(|run| !run.producer_id.is_empty())
+            }
+        }
+    }
+
+    /// Encodes a small push, so that it is stored without those of other calls.
+    pub(crate) fn isolate(&mut self, topic: TopicId) {
+        if let Self::Small(push) = self {
+            *self = Self::Encoded(StoredBatch::encode(topic, &push.messages, push.compression));
+        }
+    }
+}
+
+/// A valid batch that its producer has encoded.
+#[derive(Debug)]
+pub(crate) struct CheckedBatch {
+    records: RecordBatch,
+    uncompressed_bytes: usize,
+    largest: LargestPayload,
+    /// The TTL and the producer fields.
+    fields: Message,
+}
+
+impl CheckedBatch {
+    /// Validates a batch, and charges its uncompressed size to `caller`. It is decompressed only during this call.
+    ///
+    /// # Errors
+    /// - [`PushError::OverQuota`] if the caller has a debt. The batch was neither opened nor charged.
+    /// - [`PushError::Invalid`]. A compressed batch is then charged the most that its decompression can have cost.
+    pub(crate) fn admit(
+        batch: &EncodedBatch,
+        quotas: &QuotaTracker,
+        caller: &Caller,
+    ) -> Result<Self, PushError> {
+        quotas.check(caller)?;
+        // The topic's limit is checked later, so that an invalid batch creates no topic.
+        let (records, opened) = check::encoded_batch(batch, u64::MAX).map_err(|error| {
+            if RecordBatch::parse(batch.records.clone()).is_ok_and(|records| is_compressed(&records)) {
+                quotas.charge(caller, [DECOMPRESSED_BYTES_MAX as u64]);
+            }
+            PushError::Invalid(error)
+        })?;
+        let fields = Message {
+            producer_id: batch.producer_id.clone(),
+            producer_sequence: batch.producer_sequence,
+            ttl: batch.ttl,
+            ..Message::default()
+        };
+        let (uncompressed_bytes, largest) =
+            (opened.uncompressed_bytes(), LargestPayload::of_records(&opened));
+        let checked = Self { records, uncompressed_bytes, largest, fields };
+        quotas.charge(caller, std::iter::repeat_n(checked.bytes_per_message(), checked.count()));
+        Ok(checked)
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.records.count() as usize
+    }
+
+    /// Returns the size in which the batch has arrived.
+    pub(crate) fn encoded_bytes(&self) -> usize {
+        self.records.as_bytes().len()
+    }
+
+    pub(crate) fn uncompressed_bytes(&self) -> usize {
+        self.uncompressed_bytes
+    }
+
+    pub(crate) fn largest_payload(&self) -> LargestPayload {
+        self.largest
+    }
+
+    /// Returns one message without content, which has the TTL of all messages.
+    pub(crate) fn fields(&self) -> &[Message] {
+        std::slice::from_ref(&self.fields)
+    }
+
+    /// Describes the batch for the storage quotas.
+    pub(crate) fn to_store(&self) -> NewMessage {
+        NewMessage { bytes: self.uncompressed_bytes as u64, is_delayed: false }
+    }
+
+    /// Returns the messages, of which the first has the index `first` in its call.
+    pub(crate) fn members(&self, first: u64) -> Members {
+        // A refund would let a caller make the server decompress batches at no cost.
+        let refund_bytes = (!is_compressed(&self.records)).then(|| self.bytes_per_message());
+        Members::Encoded { first, count: self.records.count(), refund_bytes }
+    }
+
+    fn bytes_per_message(&self) -> u64 {
+        self.uncompressed_bytes.div_ceil(self.count()) as u64
+    }
+}
+
+fn is_compressed(records: &RecordBatch) -> bool {
+    records.compression() != Compression::Unspecified
+}
+
+/// Makes the batches of one request to one topic.
+pub(crate) struct Encoder<'a, 'p> {
+    topic: &'a TopicInfo,
+    now: PushTime,
+    producers: &'a mut ProducerScope<'p>,
+}
+
+impl<'a, 'p> Encoder<'a, 'p> {
+    pub(crate) fn new(topic: &'a TopicInfo, now: PushTime, producers: &'a mut ProducerScope<'p>) -> Self {
+        Self { topic, now, producers }
+    }
+
+    /// Returns the batches of validated messages in the order in which they must be appended, and the members of each.
+    /// Each message comes with its index in the call.
+    pub(crate) fn messages(
+        mut self,
+        messages: impl Iterator<Item = (u64, Message)>,
+    ) -> (Vec<Batch>, Vec<Members>) {
+        let mut undelayed = Run::with_capacity(messages.size_hint().1.unwrap_or(0));
+        let mut delayed: Vec<Run> = Vec::new();
+        for (index, message) in messages {
+            let message = self.stored(message, None);
+            let due_ms = message.properties.due_ms;
+            match delayed.last_mut() {
+                _ if due_ms == 0 => undelayed.add(index, message),
+                Some(run) if run.messages[0].properties.due_ms == due_ms => run.add(index, message),
+                _ => {
+                    let mut run = Run::with_capacity(1);
+                    run.add(index, message);
+                    delayed.push(run);
+                }
+            }
+        }
+        let is_small = delayed.is_empty() && undelayed.bytes <= SMALL_PUSH_BYTES_MAX;
+        let runs = std::iter::once(undelayed).chain(delayed).filter(|run| !run.messages.is_empty());
+        runs.map(|Run { messages, members, bytes }| {
+            let batch = if is_small { self.small(messages, bytes) } else { self.encode(&messages) };
+            (batch, Members::Listed(members))
+        })
+        .unzip()
+    }
+
+    /// Returns the batch of a validated message whose payload was uploaded in chunks.
+    pub(crate) fn large(mut self, message: Message, payload: ChunkedPayload) -> Batch {
+        let message = self.stored(message, Some(payload));
+        self.encode(&[message])
+    }
+
+    /// Returns a producer's batch with unchanged bytes, unless only the topic asks for compression.
+    pub(crate) fn wrap(mut self, batch: CheckedBatch) -> Batch {
+        let StoredMessage { properties, producer_seq, .. } = self.stored(batch.fields, None);
+        let records = batch.records.compress(self.topic.compression);
+        Batch::Encoded(StoredBatch::wrap(
+            self.topic.id,
+            records,
+            batch.uncompressed_bytes,
+            properties,
+            producer_seq,
+        ))
+    }
+
+    fn small(&self, messages: Vec<StoredMessage>, bytes: usize) -> Batch {
+        let has_timestamps = messages.iter().any(|message| message.content.timestamp.is_some());
+        Batch::Small(Arc::new(SmallPush {
+            messages,
+            bytes,
+            has_timestamps,
+            compression: self.topic.compression,
+        }))
+    }
+
+    /// Encodes messages that have the same due time.
+    fn encode(&self, messages: &[StoredMessage]) -> Batch {
+        let topic = if messages[0].properties.due_ms > 0 { self.topic.id.delay_log() } else { self.topic.id };
+        Batch::Encoded(StoredBatch::encode(topic, messages, self.topic.compression))
+    }
+
+    fn stored(&mut self, message: Message, large: Option<ChunkedPayload>) -> StoredMessage {
+        let now = self.now;
+        // A due time of 0 means that the message is not delayed.
+        let due_ms = message.due_ms(if now.is_relative { 1 } else { now.commit_ms.max(1) });
+        let ttl_ms =
+            self.topic.ttl_of(&message).map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+        let relative_times =
+            (now.is_relative && (due_ms.is_some() || ttl_ms.is_some())).then(|| RelativeTimes {
+                delay_ms: message.due_ms(0).filter(|_| message.delay.is_some()).unwrap_or(0),
+                ttl_ms: ttl_ms.unwrap_or(0),
+            });
+        let properties = RecordProperties {
+            push_time_ms: now.wall_ms,
+            large,
+            provenance: None,
+            restored: None,
+            expire_time_ms: ttl_ms
+                .filter(|_| !now.is_relative)
+                .map_or(0, |ttl_ms| now.commit_ms.saturating_add(ttl_ms)),
+            due_ms: due_ms.unwrap_or(0),
+            relative_times,
+        };
+        let key = producer_seq(&message.producer_id, message.producer_sequence)
+            .expect("the caller has validated the message");
+        let key = key.map(|key| ProducerSeq { producer: self.producers.scope(key.producer), ..key });
+        StoredMessage { content: message, properties, producer_seq: key }
+    }
+}
+
+/// The messages of a request that will form one batch.
+struct Run {
+    messages: Vec<StoredMessage>,
+    /// See [`Members::Listed`].
+    members: Vec<(u64, u64)>,
+    /// See [`SmallPush::bytes`].
+    bytes: usize,
+}
+
+impl Run {
+    fn with_capacity(count: usize) -> Self {
+        Self { messages: Vec::with_capacity(count), members: Vec::with_capacity(count), bytes: 0 }
+    }
+
+    fn add(&mut self, index: u64, message: StoredMessage) {
+        let (content, bytes) = (&message.content, check::size(&message.content));
+        self.bytes += bytes + ENTRY_BYTES * (content.attributes.len() + content.headers.len());
+        self.members.push((index, bytes as u64));
+        self.messages.push(message);
+    }
+}
