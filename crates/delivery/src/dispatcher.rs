@@ -75,7 +75,7 @@ pub use effect::{
     Ownership, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
 };
 pub use locality::Locality;
-pub use payload::{Payload, Redrive};
+pub use payload::{BatchSize, Payload, Redrive};
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
 use crate::position::{AckSummary, StoredErrors};

@@ -1,5 +1,5 @@
 //! The signed tokens with which clients settle deliveries and expired ranges. Clients treat them as opaque
-//! bytes.
+//! bytes, except for the selection that [`ack_token`] describes.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -9,19 +9,20 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use thiserror::Error;
+use trunkline_api::ack_token::{self, DELIVERY_FORMAT};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::{ConsumerName, FencingToken, Generation, MessageId, TopicId, hash64};
 
-const DELIVERY_FORMAT: u8 = 1;
 const EXPIRED_RANGE_FORMAT: u8 = 2;
-/// The maximum length of an encoded ack token, in bytes. A token consists of a format byte and up to seven varints.
+/// The maximum length of an encoded ack token, in bytes. A token has a format byte, up to eight varints and a
+/// selection.
 pub const BYTES_MAX: usize = 64;
 
 /// The [tag](trunkline_types::access::Principal::tag) of a client's principal.
 pub type PrincipalTag = NonZeroU64;
 
-/// The contents of an ack token. It identifies one delivery attempt of one message in one subscription. A client
-/// sends it back to acknowledge that delivery.
+/// The contents of an ack token. It is signed for a *run*: messages with consecutive IDs and the same attempt number
+/// in one response. A client sends it back to settle the deliveries that it selects from that run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryToken {
     /// The [`subscription_check`] of the subscription, used to detect a token that is sent to the wrong one.
@@ -32,12 +33,25 @@ pub struct DeliveryToken {
     pub generation: Generation,
     /// The fencing token of the dispatcher that made the delivery.
     pub fencing_token: FencingToken,
-    /// The message ID.
+    /// The first message ID of the run. See [`Self::ids`] for the selected ones.
     pub id: MessageId,
+    /// The number of messages in the run.
+    pub count: u16,
     /// The attempt number within that dispatcher, from 1.
     pub attempt: u32,
     /// Set by [`TokenKey::sign_delivery`].
     pub signature: u64,
+    /// The start and the exclusive end of the selected messages, as offsets in the run. It is not signed.
+    #[serde(skip)]
+    pub selection: (u16, u16),
+}
+
+/// One delivery attempt of one message, which a [`DeliveryToken`] selects.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Delivery {
+    pub(crate) id: MessageId,
+    pub(crate) fencing_token: FencingToken,
+    pub(crate) attempt: u32,
 }
 
 /// The ack token for a range of message IDs that will never be delivered, for example because retention removed
@@ -72,7 +86,7 @@ pub struct ExpiredRangeToken {
 pub struct TokenKey(pub u64, pub u64);
 
 impl TokenKey {
-    /// Returns `token` with its `signature` field set to the signature of all its other fields.
+    /// Returns `token` with its `signature` field set to the signature of its other fields, except `selection`.
     pub fn sign_delivery(self, token: DeliveryToken) -> DeliveryToken {
         self.sign_delivery_for(token, None)
     }
@@ -85,8 +99,10 @@ impl TokenKey {
             generation,
             fencing_token: dispatcher,
             id,
+            count,
             attempt,
             signature: _,
+            selection: _,
         } = token;
         let fields = [
             DELIVERY_FORMAT.into(),
@@ -95,6 +111,7 @@ impl TokenKey {
             generation.0,
             dispatcher.0,
             id.0,
+            count.into(),
             attempt.into(),
         ];
         DeliveryToken { signature: self.signature(&fields, principal), ..token }
@@ -116,23 +133,31 @@ impl TokenKey {
         ExpiredRangeToken { signature: self.signature(&fields, principal), ..token }
     }
 
-    /// Converts a token that `principal` has presented to the form that a dispatcher issues and verifies, which has no
-    /// principal. Returns whether the token was signed for `principal`. If not, the converted token is invalid.
-    pub fn unbind(self, token: &mut Token, principal: PrincipalTag) -> bool {
-        let (is_own, signature, valid) = match token {
-            Token::Delivery(token) => {
-                let is_own = self.sign_delivery_for(*token, Some(principal)) == *token;
-                let valid = self.sign_delivery(*token).signature;
-                (is_own, &mut token.signature, valid)
-            }
-            Token::ExpiredRange(token) => {
-                let is_own = self.sign_range_for(*token, Some(principal)) == *token;
-                let valid = self.sign_range(*token).signature;
-                (is_own, &mut token.signature, valid)
-            }
-        };
-        *signature = if is_own { valid } else { !valid };
-        is_own
+    /// Returns a function that converts a token that `principal` has presented to the form that a dispatcher issues and
+    /// verifies, which has no principal. The function returns whether the token was signed for `principal`. If not, the
+    /// converted token is invalid. Successive tokens of one run share the work.
+    pub fn unbinder(self, principal: PrincipalTag) -> impl FnMut(&mut Token) -> bool {
+        // The previous delivery token, whether it was signed for the principal, and its signature without one.
+        let mut previous: Option<(DeliveryToken, bool, u64)> = None;
+        move |token| {
+            let (is_own, signature, valid) = match token {
+                Token::Delivery(token) => {
+                    let known = previous.filter(|(other, ..)| other.has_same_run(token));
+                    let (_, is_own, valid) = *previous.insert(known.unwrap_or_else(|| {
+                        let is_own = self.sign_delivery_for(*token, Some(principal)) == *token;
+                        (*token, is_own, self.sign_delivery(*token).signature)
+                    }));
+                    (is_own, &mut token.signature, valid)
+                }
+                Token::ExpiredRange(token) => {
+                    let is_own = self.sign_range_for(*token, Some(principal)) == *token;
+                    let valid = self.sign_range(*token).signature;
+                    (is_own, &mut token.signature, valid)
+                }
+            };
+            *signature = if is_own { valid } else { !valid };
+            is_own
+        }
     }
 
     /// The first field is the format, which determines the number of fields. A principal therefore cannot be
@@ -163,17 +188,20 @@ pub(crate) struct TokenSigner {
 }
 
 impl TokenSigner {
-    pub(crate) fn delivery(&self, id: MessageId, attempt: u32) -> DeliveryToken {
-        let Self { key, check, instance, generation, fencing_token } = *self;
-        key.sign_delivery(DeliveryToken {
+    /// Returns the token of a run of one message, without a signature.
+    pub(crate) fn unsigned(&self, id: MessageId, attempt: u32) -> DeliveryToken {
+        let Self { check, instance, generation, fencing_token, .. } = *self;
+        DeliveryToken {
             check,
             instance,
             generation,
             fencing_token,
             id,
+            count: 1,
             attempt,
             signature: 0,
-        })
+            selection: (0, 1),
+        }
     }
 
     pub(crate) fn expired_range(
@@ -184,7 +212,7 @@ impl TokenSigner {
         key.sign_range(ExpiredRangeToken { check, instance, generation, from, to, signature: 0 })
     }
 
-    /// Returns whether a dispatcher of this subscription and generation issued the token.
+    /// Returns whether a dispatcher of this subscription and generation issued the token. Ignores its selection.
     pub(crate) fn verify_delivery(&self, token: &DeliveryToken) -> bool {
         (token.check, token.instance, token.generation) == (self.check, self.instance, self.generation)
             && self.key.sign_delivery(*token) == *token
@@ -196,10 +224,10 @@ impl TokenSigner {
     }
 }
 
-/// An ack token that a client sends back: either for one delivered message or for a range of expired IDs.
+/// An ack token that a client sends back: either for delivered messages or for a range of expired IDs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token {
-    /// The token of a delivered message.
+    /// The token of delivered messages.
     Delivery(DeliveryToken),
     /// The token of an expired range.
     ExpiredRange(ExpiredRangeToken),
@@ -212,14 +240,46 @@ pub enum Token {
 pub struct InvalidToken;
 
 impl DeliveryToken {
-    /// Encodes the token as a format byte followed by varints, which takes about 25 bytes.
+    /// Encodes the token as a format byte, varints and the selection, which takes about 30 bytes.
     pub fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(BYTES_MAX);
+        ack_token::write(&self.signed_part(), self.selection.0..self.selection.1, &mut bytes);
+        bytes
+    }
+
+    /// Returns the encoded token without its selection. All tokens of a run share these bytes.
+    pub fn signed_part(&self) -> Vec<u8> {
         encode(DELIVERY_FORMAT, self)
     }
 
-    /// Like [`Self::encode`], but appends the token to `bytes`.
-    pub fn encode_into(&self, bytes: &mut Vec<u8>) {
-        encode_into(DELIVERY_FORMAT, self, bytes);
+    /// Returns the IDs of the selected messages.
+    pub fn ids(&self) -> Range<MessageId> {
+        self.id.saturating_add(self.selection.0.into())..self.id.saturating_add(self.selection.1.into())
+    }
+
+    /// Returns the ID of the first selected message.
+    pub fn first_id(&self) -> MessageId {
+        self.ids().start
+    }
+
+    /// Returns whether the two tokens differ only in their selections.
+    pub fn has_same_run(&self, other: &Self) -> bool {
+        Self { selection: other.selection, ..*self } == *other
+    }
+
+    /// Returns whether the token selects at least one message, and none outside its run.
+    pub(crate) fn has_valid_selection(&self) -> bool {
+        self.selection.0 < self.selection.1 && self.selection.1 <= self.count
+    }
+
+    /// Returns the delivery of message `id`, which must belong to the run.
+    pub(crate) fn delivery(&self, id: MessageId) -> Delivery {
+        Delivery { id, fencing_token: self.fencing_token, attempt: self.attempt }
+    }
+
+    /// Returns the selected deliveries.
+    pub(crate) fn deliveries(self) -> impl Iterator<Item = Delivery> {
+        self.first_id().up_to(self.ids().end).map(move |id| self.delivery(id))
     }
 }
 
@@ -253,17 +313,29 @@ impl Token {
         }
     }
 
+    /// Returns the number of messages that the token selects. An expired range counts as one.
+    pub fn message_count(&self) -> u64 {
+        match self {
+            Self::Delivery(token) => token.ids().end.saturating_since(token.first_id()),
+            Self::ExpiredRange(_) => 1,
+        }
+    }
+
     /// Decodes a token. Does not verify its signature.
     ///
     /// # Errors
     /// [`InvalidToken`] unless the bytes are the output of [`DeliveryToken::encode`] or
-    /// [`ExpiredRangeToken::encode`].
+    /// [`ExpiredRangeToken::encode`], and a selection lies within its run.
     pub fn decode(bytes: &[u8]) -> Result<Self, InvalidToken> {
         if bytes.len() > BYTES_MAX {
             return Err(InvalidToken);
         }
         match bytes.split_first() {
-            Some((&DELIVERY_FORMAT, body)) => decode_exact(body).map(Self::Delivery),
+            Some((&DELIVERY_FORMAT, _)) => {
+                let (signed, Range { start, end }) = ack_token::split(bytes).ok_or(InvalidToken)?;
+                let token = DeliveryToken { selection: (start, end), ..decode_exact(&signed[1..])? };
+                token.has_valid_selection().then_some(Self::Delivery(token)).ok_or(InvalidToken)
+            }
             Some((&EXPIRED_RANGE_FORMAT, body)) => match decode_exact::<ExpiredRangeToken>(body)? {
                 range_token if range_token.from < range_token.to && range_token.to.0 <= PEER_NUMBER_MAX => {
                     Ok(Self::ExpiredRange(range_token))
@@ -288,18 +360,11 @@ impl From<ExpiredRangeToken> for Token {
 }
 
 fn encode(format: u8, token: &impl Serialize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(BYTES_MAX);
-    encode_into(format, token, &mut bytes);
-    bytes
-}
-
-fn encode_into(format: u8, token: &impl Serialize, bytes: &mut Vec<u8>) {
     // Twice the limit, so that any field values fit.
-    let mut buffer = [0; 2 * BYTES_MAX];
-    bytes.push(format);
-    bytes.extend_from_slice(
-        postcard::to_slice(token, &mut buffer).expect("seven varints fit into the buffer"),
-    );
+    let mut buffer = [format; 2 * BYTES_MAX];
+    let length =
+        postcard::to_slice(token, &mut buffer[1..]).expect("eight varints fit into the buffer").len();
+    buffer[..=length].to_vec()
 }
 
 /// Decodes a value that must fill all of `body`.
@@ -331,7 +396,7 @@ mod tests {
         ) {
             let token = DeliveryToken {
                 check, instance: words[0], generation: Generation(words[1]), fencing_token: FencingToken(words[2]),
-                id: MessageId(words[3]), attempt, signature: words[0],
+                id: MessageId(words[3] >> 24), count: 1_000, attempt, signature: words[0], selection: (7, 1_000),
             };
             let bytes = token.encode();
             let range_token = ExpiredRangeToken {
@@ -363,16 +428,21 @@ mod tests {
             generation: Generation(0),
             fencing_token: FencingToken(1),
         };
-        let (delivery, range) =
-            (signer.delivery(MessageId(5), 1), signer.expired_range(MessageId(1)..MessageId(5)));
+        let (delivery, range) = (
+            key.sign_delivery(signer.unsigned(MessageId(5), 1)),
+            signer.expired_range(MessageId(1)..MessageId(5)),
+        );
         let alice = PrincipalTag::MIN;
-        for (signed_for, is_own) in [(Some(alice), true), (Some(PrincipalTag::MAX), false), (None, false)] {
+        let mut unbind = key.unbinder(alice);
+        // A repeated case uses the result of the previous token.
+        let (own, other) = ((Some(alice), true), (Some(PrincipalTag::MAX), false));
+        for (signed_for, is_own) in [own, own, other, other, (None, false), own] {
             for (mut token, issued) in [
                 (Token::from(key.sign_delivery_for(delivery, signed_for)), Token::from(delivery)),
                 (key.sign_range_for(range, signed_for).into(), range.into()),
             ] {
                 assert_eq!(token == issued, signed_for.is_none());
-                assert_eq!(key.unbind(&mut token, alice), is_own);
+                assert_eq!(unbind(&mut token), is_own);
                 assert_eq!(token == issued, is_own);
             }
         }
@@ -386,10 +456,15 @@ mod tests {
             generation: Generation(0),
             fencing_token: FencingToken(2),
             id: MessageId(5),
+            count: 4,
             attempt: 1,
             signature: 9,
+            selection: (1, 4),
         };
-        assert_eq!(token.encode(), [1, 7, 0xac, 2, 0, 2, 5, 1, 9]);
+        assert_eq!(token.encode(), [1, 7, 0xac, 2, 0, 2, 5, 4, 1, 9, 0, 1, 0, 3]);
+        for selection in [(1, 5), (4, 5), (2, 2)] {
+            assert_eq!(Token::decode(&DeliveryToken { selection, ..token }.encode()), Err(InvalidToken));
+        }
         let range_token = ExpiredRangeToken {
             check: 7,
             instance: 300,

@@ -66,8 +66,8 @@ pub const POP_BYTES_MAX: usize = 4 * MIB;
 pub const READ_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes that one Read may request.
 pub const READ_BYTES_MAX: usize = 4 * MIB;
-/// Maximum bytes of payloads, keys and attributes in one Pop, Consume or Read response, even if the request allows
-/// more.
+/// Maximum bytes of payloads, keys, attributes and headers in one Pop, Consume or Read response, even if the request
+/// allows more.
 ///
 /// gRPC clients reject responses above 4 MiB by default. This limit leaves 1 MiB for the response's other fields.
 pub const RESPONSE_CONTENT_BYTES_MAX: u64 = 3 * MIB as u64;
@@ -526,13 +526,15 @@ pub const ACKNOWLEDGED_RANGES_MAX: usize = 50_001;
 /// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
 /// acknowledgement is committed sooner if a client is waiting for the commit.
 pub const COMMIT_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum number of messages that a dispatcher prefetches per subscription.
-pub const READ_AHEAD_MESSAGES_MAX: u64 = 1_000;
+/// Maximum number of messages that a dispatcher prefetches per subscription. The rest of the last batch may be added.
+pub const READ_AHEAD_MESSAGES_MAX: u64 = 10_000;
 /// Maximum bytes that a dispatcher prefetches per subscription.
 pub const READ_AHEAD_BYTES_MAX: u64 = 4 << 20;
 /// Maximum bytes that a dispatcher caches per subscription: prefetched messages, and delivered ones that may
 /// need redelivery.
 pub const CACHED_BYTES_MAX: u64 = 8 << 20;
+/// The memory in which a pop server keeps recently decompressed batches for further reads.
+pub const DECOMPRESSED_CACHE_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of Pop calls that wait for messages of one subscription.
 pub const WAITING_POPS_MAX: usize = 1_000;
 /// Maximum number of ack requests of one subscription that wait for their acknowledgements to be committed.

@@ -58,11 +58,12 @@ impl<M: Payload> DeadLetters<M> {
     }
 
     /// Starts to move a message that is out of attempts or past its TTL, or postpones that if there is no room.
-    pub(super) fn add(&mut self, id: MessageId, message: M, now_ms: u64, ledger: &mut Ledger) {
+    pub(super) fn add(&mut self, id: MessageId, mut message: M, now_ms: u64, ledger: &mut Ledger) {
         let key = ledger.policy().key_of(&message);
         if !self.has_room() {
             return ledger.outstanding_mut().postpone(id, key, now_ms + POSTPONE_MS);
         }
+        message.detach();
         let error = ledger.error(id).cloned();
         let bytes =
             cost(&message) + message.copy_bytes() + error.as_ref().map_or(0, |text| text.len() as u64);

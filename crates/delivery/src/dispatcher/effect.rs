@@ -107,6 +107,8 @@ pub struct DeliveryOptions {
     /// Whether a stream uses a token of each response that it reads before the ack deadline. If it does not, it is paused,
     /// and the attempts do not count.
     pub confirms_receipt: bool,
+    /// Whether the client can receive a whole batch as one entry. Its responses then avoid ending inside a batch.
+    pub accepts_batches: bool,
 }
 
 /// The report that one delivery has failed.
@@ -229,7 +231,7 @@ pub enum Event<M> {
         number: u64,
         /// The ID of the first message.
         first_id: MessageId,
-        /// Messages with consecutive IDs. May be empty.
+        /// Messages with consecutive IDs. There may be none, or more than the read has requested.
         messages: Vec<M>,
         /// Whether the store has further messages after these.
         has_more: bool,
@@ -287,7 +289,7 @@ pub enum Event<M> {
 /// A message in an [`Effect::Deliver`], with the metadata of this delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveredMessage<M> {
-    /// The token with which the client acks, nacks or releases this delivery.
+    /// The token with which the client acks, nacks or releases this delivery. It selects only this message.
     pub token: DeliveryToken,
     /// The attempt number shown to the client, from 1. Includes the committed attempts of earlier
     /// dispatchers.
@@ -426,12 +428,13 @@ pub enum PopRejection {
 }
 
 /// The ack tokens in one request that were rejected because they are no longer valid, for example because their
-/// message was redelivered to another client.
+/// message was redelivered to another client. A token that selects several messages is listed if it is invalid for any of
+/// them, and has taken effect for the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredTokens {
     /// Their indexes in the request, in ascending order. Never empty.
     pub indexes: Vec<usize>,
-    /// The message ID of the first of these tokens.
+    /// The first message ID for which one of these tokens is invalid.
     pub id: MessageId,
 }
 

@@ -46,7 +46,7 @@ use super::client::{Client, Key};
 use super::effect::{DeliveryOptions, Ownership, Pop};
 use super::policy::{AckMode, Policy};
 use crate::position::{AttemptCounts, RetryDelay};
-use crate::token::{DeliveryToken, ExpiredRangeToken, TokenSigner};
+use crate::token::{Delivery, ExpiredRangeToken, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts};
 use copies::WaitingCopies;
 use errors::NackErrors;
@@ -276,13 +276,10 @@ impl Ledger {
         self.outstanding.deliver(id, key, pop, now_ms..now_ms + deadline_ms)
     }
 
-    /// Records that a client has used `token`, which shows that it has read that delivery.
-    pub(super) fn record_receipt(&mut self, token: &DeliveryToken, now_ms: u64) {
-        if self.has_receipts
-            && token.fencing_token == self.signer.fencing_token
-            && self.signer.verify_delivery(token)
-        {
-            self.receipts.confirm(&self.outstanding, token.id, token.attempt, now_ms);
+    /// Records that a client has used the verified token of `delivery`, which shows that it has read that delivery.
+    pub(super) fn record_receipt(&mut self, delivery: Delivery, now_ms: u64) {
+        if self.has_receipts && delivery.fencing_token == self.signer.fencing_token {
+            self.receipts.confirm(&self.outstanding, delivery.id, delivery.attempt, now_ms);
         }
     }
 
@@ -292,11 +289,11 @@ impl Ledger {
     }
 
     /// Undoes a delivery whose response could not be sent.
-    pub(super) fn undo_delivery(&mut self, token: &DeliveryToken, key: Option<Key>) {
+    pub(super) fn undo_delivery(&mut self, delivery: Delivery, key: Option<Key>) {
         if self.is_immediate() {
-            self.outstanding.reserve(token.id, key, true);
+            self.outstanding.reserve(delivery.id, key, true);
         } else {
-            self.outstanding.undo_delivery(token.id, token.attempt);
+            self.outstanding.undo_delivery(delivery.id, delivery.attempt);
         }
     }
 
@@ -307,7 +304,29 @@ impl Ledger {
         let had_it_last = dispatcher == self.signer.fencing_token && attempt >= since;
         let attempts = if had_it_last { since..=u32::MAX } else { attempt..=attempt };
         self.acks.acknowledge_by(id, ClientAttempts { dispatcher, attempts }, now_ms);
-        self.skip_copies_of(id, now_ms);
+        self.skip_copies_of(id..id + 1, now_ms);
+    }
+
+    /// Acknowledges the message of `first`, and those after it and below `limit` that its client holds in the same run.
+    /// Returns the ID after them.
+    ///
+    /// Returns `None` and changes nothing unless `first` is the only delivery of a message without a key, and still lasts.
+    pub(super) fn acknowledge_held_run(
+        &mut self,
+        first: Delivery,
+        limit: MessageId,
+        now_ms: u64,
+    ) -> Option<MessageId> {
+        let is_first_attempt = first.fencing_token == self.signer.fencing_token && first.attempt == 1;
+        if !is_first_attempt || !self.outstanding.is_first_unkeyed_delivery(first.id) {
+            return None;
+        }
+        self.record_progress(first.id);
+        let end = self.outstanding.remove_run(first.id..limit);
+        self.errors.remove(first.id..end);
+        self.acks.acknowledge_first_attempts(first.id..end, now_ms);
+        self.skip_copies_of(first.id..end, now_ms);
+        Some(end)
     }
 
     /// Makes the redriven message `copy` wait for the unacknowledged message `previous`. If a client acknowledges that,
@@ -320,9 +339,9 @@ impl Ledger {
         self.copies.contains(id)
     }
 
-    /// Acknowledges the copies that wait for the finished message `id`, and those that wait for these copies.
-    fn skip_copies_of(&mut self, id: MessageId, now_ms: u64) {
-        let mut copies = self.copies.take(&(id..id + 1));
+    /// Acknowledges the copies that wait for the finished messages `ids`, and those that wait for these copies.
+    fn skip_copies_of(&mut self, ids: Range<MessageId>, now_ms: u64) {
+        let mut copies = self.copies.take(&ids);
         while let Some(copy) = copies.pop() {
             copies.extend(self.copies.take(&(copy..copy + 1)));
             if !self.acks.is_acknowledged(copy) {
@@ -360,14 +379,14 @@ impl Ledger {
     /// again, or its delay has changed too often, the error is its ID.
     pub(super) fn delay_unheld(
         &mut self,
-        token: &DeliveryToken,
+        delivery: Delivery,
         delay: RetryDelay,
         now_ms: u64,
     ) -> Result<(), MessageId> {
-        let (id, is_own) = (token.id, token.fencing_token == self.signer.fencing_token);
+        let (id, is_own) = (delivery.id, delivery.fencing_token == self.signer.fencing_token);
         let known = self.outstanding.history(id).cloned();
         let mut history = known.unwrap_or_else(|| self.outstanding.initial_history(id, None));
-        if is_own && token.attempt != history.attempt {
+        if is_own && delivery.attempt != history.attempt {
             return Err(id);
         }
         let is_repeated = if is_own {
@@ -452,7 +471,7 @@ impl Ledger {
         self.outstanding.resume_postponed();
         let no_client = ClientAttempts { dispatcher: self.signer.fencing_token, attempts: 0..=0 };
         self.acks.acknowledge_by(id, no_client, now_ms);
-        self.skip_copies_of(id, now_ms);
+        self.skip_copies_of(id..id + 1, now_ms);
     }
 
     /// Acknowledges a message before its delivery, for ack mode IMMEDIATE.

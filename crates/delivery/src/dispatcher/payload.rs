@@ -18,8 +18,8 @@ pub trait Payload: Clone {
         0
     }
 
-    /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for its
-    /// attributes.
+    /// Returns the bytes of memory that the message needs in addition to [`Payload::bytes`], for example for the
+    /// rest of its batch.
     fn overhead(&self) -> u64 {
         0
     }
@@ -55,9 +55,23 @@ pub trait Payload: Clone {
         None
     }
 
-    /// Copies the parts of the message that share a buffer with other messages, so that it does not keep their memory
-    /// in use.
+    /// Returns the size of the batch that starts with this message, if a client can receive that batch as one entry.
+    fn starts_batch(&self) -> Option<BatchSize> {
+        None
+    }
+
+    /// Copies the message out of the buffer that it shares with other messages, so that it does not keep their memory
+    /// in use. This may change [`Payload::overhead`].
     fn detach(&mut self) {}
+}
+
+/// The size of a batch of messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchSize {
+    /// The number of messages.
+    pub messages: u64,
+    /// The sum of their [`Payload::bytes`].
+    pub bytes: u64,
 }
 
 /// The recipient and the origin of a redriven message.

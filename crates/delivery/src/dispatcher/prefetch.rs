@@ -5,6 +5,8 @@
 mod buffer;
 mod reads;
 
+use std::ops::Range;
+
 use trunkline_types::{IntervalSet, MessageId};
 
 pub(super) use reads::{ReadNeed, ReadScheduler};
@@ -52,6 +54,11 @@ impl<M: Payload> Prefetcher<M> {
         self.buffer.remove(id);
     }
 
+    /// Like [`Self::remove`], for consecutive messages.
+    pub(super) fn remove_range(&mut self, ids: Range<MessageId>) {
+        self.buffer.remove_range(ids);
+    }
+
     /// Drops the messages that were already delivered.
     pub(super) fn evict_delivered(&mut self) {
         self.buffer.evict_delivered();
@@ -95,7 +102,7 @@ impl<M: Payload> Prefetcher<M> {
         now_ms: u64,
         number: u64,
         messages: impl Iterator<Item = (MessageId, M)>,
-        has_more: bool,
+        mut has_more: bool,
         ledger: &mut Ledger,
         skips: &mut Skips,
     ) {
@@ -104,8 +111,14 @@ impl<M: Payload> Prefetcher<M> {
             return self.on_refetch(now_ms, request.from, messages, ledger);
         }
         let (mut count, mut skipped) = (0, IntervalSet::new());
+        let window_end = ledger.window_end();
         for (id, message) in messages {
             count += 1;
+            // A read can exceed its request, because it ends with a whole batch.
+            if id >= window_end {
+                has_more = true;
+                break;
+            }
             let expected = ledger.acks().first_missing(self.buffer.ahead());
             if id > expected {
                 break;

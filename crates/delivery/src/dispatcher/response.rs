@@ -9,8 +9,9 @@ use super::dead_letters::POSTPONE_MS;
 use super::effect::{DeliveredMessage, Effect, Pop};
 use super::ledger::{Attempt, KeyOwner};
 use super::messages::MessageState;
-use super::payload::Payload;
+use super::payload::{BatchSize, Payload};
 use super::waiting::Blocked;
+use crate::token::{DeliveryToken, TokenKey};
 
 /// The reason why a message cannot be added to a response.
 enum Obstacle<M> {
@@ -29,6 +30,7 @@ pub(super) struct Response<'a, M> {
     pop: &'a Pop,
     now_ms: u64,
     owner: KeyOwner,
+    /// Until [`Response::sign`], each token is unsigned, and has the ID of its own message.
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
     /// The limits of the Pop, lowered to the room that its client has left.
@@ -55,8 +57,26 @@ impl<'a, M: Payload> Response<'a, M> {
         let expired = state.ledger.deliver_expired_ranges(&pop.client, now_ms);
         match stopped {
             Err(blocked) if response.deliveries.is_empty() && expired.is_empty() => Err(blocked),
-            _ => Ok(Effect::Deliver { pop: pop.number, deliveries: response.deliveries, expired }),
+            _ => {
+                let deliveries = response.sign(state.ledger.signer().key);
+                Ok(Effect::Deliver { pop: pop.number, deliveries, expired })
+            }
         }
+    }
+
+    /// Returns the deliveries, with one signature for each run of consecutive IDs that have the same attempt number.
+    fn sign(mut self, key: TokenKey) -> Vec<DeliveredMessage<M>> {
+        let runs = self.deliveries.chunk_by_mut(|one, next| {
+            (one.token.id + 1, one.token.attempt) == (next.token.id, next.token.attempt)
+        });
+        for run in runs.flat_map(|run| run.chunks_mut(usize::from(u16::MAX))) {
+            let count = u16::try_from(run.len()).expect("the run was cut to this length");
+            let token = key.sign_delivery(DeliveryToken { count, ..run[0].token });
+            for (offset, delivered) in (0..count).zip(run) {
+                delivered.token = DeliveryToken { selection: (offset, offset + 1), ..token };
+            }
+        }
+        self.deliveries
     }
 
     /// Returns an empty response to `pop`, or `None` if its client may hold no further message, or does not read.
@@ -177,10 +197,21 @@ impl<'a, M: Payload> Response<'a, M> {
         if skips.is_past_ttl(id, message, ledger) {
             return Err(Obstacle::PastTtl(message.clone()));
         }
-        if !self.deliveries.is_empty() && self.bytes + self.counted_bytes(message) > self.bytes_max {
+        if !self.deliveries.is_empty() && !self.has_room_for(message) {
             return Err(Obstacle::Blocked(Blocked::ClientFull));
         }
         Ok(message)
+    }
+
+    /// Returns whether `message` fits. If it starts a batch that the next response could contain whole, all of that must fit.
+    fn has_room_for(&self, message: &M) -> bool {
+        let Pop { options, messages_max, bytes_max, .. } = self.pop;
+        let batch = if options.accepts_batches { message.starts_batch() } else { None };
+        let needed = batch
+            .filter(|batch| batch.messages <= *messages_max && batch.bytes <= *bytes_max)
+            .unwrap_or_else(|| BatchSize { messages: 1, bytes: self.counted_bytes(message) });
+        self.deliveries.len() as u64 + needed.messages <= self.messages_max
+            && self.bytes + needed.bytes <= self.bytes_max
     }
 
     /// Adds one message to the response, or expires, skips or dead-letters it instead.
@@ -200,7 +231,7 @@ impl<'a, M: Payload> Response<'a, M> {
 
     fn push(&mut self, id: MessageId, message: M, attempt: Attempt, state: &mut MessageState<M>) {
         self.bytes += self.counted_bytes(&message);
-        let token = state.ledger.signer().delivery(id, attempt.number);
+        let token = state.ledger.signer().unsigned(id, attempt.number);
         self.deliveries.push(DeliveredMessage {
             token,
             attempt: attempt.reported,

@@ -1,7 +1,10 @@
 //! Validates the tokens of acks, nacks, releases and deadline extensions, and applies them to the ledger.
 //!
 //! A token of this dispatcher is valid unless the message has since been delivered to another client. A token
-//! of another dispatcher is valid unless this dispatcher has delivered the message.
+//! of another dispatcher is valid unless this dispatcher has delivered the message. A token that selects several
+//! messages is applied to each of them.
+
+use std::ops::Range;
 
 use trunkline_types::MessageId;
 use trunkline_types::limits::THROTTLE_NOTICE_INTERVAL;
@@ -14,14 +17,14 @@ use super::payload::Payload;
 use super::prefetch::Prefetcher;
 use super::skips::Skips;
 use crate::position::RetryDelay;
-use crate::token::{DeliveryToken, ExpiredRangeToken, Token};
+use crate::token::{Delivery, DeliveryToken, ExpiredRangeToken, Token};
 
 /// The ack deadlines of a throttled client start this far in the future, so that they outlast its next notice.
 const THROTTLE_GRACE_MS: u64 = 2 * THROTTLE_NOTICE_INTERVAL.as_secs() * 1_000;
 /// They restart at most this often, however many downloads the client has.
 const RESTART_INTERVAL_MS: u64 = 1_000;
 
-/// The result of validating a delivery token.
+/// The result of validating an authentic token for one of its messages.
 enum TokenCheck {
     /// The token can settle its message. `is_with_client` is set if the client still holds the message under
     /// this exact token.
@@ -33,13 +36,15 @@ enum TokenCheck {
     Invalid,
 }
 
-/// Applies the tokens of one request. A method for a single token returns its message ID as the error if the token is
-/// invalid.
+/// Applies the tokens of one request. A method for a single token returns, as its error, the first message ID for which
+/// the token is invalid.
 pub(super) struct Settlement<'a, M> {
     ledger: &'a mut Ledger,
     prefetcher: &'a mut Prefetcher<M>,
     skips: &'a Skips,
     now_ms: u64,
+    /// The last token whose signature was valid. The other tokens of its run need no verification.
+    verified: Option<DeliveryToken>,
 }
 
 impl<'a, M: Payload> Settlement<'a, M> {
@@ -47,13 +52,12 @@ impl<'a, M: Payload> Settlement<'a, M> {
         MessageState { ledger, prefetcher, skips, .. }: &'a mut MessageState<M>,
         now_ms: u64,
     ) -> Self {
-        Self { ledger, prefetcher, skips, now_ms }
+        Self { ledger, prefetcher, skips, now_ms, verified: None }
     }
 
     /// Acknowledges `tokens`, and responds to request `ack` when that is committed.
     pub(super) fn ack(&mut self, ack: u64, tokens: &[Token], deadline_ms: u64, effects: &mut Vec<Effect<M>>) {
-        let mut ids = Vec::with_capacity(tokens.len());
-        let expired = invalid_tokens(tokens.iter().map(|token| self.ack_one(token).map(|id| ids.push(id))));
+        let (ids, expired) = self.ack_tokens(tokens);
         if self.ledger.has_ordered_acks() && ids.iter().any(|&id| !self.ledger.acks().is_acknowledged(id)) {
             return effects.push(Effect::AckRejected { ack, reason: AckRejection::OutOfOrder });
         }
@@ -66,9 +70,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
 
     /// Acknowledges `tokens` without a response. Invalid tokens are ignored.
     pub(super) fn ack_unconfirmed(&mut self, tokens: &[Token]) {
-        for token in tokens {
-            let _ = self.ack_one(token);
-        }
+        self.ack_tokens(tokens);
     }
 
     /// Acknowledges everything that `client` holds.
@@ -92,20 +94,24 @@ impl<'a, M: Payload> Settlement<'a, M> {
     ) {
         let (mut ids, now_ms) = (Vec::new(), self.now_ms);
         let expired = invalid_tokens(tokens.iter().map(|Nack { token, delay_ms, error }| {
-            self.record_receipt(token);
+            let token = match token {
+                Token::ExpiredRange(token) => return self.return_range(token),
+                Token::Delivery(token) => token,
+            };
             let delay = delay_ms.and_then(|delay_ms| RetryDelay::starting(now_ms, delay_ms));
-            if let Some(id) = self.returned(token)? {
-                self.ledger.nack(id, *delay_ms, now_ms);
-            } else if let (Token::Delivery(token), Some(delay)) = (token, delay) {
-                self.ledger.delay_unheld(token, delay, now_ms)?;
-            }
-            if let Token::Delivery(token) = token {
-                ids.push(token.id);
-                if let Some(text) = error {
-                    self.ledger.record_error(token.id, text.clone());
+            self.for_each_delivery(token, |this, delivery| {
+                this.ledger.record_receipt(delivery, now_ms);
+                if this.check_return(delivery)? {
+                    this.ledger.nack(delivery.id, *delay_ms, now_ms);
+                } else if let Some(delay) = delay {
+                    this.ledger.delay_unheld(delivery, delay, now_ms)?;
                 }
-            }
-            Ok(())
+                ids.push(delivery.id);
+                if let Some(text) = error {
+                    this.ledger.record_error(delivery.id, text.clone());
+                }
+                Ok(())
+            })
         }));
         let Some(deadline_ms) = commit_by_ms else {
             return effects.push(Effect::ack_response(ack, expired.map(AckRejection::Expired)));
@@ -119,11 +125,14 @@ impl<'a, M: Payload> Settlement<'a, M> {
 
     /// Makes the messages of `tokens` available again, and returns the response to request `ack`.
     pub(super) fn release(&mut self, ack: u64, tokens: &[Token]) -> Effect<M> {
-        let expired = invalid_tokens(tokens.iter().map(|token| {
-            if let Some(id) = self.returned(token)? {
-                self.ledger.release(id, self.now_ms);
-            }
-            Ok(())
+        let expired = invalid_tokens(tokens.iter().map(|token| match token {
+            Token::ExpiredRange(token) => self.return_range(token),
+            Token::Delivery(token) => self.for_each_delivery(token, |this, delivery| {
+                if this.check_return(delivery)? {
+                    this.ledger.release(delivery.id, this.now_ms);
+                }
+                Ok(())
+            }),
         }));
         Effect::ack_response(ack, expired.map(AckRejection::Expired))
     }
@@ -133,23 +142,30 @@ impl<'a, M: Payload> Settlement<'a, M> {
     pub(super) fn extend(&mut self, ack: u64, tokens: &[(Token, u64)]) -> Effect<M> {
         let (mut deadlines, mut exceeded) = (Vec::new(), Vec::new());
         let expired = invalid_tokens(tokens.iter().enumerate().map(|(index, (token, due_ms))| {
-            self.record_receipt(token);
             let token = match token {
                 Token::ExpiredRange(token) => return self.verify_range(token),
                 Token::Delivery(token) => token,
             };
-            let is_own = self.is_own(token) && !matches!(self.check_token(token), TokenCheck::Invalid);
-            let history = self.ledger.outstanding().history(token.id).filter(|_| is_own).ok_or(token.id)?;
-            let limit_ms = history.delivered_at_ms + self.ledger.policy().processing_time_max_ms;
-            if limit_ms > self.now_ms {
-                let granted_ms = limit_ms.min(*due_ms);
-                if !self.ledger.outstanding_mut().reclaim(token.id, token.attempt, granted_ms) {
-                    return Err(token.id);
+            let mut is_exceeded = false;
+            let result = self.for_each_delivery(token, |this, delivery| {
+                let Delivery { id, attempt, .. } = delivery;
+                this.ledger.record_receipt(delivery, this.now_ms);
+                let is_own =
+                    this.is_own(delivery) && !matches!(this.check_token(delivery), TokenCheck::Invalid);
+                let history = this.ledger.outstanding().history(id).filter(|_| is_own).ok_or(id)?;
+                let limit_ms = history.delivered_at_ms + this.ledger.policy().processing_time_max_ms;
+                if limit_ms > this.now_ms {
+                    let granted_ms = limit_ms.min(*due_ms);
+                    if !this.ledger.outstanding_mut().reclaim(id, attempt, granted_ms) {
+                        return Err(id);
+                    }
+                    deadlines.push((id, granted_ms));
                 }
-                deadlines.push((token.id, granted_ms));
-            }
-            exceeded.extend((*due_ms > limit_ms).then_some(index));
-            Ok(())
+                is_exceeded |= *due_ms > limit_ms;
+                Ok(())
+            });
+            exceeded.extend((is_exceeded && result.is_ok()).then_some(index));
+            result
         }));
         self.ledger.outstanding_mut().set_deadlines(&deadlines);
         if exceeded.is_empty() {
@@ -162,123 +178,188 @@ impl<'a, M: Payload> Settlement<'a, M> {
     /// Restarts the ack deadlines and the processing times of the client that holds the message of `token`, if there is one.
     pub(super) fn restart_deadlines(&mut self, token: &Token) {
         let Token::Delivery(token) = token else { return };
-        let start_ms = self.now_ms + THROTTLE_GRACE_MS;
-        let history = self.ledger.outstanding().history(token.id);
+        let (delivery, start_ms) = (token.delivery(token.first_id()), self.now_ms + THROTTLE_GRACE_MS);
+        let history = self.ledger.outstanding().history(delivery.id);
         let is_due = history.is_some_and(|history| history.delivered_at_ms + RESTART_INTERVAL_MS <= start_ms);
-        if is_due && matches!(self.check_token(token), TokenCheck::Valid { is_with_client: true }) {
+        if is_due
+            && self.verify(token).is_ok()
+            && matches!(self.check_token(delivery), TokenCheck::Valid { is_with_client: true })
+        {
             let due_ms = start_ms + self.ledger.policy().ack_deadline_ms;
-            self.ledger.outstanding_mut().restart_deadlines(token.id, start_ms..due_ms);
+            self.ledger.outstanding_mut().restart_deadlines(delivery.id, start_ms..due_ms);
         }
     }
 
     /// Undoes the deliveries of a response that could not be sent.
     pub(super) fn undo(&mut self, deliveries: &[DeliveryToken], expired: &[ExpiredRangeToken]) {
-        for token in deliveries {
-            if self.is_own(token) {
-                let message = self.prefetcher.buffer().get(token.id);
+        for delivery in deliveries.iter().flat_map(|token| token.deliveries()) {
+            if self.is_own(delivery) {
+                let message = self.prefetcher.buffer().get(delivery.id);
                 let key = message.and_then(|message| self.ledger.policy().key_of(message));
-                self.ledger.undo_delivery(token, key);
+                self.ledger.undo_delivery(delivery, key);
             }
         }
         expired.iter().for_each(|token| self.ledger.return_expired_range(token));
     }
 
-    fn record_receipt(&mut self, token: &Token) {
-        if let Token::Delivery(token) = token {
-            self.ledger.record_receipt(token, self.now_ms);
+    /// Verifies `token`, and calls `apply` for all its deliveries, even if some fail.
+    fn for_each_delivery(
+        &mut self,
+        token: &DeliveryToken,
+        mut apply: impl FnMut(&mut Self, Delivery) -> Result<(), MessageId>,
+    ) -> Result<(), MessageId> {
+        self.verify(token)?;
+        let mut result = Ok(());
+        for delivery in token.deliveries() {
+            result = result.and(apply(self, delivery));
         }
+        result
     }
 
-    /// Acknowledges one token, or defers that, and returns its first ID.
-    fn ack_one(&mut self, token: &Token) -> Result<MessageId, MessageId> {
-        self.record_receipt(token);
-        match token {
-            Token::ExpiredRange(token) => {
-                self.verify_range(token)?;
-                // An earlier dispatcher may have reported a range beyond this one's window.
-                if token.from >= self.ledger.window_end()
-                    && !self.ledger.expired_ranges().contains(token.from)
-                {
-                    return Err(token.from);
+    /// Acknowledges the messages of `tokens`, or defers that. Returns their IDs, of which an expired range has only its first,
+    /// and the invalid tokens.
+    fn ack_tokens(&mut self, tokens: &[Token]) -> (Vec<MessageId>, Option<ExpiredTokens>) {
+        let (mut ids, mut results) = (Vec::with_capacity(tokens.len()), Vec::with_capacity(tokens.len()));
+        for adjacent in tokens.chunk_by(are_adjacent) {
+            let first = match &adjacent[0] {
+                Token::ExpiredRange(token) => {
+                    results.push(self.ack_expired(token).map(|()| ids.push(token.from)));
+                    continue;
                 }
-                self.ledger.acknowledge_expired(token.range(), self.now_ms);
-                Ok(token.from)
+                Token::Delivery(token) => token,
+            };
+            if let Err(id) = self.verify(first) {
+                results.extend(std::iter::repeat_n(Err(id), adjacent.len()));
+                continue;
             }
-            Token::Delivery(token) => match self.check_token(token) {
-                TokenCheck::Valid { .. } => self.ack_valid(token),
-                TokenCheck::AlreadyAcked => Ok(token.id),
-                TokenCheck::Invalid => Err(token.id),
-            },
+            let count: u64 = adjacent.iter().map(Token::message_count).sum();
+            let mut start = first.first_id();
+            let invalid = self.ack_range(first, start..start + count, &mut ids);
+            for token in adjacent {
+                let end = start + token.message_count();
+                let next_invalid = invalid.get(invalid.partition_point(|id| *id < start));
+                results.push(next_invalid.filter(|id| **id < end).map_or(Ok(()), |id| Err(*id)));
+                start = end;
+            }
         }
+        (ids, invalid_tokens(results.into_iter()))
     }
 
-    /// Applies a valid ack, and the deferred ones that have waited for it.
-    fn ack_valid(&mut self, token: &DeliveryToken) -> Result<MessageId, MessageId> {
-        self.ledger.record_progress(token.id);
-        let may_wait = self.ledger.has_ordered_acks() && self.is_own(token);
-        let order =
-            if may_wait { self.ledger.outstanding_mut().order_ack(token.id, token.attempt) } else { None };
+    /// Acknowledges the messages `ids` in the run of the verified `token`, and adds them to `accepted`. Returns those for
+    /// which the token is invalid, in ascending order.
+    fn ack_range(
+        &mut self,
+        token: &DeliveryToken,
+        ids: Range<MessageId>,
+        accepted: &mut Vec<MessageId>,
+    ) -> Vec<MessageId> {
+        let (mut id, mut invalid) = (ids.start, Vec::new());
+        while id < ids.end {
+            let delivery = token.delivery(id);
+            self.ledger.record_receipt(delivery, self.now_ms);
+            if let Some(end) = self.ledger.acknowledge_held_run(delivery, ids.end, self.now_ms) {
+                self.prefetcher.remove_range(id..end);
+                accepted.extend(id.up_to(end));
+                id = end;
+                continue;
+            }
+            let is_accepted = match self.check_token(delivery) {
+                TokenCheck::Valid { .. } => self.ack_valid(delivery),
+                TokenCheck::AlreadyAcked => true,
+                TokenCheck::Invalid => false,
+            };
+            if is_accepted {
+                accepted.push(id);
+            } else {
+                invalid.push(id);
+            }
+            id += 1;
+        }
+        invalid
+    }
+
+    fn ack_expired(&mut self, token: &ExpiredRangeToken) -> Result<(), MessageId> {
+        self.verify_range(token)?;
+        // An earlier dispatcher may have reported a range beyond this one's window.
+        if token.from >= self.ledger.window_end() && !self.ledger.expired_ranges().contains(token.from) {
+            return Err(token.from);
+        }
+        self.ledger.acknowledge_expired(token.range(), self.now_ms);
+        Ok(())
+    }
+
+    /// Applies or defers a valid ack, and applies the deferred ones that have waited for it. Returns `false` if it is void.
+    fn ack_valid(&mut self, delivery: Delivery) -> bool {
+        let Delivery { id, fencing_token, attempt } = delivery;
+        self.ledger.record_progress(id);
+        let may_wait = self.ledger.has_ordered_acks() && self.is_own(delivery);
+        let order = if may_wait { self.ledger.outstanding_mut().order_ack(id, attempt) } else { None };
         let batch = match order {
-            Some(OrderedAck::Deferred) => return Ok(token.id),
-            Some(OrderedAck::Void) => return Err(token.id),
+            Some(OrderedAck::Deferred) => return true,
+            Some(OrderedAck::Void) => return false,
             Some(OrderedAck::First(key, response)) => Some((key, response)),
             None => None,
         };
-        self.ledger.acknowledge(token.id, token.fencing_token, token.attempt, self.now_ms);
-        self.prefetcher.remove(token.id);
+        self.ledger.acknowledge(id, fencing_token, attempt, self.now_ms);
+        self.prefetcher.remove(id);
         while let Some((key, response)) = batch
             && let Some(id) = self.ledger.outstanding().next_deferred_ack(key, response)
         {
-            self.ledger.acknowledge(id, token.fencing_token, u32::MAX, self.now_ms);
+            self.ledger.acknowledge(id, fencing_token, u32::MAX, self.now_ms);
             self.prefetcher.remove(id);
         }
-        Ok(token.id)
+        true
     }
 
-    /// Validates the token of a nack or release. Returns the ID if the client still holds that message.
-    fn returned(&mut self, token: &Token) -> Result<Option<MessageId>, MessageId> {
-        match token {
-            Token::ExpiredRange(token) => {
-                self.verify_range(token)?;
-                self.ledger.return_expired_range(token);
-                Ok(None)
-            }
-            Token::Delivery(token) => match self.check_token(token) {
-                TokenCheck::Valid { is_with_client } => {
-                    self.ledger.record_progress(token.id);
-                    // A message that the client no longer holds is already waiting for redelivery.
-                    Ok(is_with_client.then_some(token.id))
-                }
-                TokenCheck::AlreadyAcked | TokenCheck::Invalid => Err(token.id),
-            },
+    /// Validates a nack or release. Returns whether the client still holds the message. If not, the message is already
+    /// waiting for redelivery.
+    fn check_return(&mut self, delivery: Delivery) -> Result<bool, MessageId> {
+        let TokenCheck::Valid { is_with_client } = self.check_token(delivery) else {
+            return Err(delivery.id);
+        };
+        self.ledger.record_progress(delivery.id);
+        Ok(is_with_client)
+    }
+
+    /// Applies the nack or release of an expired range.
+    fn return_range(&mut self, token: &ExpiredRangeToken) -> Result<(), MessageId> {
+        self.verify_range(token).map(|()| self.ledger.return_expired_range(token))
+    }
+
+    /// Checks the signature and the selection of `token`.
+    fn verify(&mut self, token: &DeliveryToken) -> Result<(), MessageId> {
+        let is_signed = self.verified.is_some_and(|verified| verified.has_same_run(token))
+            || self.ledger.signer().verify_delivery(token);
+        if !is_signed || !token.has_valid_selection() {
+            return Err(token.first_id());
         }
+        self.verified = Some(*token);
+        Ok(())
     }
 
     fn verify_range(&self, token: &ExpiredRangeToken) -> Result<(), MessageId> {
         if self.ledger.signer().verify_range(token) { Ok(()) } else { Err(token.from) }
     }
 
-    /// Returns whether this dispatcher has issued `token`.
-    fn is_own(&self, token: &DeliveryToken) -> bool {
-        token.fencing_token == self.ledger.signer().fencing_token
+    /// Returns whether this dispatcher has made `delivery`.
+    fn is_own(&self, delivery: Delivery) -> bool {
+        delivery.fencing_token == self.ledger.signer().fencing_token
     }
 
-    fn check_token(&mut self, token: &DeliveryToken) -> TokenCheck {
-        let (id, is_own, ledger) = (token.id, self.is_own(token), &mut *self.ledger);
-        if !ledger.signer().verify_delivery(token) {
-            return TokenCheck::Invalid;
-        }
+    /// Validates a delivery that a [verified](Self::verify) token selects.
+    fn check_token(&mut self, delivery: Delivery) -> TokenCheck {
+        let (id, is_own, ledger) = (delivery.id, self.is_own(delivery), &mut *self.ledger);
         if ledger.acks().is_acknowledged(id) {
-            let is_same_client = ledger.acks().was_acknowledged_by(token);
+            let is_same_client = ledger.acks().was_acknowledged_by(delivery);
             return if is_same_client { TokenCheck::AlreadyAcked } else { TokenCheck::Invalid };
         }
         if is_own {
-            return match ledger.outstanding().validity(id, token.attempt) {
+            return match ledger.outstanding().validity(id, delivery.attempt) {
                 TokenValidity::Valid { is_with_client } => TokenCheck::Valid { is_with_client },
                 TokenValidity::Superseded | TokenValidity::Unknown => TokenCheck::Invalid,
             };
         }
-        if token.fencing_token > ledger.signer().fencing_token {
+        if delivery.fencing_token > ledger.signer().fencing_token {
             // A newer dispatcher may exist. If so, the next commit is rejected.
             ledger.acks_mut().request_commit();
         }
@@ -293,6 +374,15 @@ impl<'a, M: Payload> Settlement<'a, M> {
             TokenCheck::Invalid
         }
     }
+}
+
+/// Returns whether `next` continues the selection of `one` in the same run, and both selections are valid.
+fn are_adjacent(one: &Token, next: &Token) -> bool {
+    let (Token::Delivery(one), Token::Delivery(next)) = (one, next) else { return false };
+    one.selection.1 == next.selection.0
+        && one.has_same_run(next)
+        && one.has_valid_selection()
+        && next.has_valid_selection()
 }
 
 /// Consumes the result of each token of a request, and returns the invalid tokens.

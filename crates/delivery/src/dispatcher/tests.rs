@@ -1,6 +1,7 @@
 //! Tests of the dispatcher's state machine, and their harness.
 
 mod acks;
+mod batches;
 mod bounds;
 mod dead_letters;
 mod delays;
@@ -51,6 +52,11 @@ impl Payload for Message {
 
     fn expire_time_ms(&self) -> Option<u64> {
         self.4
+    }
+
+    /// The messages form batches of four.
+    fn starts_batch(&self) -> Option<BatchSize> {
+        (self.0 % 4 == 1).then_some(BatchSize { messages: 4, bytes: 400 })
     }
 }
 
@@ -113,16 +119,21 @@ fn redriven_to(consumer: &'static str) -> Redrive<'static> {
     Redrive { consumer, ..Redrive::default() }
 }
 
+/// Returns the token of the first attempt of message `id`.
+fn first_attempt(signer: TokenSigner, id: u64) -> DeliveryToken {
+    KEY.sign_delivery(signer.unsigned(MessageId(id), 1))
+}
+
 fn named(name: &str) -> Client {
     Client::Named(None, name.into())
 }
 
 fn ids(deliveries: &[DeliveredMessage<Message>]) -> Vec<(u64, u32)> {
     assert!(
-        deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.id.0),
+        deliveries.iter().all(|delivery| delivery.message.0 == delivery.token.first_id().0),
         "I3: the right message"
     );
-    deliveries.iter().map(|delivery| (delivery.token.id.0, delivery.token.attempt)).collect()
+    deliveries.iter().map(|delivery| (delivery.token.first_id().0, delivery.token.attempt)).collect()
 }
 
 fn tokens(deliveries: &[DeliveredMessage<Message>]) -> Vec<DeliveryToken> {

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use trunkline_delivery::dispatcher::{Event, Nack};
 
-use crate::{ACK_DEADLINE_MS, STREAM, World, client};
+use crate::{ACK_DEADLINE_MS, HeldDelivery, STREAM, World, client};
 
 /// The outcome of a Pop response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,8 +117,10 @@ impl World {
                     self.tokens(client).into_iter().map(|token| Nack::new(token, Some(delay_ms))).collect();
                 for token in &self.to_acknowledge[client] {
                     let state = &mut self.servers[server];
-                    if state.holds.get(&token.id.0).is_some_and(|held| held.token == *token) {
-                        state.holds.remove(&token.id.0);
+                    let is_current =
+                        |held: &HeldDelivery| held.matches(token) && held.token.attempt == token.attempt;
+                    if state.holds.get(&token.first_id().0).is_some_and(is_current) {
+                        state.holds.remove(&token.first_id().0);
                     }
                 }
                 self.step(server, Event::Nack { ack, tokens, commit_by_ms: None });
@@ -128,7 +130,7 @@ impl World {
                 let (ack, due_ms) = (self.numbers, self.now_ms + u64::from(ACK_DEADLINE_MS));
                 let tokens = self.tokens(client).into_iter().map(|token| (token, due_ms)).collect();
                 for token in &self.to_acknowledge[client] {
-                    let held = self.servers[server].holds.get_mut(&token.id.0);
+                    let held = self.servers[server].holds.get_mut(&token.first_id().0);
                     if let Some(held) = held.filter(|held| held.matches(token)) {
                         held.due_ms = due_ms;
                     }

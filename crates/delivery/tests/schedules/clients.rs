@@ -51,8 +51,8 @@ impl World {
     pub(super) fn forget_holds(&mut self, client: usize, server: usize) {
         for token in &self.to_acknowledge[client] {
             let holds = &mut self.servers[server].holds;
-            if holds.get(&token.id.0).is_some_and(|held| held.matches(token)) {
-                holds.remove(&token.id.0);
+            if holds.get(&token.first_id().0).is_some_and(|held| held.matches(token)) {
+                holds.remove(&token.first_id().0);
             }
         }
     }
@@ -80,7 +80,7 @@ impl World {
         let due_ms = self.now_ms + u64::from(ACK_DEADLINE_MS);
         let state = &mut self.servers[server];
         for token in deliveries.iter().map(|delivery| delivery.token) {
-            let id = token.id.0;
+            let id = token.first_id().0;
             if let Some(key) = key_of(id) {
                 let mut holds = state.holds.iter();
                 let others =
@@ -106,8 +106,8 @@ impl World {
 
     pub(super) fn deliver(&mut self, deliveries: &[DeliveredMessage<Message>]) {
         for delivery in deliveries {
-            assert_eq!(delivery.token.id.0, delivery.message.0);
-            let id = delivery.token.id.0;
+            assert_eq!(delivery.token.first_id().0, delivery.message.0);
+            let id = delivery.token.first_id().0;
             let is_first = self.delivered.insert(id);
             if self.mode == AckMode::Immediate {
                 assert!(is_first, "{id} was delivered twice in IMMEDIATE");
@@ -117,7 +117,7 @@ impl World {
             }
         }
         let fresh = deliveries.iter().filter(|delivery| delivery.token.attempt == 1);
-        let fresh: Vec<u64> = fresh.map(|delivery| delivery.token.id.0).collect();
+        let fresh: Vec<u64> = fresh.map(|delivery| delivery.token.first_id().0).collect();
         assert!(fresh.is_sorted(), "{fresh:?}");
     }
 
@@ -127,7 +127,7 @@ impl World {
         processed: usize,
         deliveries: &[DeliveredMessage<Message>],
     ) {
-        for id in deliveries.iter().map(|delivery| delivery.token.id.0) {
+        for id in deliveries.iter().map(|delivery| delivery.token.first_id().0) {
             self.received.insert(id);
             if key_of(id).is_some() && self.mode != AckMode::Immediate {
                 let mut lower = (1..id).filter(|lower| key_of(*lower) == key_of(id));
@@ -140,6 +140,6 @@ impl World {
         }
         self.to_acknowledge[client] =
             deliveries.iter().take(processed).map(|delivery| delivery.token).collect();
-        self.processed.extend(self.to_acknowledge[client].iter().map(|token| token.id.0));
+        self.processed.extend(self.to_acknowledge[client].iter().map(|token| token.first_id().0));
     }
 }

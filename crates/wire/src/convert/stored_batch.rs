@@ -154,7 +154,8 @@ impl StoredBatch {
     }
 
     fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Vec<(Range<u32>, T)>> {
-        let (mut ranges, mut start) = (Vec::new(), 0_u32);
+        // Most batches have one run, and a pop server keeps many of them in memory.
+        let (mut ranges, mut start) = (Vec::with_capacity(1), 0_u32);
         for (count, value) in runs {
             let end = start.checked_add(count).filter(|end| *end > start)?;
             ranges.push((start..end, value));

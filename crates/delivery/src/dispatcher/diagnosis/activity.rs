@@ -129,5 +129,5 @@ impl Activity {
 /// do not name their sender.
 fn recipient<'a>(token: &Token, outstanding: &'a Outstanding) -> Option<&'a Client> {
     let Token::Delivery(token) = token else { return None };
-    outstanding.history(token.id).filter(|history| token.attempt >= history.since)?.last.as_ref()
+    outstanding.history(token.first_id()).filter(|history| token.attempt >= history.since)?.last.as_ref()
 }

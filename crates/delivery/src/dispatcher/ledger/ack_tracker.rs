@@ -25,7 +25,7 @@ use trunkline_types::{FencingToken, IntervalSet, MessageId};
 use super::commit_window::CommitWindow;
 use crate::dispatcher::effect::{AckRejection, Effect, ExpiredTokens};
 use crate::position::{AckSummary, AttemptCounts};
-use crate::token::DeliveryToken;
+use crate::token::Delivery;
 
 const COMMIT_INTERVAL_MS: u64 = 200;
 const _: () = assert!(COMMIT_INTERVAL.as_millis() == COMMIT_INTERVAL_MS as u128);
@@ -191,12 +191,7 @@ impl AckTracker {
             self.counts.remove(&id);
             self.uncommitted.insert(id.0..id.0 + 1);
         }
-        self.acked_here.insert(id.0..id.0 + 1);
-        // Skipped and expired IDs leave gaps that never close.
-        if self.acked_here.range_count() > ACKED_BY_MAX {
-            let oldest = self.acked_here.iter().next().unwrap_or_default();
-            self.acked_here.remove(oldest);
-        }
+        self.add_acked_here(id..id + 1);
         if by != self.all_attempts {
             self.acked_by.insert(id, by);
             if self.acked_by.len() > ACKED_BY_MAX
@@ -207,14 +202,29 @@ impl AckTracker {
         }
     }
 
-    /// Returns whether the message was acknowledged by the client that received `token`. For acknowledgements
+    /// Like [`Self::acknowledge_by`], for messages that this dispatcher has delivered only once.
+    pub(super) fn acknowledge_first_attempts(&mut self, ids: Range<MessageId>, now_ms: u64) {
+        self.acknowledge(ids.clone(), now_ms);
+        self.add_acked_here(ids);
+    }
+
+    fn add_acked_here(&mut self, ids: Range<MessageId>) {
+        self.acked_here.insert(MessageId::raw_range(&ids));
+        // Skipped and expired IDs leave gaps that never close.
+        if self.acked_here.range_count() > ACKED_BY_MAX {
+            let oldest = self.acked_here.iter().next().unwrap_or_default();
+            self.acked_here.remove(oldest);
+        }
+    }
+
+    /// Returns whether the message was acknowledged by the client that received `delivery`. For acknowledgements
     /// of earlier dispatchers this is unknown, and the result is `true` (see ADR 15).
-    pub(crate) fn was_acknowledged_by(&self, token: &DeliveryToken) -> bool {
-        if !self.acked_here.contains(token.id.0) {
+    pub(crate) fn was_acknowledged_by(&self, delivery: Delivery) -> bool {
+        if !self.acked_here.contains(delivery.id.0) {
             return true;
         }
-        let by = self.acked_by.get(&token.id).unwrap_or(&self.all_attempts);
-        by.dispatcher == token.fencing_token && by.attempts.contains(&token.attempt)
+        let by = self.acked_by.get(&delivery.id).unwrap_or(&self.all_attempts);
+        by.dispatcher == delivery.fencing_token && by.attempts.contains(&delivery.attempt)
     }
 
     /// Records new counts of failed attempts for the next commit.

@@ -55,9 +55,9 @@ pub(super) struct ClientDeliveries {
 }
 
 impl ClientDeliveries {
-    fn remove_one(&mut self) {
-        self.bytes -= self.bytes / self.count as u64;
-        self.count -= 1;
+    fn remove(&mut self, count: usize) {
+        self.bytes -= self.bytes * count as u64 / self.count as u64;
+        self.count -= count;
     }
 }
 
@@ -166,7 +166,7 @@ impl HeldMessages {
 
     /// Adds the messages `ids`, which no client holds, all with the same state. `ids` must not be empty.
     pub(super) fn insert(&mut self, ids: Range<MessageId>, state: Delivered) {
-        let count = usize::try_from(ids.end - ids.start).expect("a run fits in one response");
+        let count = length(&ids);
         self.count += count;
         if state.assignment.client != Client::TokensOnly {
             self.by_client.entry(state.assignment.client.clone()).or_default().count += count;
@@ -183,7 +183,7 @@ impl HeldMessages {
         self.due.remove(&(*due_ms, id));
         if let Some(held) = self.by_client.get_mut(client) {
             held.runs.remove(&id);
-            held.remove_one();
+            held.remove(1);
             if held.count == 0 {
                 self.by_client.remove(client);
             }
@@ -191,16 +191,28 @@ impl HeldMessages {
         Some(state)
     }
 
-    /// Removes `id` if it is the first of a run of several messages, and returns the history that they share.
-    pub(super) fn shorten_run(&mut self, id: MessageId) -> Option<&DeliveryHistory> {
-        let (_, run) =
-            self.runs.range_mut(id..).next().filter(|(last, run)| run.first == id && id < **last)?;
-        run.first += 1;
-        self.count -= 1;
+    /// Removes `ids` if a run starts with them and has further messages. Returns the history that they share.
+    pub(super) fn shorten_run(&mut self, ids: Range<MessageId>) -> Option<&DeliveryHistory> {
+        let first = self.runs.range_mut(ids.start..).next();
+        let (_, run) = first.filter(|(last, run)| run.first == ids.start && ids.end <= **last)?;
+        let count = length(&ids);
+        run.first = ids.end;
+        self.count -= count;
         if let Some(held) = self.by_client.get_mut(&run.state.assignment.client) {
-            held.remove_one();
+            held.remove(count);
         }
         Some(&run.state.history)
+    }
+
+    /// Removes the first of `ids`, which a client must hold, and the others of the same run. Returns the ID after them.
+    pub(super) fn remove_run(&mut self, ids: Range<MessageId>) -> MessageId {
+        self.split_before(ids.start);
+        let (&last, _) = self.runs.range(ids.start..).next().expect("a client holds the message");
+        self.shorten_run(ids.start..ids.end.min(last));
+        if last < ids.end {
+            self.take(last);
+        }
+        ids.end.min(last + 1)
     }
 
     /// Gives `id` a run of its own, if a client holds it.
@@ -227,6 +239,10 @@ impl HeldMessages {
     }
 }
 
+fn length(ids: &Range<MessageId>) -> usize {
+    usize::try_from(ids.end - ids.start).expect("a run fits in one response")
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -242,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn runs_behave_like_single_messages(steps in prop::collection::vec((0..5, 1..24_u64, 0..6_u64), 0..80)) {
+        fn runs_behave_like_single_messages(steps in prop::collection::vec((0..6, 1..24_u64, 0..6_u64), 0..80)) {
             let clients = [Client::Stream("a".into()), Client::Stream("b".into())];
             let mut held = HeldMessages::default();
             // The client, the ack deadline and the nacks of each message.
@@ -256,7 +272,7 @@ mod tests {
                         model.extend(id.up_to(id + number + 1).map(|id| (id, (client, number, 0))));
                     }
                     1 => prop_assert_eq!(held.take(id).is_some(), model.remove(&id).is_some()),
-                    2 if held.shorten_run(id).is_some() => prop_assert!(model.remove(&id).is_some()),
+                    2 if held.shorten_run(id..id + 1).is_some() => prop_assert!(model.remove(&id).is_some()),
                     3 => {
                         held.set_due(id..id + number, number);
                         model.range_mut(id..id + number).for_each(|(_, message)| message.1 = number);
@@ -264,6 +280,11 @@ mod tests {
                     4 => {
                         held.history_mut(id).into_iter().for_each(|history| history.nacks += 1);
                         model.entry(id).and_modify(|message| message.2 += 1);
+                    }
+                    5 if model.contains_key(&id) => {
+                        let end = held.remove_run(id..id + number + 1);
+                        prop_assert!(id < end && end <= id + number + 1);
+                        prop_assert!(id.up_to(end).all(|id| model.remove(&id).is_some()));
                     }
                     _ => {}
                 }

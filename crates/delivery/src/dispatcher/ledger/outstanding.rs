@@ -328,13 +328,26 @@ impl Outstanding {
     /// consecutive attempts that went to its last client.
     pub(super) fn remove(&mut self, id: MessageId) -> u32 {
         self.inherited.remove(&id);
-        if let Some(history) = self.delivered.shorten_run(id) {
+        if let Some(history) = self.delivered.shorten_run(id..id + 1) {
             return history.since;
         }
         let delivered = self.take_delivered(id).map(|delivered| delivered.history);
         let pending = self.take_pending(id);
         let dead_lettered = self.take_dead_lettering(id);
         delivered.or(pending).or(dead_lettered).map_or(1, |history| history.since)
+    }
+
+    /// Returns whether a client holds message `id`, which has no key and which this dispatcher has delivered only once.
+    pub(super) fn is_first_unkeyed_delivery(&self, id: MessageId) -> bool {
+        self.delivered.get(id).is_some_and(|held| held.history.attempt == 1 && held.history.key.is_none())
+    }
+
+    /// Removes the first of `ids`, which a client must hold and which must have no key, and the others of the same run.
+    /// Returns the ID after them.
+    pub(super) fn remove_run(&mut self, ids: Range<MessageId>) -> MessageId {
+        let end = self.delivered.remove_run(ids.clone());
+        self.inherited.extract_if(ids.start..end, |_, _| true).for_each(drop);
+        end
     }
 
     /// Removes the messages in `range`, except those that are being dead-lettered.

@@ -2,11 +2,15 @@
 //! redelivery.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use trunkline_types::MessageId;
 use trunkline_types::limits::{CACHED_BYTES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX};
 
 use crate::dispatcher::payload::{Payload, cost};
+
+/// The space that a full buffer frees at once. Each eviction moves the prefetched messages in memory.
+const EVICTED_BYTES_MIN: u64 = 256 << 10;
 
 /// A cache of messages by ID, bounded in bytes. Only messages below `next` are evicted to make space.
 #[derive(Debug)]
@@ -75,7 +79,7 @@ impl<M: Payload> PrefetchBuffer<M> {
             let (mut below, mut above) =
                 (0..self.index_of(from), self.index_of(id + 1)..self.index_of(self.next));
             let Some(delivered) = below.next().or_else(|| above.next_back()) else { return };
-            self.remove_at(delivered);
+            self.remove_at(delivered..delivered + 1);
         }
     }
 
@@ -86,21 +90,31 @@ impl<M: Payload> PrefetchBuffer<M> {
         self.bytes += cost(&message);
         self.ahead_bytes += cost(&message);
         self.messages.push_back((id, message));
-        while self.bytes > CACHED_BYTES_MAX {
-            let Some(delivered) = self.index_of(self.next).checked_sub(1) else { return };
-            self.remove_at(delivered);
+        if self.bytes > CACHED_BYTES_MAX {
+            let end = self.index_of(self.next);
+            let (mut start, mut bytes) = (end, self.bytes);
+            while start > 0 && bytes > CACHED_BYTES_MAX - EVICTED_BYTES_MIN {
+                start -= 1;
+                bytes -= cost(&self.messages[start].1);
+            }
+            self.remove_at(start..end);
         }
     }
 
     /// Detaches each message after which less than half of the IDs are cached. The messages of a read share its
-    /// response, whose other bytes [`cost`] does not count.
+    /// batches, whose other bytes [`cost`] does not count.
     pub(super) fn detach_sparse(&mut self) {
         let (first, count) = (self.index_of(self.detached_below), self.messages.len());
         for (index, (id, message)) in (first..).zip(self.messages.range_mut(first..)) {
             if self.ahead - *id <= 2 * (count - index) as u64 {
                 break;
             }
+            let before = cost(&*message);
             message.detach();
+            self.bytes = self.bytes - before + cost(&*message);
+            if *id >= self.next {
+                self.ahead_bytes = self.ahead_bytes - before + cost(&*message);
+            }
             self.detached_below = *id + 1;
         }
     }
@@ -120,24 +134,26 @@ impl<M: Payload> PrefetchBuffer<M> {
 
     /// Drops the prefetched messages below `earliest`, which have expired.
     pub(super) fn expire(&mut self, earliest: MessageId) {
-        let expired = self.index_of(self.next)..self.index_of(earliest.max(self.next));
-        let bytes: u64 = self.messages.drain(expired).map(|(_, message)| cost(&message)).sum();
-        self.bytes -= bytes;
-        self.ahead_bytes -= bytes;
+        self.remove_range(self.next..earliest.max(self.next));
         self.advance(earliest);
     }
 
     pub(super) fn remove(&mut self, id: MessageId) {
         if let Some(index) = self.find(id) {
-            self.remove_at(index);
+            self.remove_at(index..index + 1);
         }
     }
 
-    fn remove_at(&mut self, index: usize) {
-        let (id, message) = self.messages.remove(index).expect("the index of a cached message");
-        self.bytes -= cost(&message);
-        if id >= self.next {
-            self.ahead_bytes -= cost(&message);
+    pub(super) fn remove_range(&mut self, ids: Range<MessageId>) {
+        self.remove_at(self.index_of(ids.start)..self.index_of(ids.end));
+    }
+
+    fn remove_at(&mut self, indexes: Range<usize>) {
+        for (id, message) in self.messages.drain(indexes) {
+            self.bytes -= cost(&message);
+            if id >= self.next {
+                self.ahead_bytes -= cost(&message);
+            }
         }
         // Unused slots must stay within the overhead that `cost` counts.
         if self.messages.capacity() > 8 * (self.messages.len() + 1) {
@@ -223,6 +239,10 @@ mod tests {
                 None
             }
 
+            fn overhead(&self) -> u64 {
+                if self.0 { 500 } else { 0 }
+            }
+
             fn detach(&mut self) {
                 self.0 = true;
             }
@@ -234,6 +254,8 @@ mod tests {
         buffer.detach_sparse();
         let detached = buffer.messages.iter().filter(|(_, message)| message.0).map(|(id, _)| id.0);
         assert_eq!(Vec::from_iter(detached), [1, 1_000]);
+        buffer.remove_range(MessageId::FIRST..MessageId(2_100));
+        assert_eq!((buffer.bytes(), buffer.ahead_bytes), (0, 0), "the overhead of a copy was counted");
     }
 
     #[test]

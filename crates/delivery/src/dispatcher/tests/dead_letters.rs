@@ -221,11 +221,11 @@ fn poison_message_spares_its_batch() {
             let (mut done, mut crashes) = (Vec::new(), 0);
             for _ in 0..20 {
                 let batch = tokens(&harness.pop(client.clone(), &[], 9));
-                if batch.iter().any(|token| token.id.0 == 3) {
+                if batch.iter().any(|token| token.first_id().0 == 3) {
                     crashes += 1;
                     crash(&mut harness);
                 } else {
-                    done.extend(batch.iter().map(|token| token.id.0));
+                    done.extend(batch.iter().map(|token| token.first_id().0));
                     harness.ack(&batch);
                 }
             }
@@ -273,7 +273,7 @@ fn released_deliveries_are_not_attempts() {
         let delivered = harness.pop(client.clone(), &[], 9);
         let attempts: Vec<_> = delivered
             .iter()
-            .map(|delivery| (delivery.token.id.0, delivery.attempt, delivery.nacks))
+            .map(|delivery| (delivery.token.first_id().0, delivery.attempt, delivery.nacks))
             .collect();
         assert_eq!(attempts, [(1, 1, 0), (2, 1, 0)], "round {round}");
         harness.step(Event::ReleaseDeliveries { ack: 77, tokens: vec![delivered[0].token.into(); 2] });
@@ -297,7 +297,7 @@ fn run_stream(attempts: u32, interval_ms: u64, acked: &[u64]) -> Vec<u64> {
     for _ in 0..1_200 {
         harness.last = (1 + (harness.now_ms - start_ms) / interval_ms).min(5);
         let mut delivered = tokens(&harness.pop(Client::Stream("s".into()), &[], 9));
-        delivered.retain(|token| acked.contains(&token.id.0));
+        delivered.retain(|token| acked.contains(&token.first_id().0));
         harness.ack(&delivered);
         for (id, _) in harness.dead_letters() {
             harness.pushed(&[id], &[]);
@@ -353,10 +353,10 @@ fn poison_message_spares_multi_pop_batch() {
                 batch.extend(tokens(&harness.pop(client.clone(), &[], 1)));
                 harness.advance(10);
             }
-            if batch.iter().any(|token| token.id.0 == 3) {
+            if batch.iter().any(|token| token.first_id().0 == 3) {
                 harness.advance(30_000);
             } else {
-                done.extend(batch.iter().map(|token| token.id.0));
+                done.extend(batch.iter().map(|token| token.first_id().0));
                 harness.ack(&batch);
             }
         }

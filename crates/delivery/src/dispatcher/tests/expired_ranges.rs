@@ -76,7 +76,7 @@ fn pop_one(harness: &mut Harness, client: &str) -> (Vec<u64>, Vec<u64>) {
     let Some(Effect::Deliver { deliveries, expired, .. }) = harness.effects.pop() else {
         panic!("no answer")
     };
-    let delivered = deliveries.iter().map(|delivery| delivery.token.id.0).collect();
+    let delivered = deliveries.iter().map(|delivery| delivery.token.first_id().0).collect();
     (delivered, expired.iter().flat_map(|token| token.from.0..token.to.0).collect())
 }
 

@@ -73,7 +73,7 @@ fn stream_keeps_receiving_its_key() {
 fn client_keeps_later_messages_after_nack() {
     let mut harness = keyed(&[1, 2, 1, 2, 1], AckMode::Explicit);
     let a = tokens(&harness.pop(named("a"), &[], 3));
-    assert_eq!(a.iter().map(|token| token.id.0).collect::<Vec<_>>(), [1, 2, 3]);
+    assert_eq!(a.iter().map(|token| token.first_id().0).collect::<Vec<_>>(), [1, 2, 3]);
     harness.nack(&[(a[0], Some(5_000))]).unwrap();
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [], "both keys are with a");
     harness.ack(&a[1..2]);
@@ -141,7 +141,7 @@ fn slow_key_blocks_only_itself() {
             break;
         }
         got += delivered.len() as u64;
-        assert!(delivered.iter().all(|delivery| delivery.token.id.0 % 2 == 0));
+        assert!(delivered.iter().all(|delivery| delivery.token.first_id().0 % 2 == 0));
         harness.ack(&tokens(&delivered));
         harness.commit_all();
     }

@@ -82,7 +82,10 @@ fn undo_restores_earlier_delivery() {
     let mut harness = Harness::new(1, &[], 3);
     let first = tokens(&harness.pop(named("a"), &[], 1));
     let second = tokens(&harness.pop(named("a"), &[], 2));
-    assert_eq!(second.iter().map(|token| (token.id.0, token.attempt)).collect::<Vec<_>>(), [(1, 2), (2, 1)]);
+    assert_eq!(
+        second.iter().map(|token| (token.first_id().0, token.attempt)).collect::<Vec<_>>(),
+        [(1, 2), (2, 1)]
+    );
     harness.step(Event::Undelivered { deliveries: second, expired: Vec::new() });
     assert_eq!(ids(&harness.pop(named("b"), &[], 9)), [(2, 1), (3, 1)], "a has 1, as far as is known");
     harness.pop(named("a"), &first, 1);

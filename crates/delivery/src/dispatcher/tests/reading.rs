@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
+
 use super::*;
 
 #[test]
@@ -65,8 +67,12 @@ fn evicted_messages_are_refetched_first() {
 
 #[test]
 fn refetches_only_on_demand() {
-    let mut harness = Harness::new(1, &[], 3_000);
-    let first = harness.pop(named("a"), &[], 100);
+    let mut harness = Harness::new(1, &[], 0);
+    let waiting = harness.start_pop(named("a"), &[], 100, 1_000);
+    let StoreRead { number, from: first_id, .. } = harness.reads.remove(0);
+    let messages = (1..=READ_AHEAD_MESSAGES_MAX / 2 + 500).map(|id| harness.message(id)).collect();
+    harness.step(Event::Read { number, first_id, messages, has_more: true, earliest: MessageId(1) });
+    let first = harness.outcome(waiting).unwrap().unwrap();
     let mut effects = Vec::new();
     let pop = |number, acked_tokens: &[DeliveryToken]| Pop {
         number,
@@ -105,12 +111,12 @@ fn refetches_only_on_demand() {
 
 #[test]
 fn prefetches_in_large_batches() {
-    let mut harness = Harness::new(1, &[], 5_000);
+    let mut harness = Harness::new(1, &[], 50_000);
     let mut previous = Vec::new();
     let mut reads = BTreeSet::new();
     for _ in 0..5_000 {
-        let delivered = harness.pop(named("a"), &previous, 1);
-        assert_eq!(delivered.len(), 1);
+        let delivered = harness.pop(named("a"), &previous, 10);
+        assert_eq!(delivered.len(), 10);
         previous = tokens(&delivered);
         reads.insert(harness.reads_started());
         harness.advance(210);

@@ -122,10 +122,10 @@ fn skipped_message_does_not_hold_its_key() {
 
 #[test]
 fn reading_continues_past_a_waiting_message_and_many_skips() {
-    let mut harness = harness(AckMode::Explicit, 3_000, 3..3_000);
+    let mut harness = harness(AckMode::Explicit, 30_000, 3..30_000);
     harness.keys = [(1, 5), (2, 5)].into();
     assert_eq!(ids(&harness.pop(named("a"), &[], 1)), [(1, 1)]);
-    assert_eq!(ids(&harness.pop(named("b"), &[], 1)), [(3_000, 1)]);
+    assert_eq!(ids(&harness.pop(named("b"), &[], 1)), [(30_000, 1)]);
 }
 
 #[test]
@@ -182,10 +182,10 @@ fn filter_skips_all_but_messages_redriven_to_this_subscription() {
 
 #[test]
 fn response_gathers_the_matches_of_several_reads() {
-    let mut harness = harness(AckMode::Explicit, 10_000, []);
-    harness.is_filtered = |id| id % 100 != 0;
+    let mut harness = harness(AckMode::Explicit, 100_000, []);
+    harness.is_filtered = |id| id % 1_000 != 0;
     assert_eq!(harness.pop(named("a"), &[], 25).len(), 25);
-    assert_eq!(harness.skipped(|counts| counts.filtered), 9_900, "skipped IDs do not count as prefetched");
+    assert_eq!(harness.skipped(|counts| counts.filtered), 99_900, "skipped IDs do not count as prefetched");
     assert_eq!(harness.pop(named("a"), &[], 1_000).len(), 75);
 }
 

@@ -32,17 +32,8 @@ fn one_old_token_wins_after_takeover() {
 #[test]
 fn old_token_must_be_within_window() {
     let mut harness = Harness::new(5, &[], 9);
-    let token = |id| {
-        KEY.sign_delivery(DeliveryToken {
-            check: 7,
-            instance: 9,
-            generation: Generation(0),
-            fencing_token: FencingToken(4),
-            id: MessageId(id),
-            attempt: 1,
-            signature: 0,
-        })
-    };
+    let old = Harness::new(4, &[], 0).signer();
+    let token = |id| first_attempt(old, id);
     let far = harness.ack(&[token(1 + UNACKNOWLEDGED_MAX)]);
     assert!(matches!(harness.acked(far), Some(Err(AckRejection::Expired(_)))));
     let near = harness.ack(&[token(UNACKNOWLEDGED_MAX)]);
@@ -53,15 +44,7 @@ fn old_token_must_be_within_window() {
 #[test]
 fn newer_token_triggers_commit() {
     let mut harness = Harness::new(1, &[], 9);
-    let later = KEY.sign_delivery(DeliveryToken {
-        check: 7,
-        instance: 9,
-        generation: Generation(0),
-        fencing_token: FencingToken(2),
-        id: MessageId(1),
-        attempt: 1,
-        signature: 0,
-    });
+    let later = first_attempt(Harness::new(2, &[], 0).signer(), 1);
     let pop = harness.start_pop(named("a"), &[later], 1, 0);
     harness.outcome(pop);
     let waiting = harness.start_pop(named("b"), &[], 1, 9_000);
@@ -101,7 +84,7 @@ fn handover_commits_and_redirects() {
     let near = tokens(&harness.pop(named("near"), &[], 1));
     pop_with_handover(&mut harness, 77, &delivered);
     let last = tokens(&harness.outcome(77).unwrap().unwrap());
-    assert_eq!(last[0].id.0, 4, "no handover while a client holds a message");
+    assert_eq!(last[0].first_id().0, 4, "no handover while a client holds a message");
     let ack = harness.ack(&near);
     assert_eq!((harness.commit(), harness.acked(ack)), (vec![1..4], Some(Ok(()))));
     let local = harness.start_pop(named("near"), &[], 9, 5_000);

@@ -28,7 +28,8 @@ impl Harness {
                 return count;
             }
             count += delivered.len() as u64;
-            let (failed, done): (Vec<_>, Vec<_>) = delivered.into_iter().partition(|token| fails(token.id.0));
+            let (failed, done): (Vec<_>, Vec<_>) =
+                delivered.into_iter().partition(|token| fails(token.first_id().0));
             self.nack(&Vec::from_iter(failed.into_iter().map(|token| (token, Some(DELAY_MS))))).unwrap();
             let ack = self.ack(&done);
             self.commit_all();
@@ -86,7 +87,7 @@ fn window_counts_only_unacknowledged_messages() {
     assert_eq!(harness.pending(), UNACKNOWLEDGED_MAX);
     assert_eq!(harness.dispatcher.messages.ledger.window_end(), MessageId(3 * UNACKNOWLEDGED_MAX));
     assert!(harness.dispatcher.cached_bytes() <= CACHED_BYTES_MAX);
-    let any = harness.signer().delivery(MessageId(3_002), 1);
+    let any = first_attempt(harness.signer(), 3_002);
     assert_eq!(ids(&harness.pop(named("a"), &[any], 9)), [(3 * UNACKNOWLEDGED_MAX + 1, 1)]);
 }
 
@@ -94,8 +95,7 @@ fn window_counts_only_unacknowledged_messages() {
 fn old_tokens_cannot_add_too_many_ranges() {
     let old = explicit(1, &[], 0).signer();
     let mut harness = explicit(2, &[], 0);
-    let every_other =
-        Vec::from_iter((0..2 * UNACKNOWLEDGED_MAX).map(|n| old.delivery(MessageId(1 + 2 * n), 1)));
+    let every_other = Vec::from_iter((0..2 * UNACKNOWLEDGED_MAX).map(|n| first_attempt(old, 1 + 2 * n)));
     harness.ack(&every_other);
     assert_eq!(harness.commit().len() as u64, UNACKNOWLEDGED_MAX);
     let far = old.expired_range(MessageId::range(1 << 30..1 << 31));
@@ -107,7 +107,7 @@ fn old_tokens_cannot_add_too_many_ranges() {
 fn commit_has_at_most_the_ranges_of_all_acknowledgements() {
     let old = explicit(1, &[], 0).signer();
     let mut harness = explicit(2, &sparse(UNACKNOWLEDGED_MAX - 1, 2), 0);
-    let odd = Vec::from_iter((0..UNACKNOWLEDGED_MAX + 9).map(|n| old.delivery(MessageId(1 + 2 * n), 1)));
+    let odd = Vec::from_iter((0..UNACKNOWLEDGED_MAX + 9).map(|n| first_attempt(old, 1 + 2 * n)));
     assert!(odd.len() > ACKNOWLEDGED_RANGES_MAX);
     harness.ack(&odd);
     assert_eq!(harness.commit().len(), 10);
