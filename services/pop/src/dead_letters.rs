@@ -5,7 +5,7 @@
 //! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
 //! durable as the original.
 //!
-//! The dead letters of one commit are sent on one append stream, in ID order. Each has its own result, and only
+//! The dead letters of one commit are sent in batches on one append stream, in ID order. Each has its own result, and only
 //! those that have failed are sent to the next store.
 //!
 //! If the dead letter topic has reached its producer limit, dead letters are pushed without a producer ID.
@@ -35,7 +35,7 @@ use trunkline_rpc::Caller;
 use trunkline_rpc::spans::Operation;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
-use trunkline_wire::internal::{MessageAddress, RecordBody, StoredSubscription};
+use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
 pub(crate) use self::content::FailedSubscription;
 pub(crate) use self::redrive::RedriveHandler;
@@ -44,7 +44,7 @@ use self::dedup_keys::{DedupKeyAllocator, with_origin};
 use self::spans::CopySpans;
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::error::PopError;
-use crate::stores::append::{Push, PushOutcome};
+use crate::stores::append::{Push, PushOutcome, compression_of};
 use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 
 /// Messages of one subscription that are pushed to its dead letter topic together.
@@ -63,7 +63,7 @@ impl DeadLetterBatch {
     /// Returns the ID and the payload size in bytes of the batch's message, if it has a large payload.
     pub(crate) fn large(&self) -> Option<(MessageId, u64)> {
         let (&id, first) = self.messages.first_key_value()?;
-        Some((id, first.received().large.as_ref()?.bytes))
+        Some((id, first.exhausted.message.properties().large.as_ref()?.bytes))
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct DeadLetterMessage {
 }
 
 impl DeadLetterMessage {
-    fn received(&self) -> &v1::ReceivedMessage {
+    fn received(&self) -> v1::ReceivedMessage {
         self.exhausted.message.received()
     }
 
@@ -145,7 +145,7 @@ impl DeadLetterPublisher {
     /// Waits for the owner's rate quota, and pushes the messages that it admits. Leaves the others in `batch`.
     async fn push_part(&self, batch: &mut DeadLetterBatch, timeout: Duration) -> PushOutcome {
         let quotas = self.access.stream_quotas();
-        let size = |dead: &DeadLetterMessage| copied_bytes(dead.received()) + dead.error_bytes();
+        let size = |dead: &DeadLetterMessage| copied_bytes(&dead.received()) + dead.error_bytes();
         quotas.wait(&batch.owner).await;
         quotas.charge(&batch.owner, batch.messages.values().take(1).map(size));
         let excess =
@@ -194,19 +194,29 @@ impl DeadLetterPublisher {
             Some(topic) => topic,
             None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
         };
+        let compression = compression_of(&self.topics, &batch.to, &batch.owner, deadline).await;
         let cluster = self.peers.ctx().map().cluster;
         // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.
         let push_time_ms = self.topics.client().estimated_commit_time(topic).unwrap_or(0);
         let copy = |id: MessageId| {
             let DeadLetterMessage { dedup_key, exhausted } = &batch.messages[&id];
-            let body = batch.subscription.dead_letter(exhausted);
-            (*dedup_key, with_origin(RecordBody { push_time_ms, ..body }, cluster, topic))
+            let mut dead_letter = batch.subscription.dead_letter(exhausted, *dedup_key);
+            dead_letter.properties.push_time_ms = push_time_ms;
+            with_origin(dead_letter, cluster, topic)
         };
         let topic_id = batch.subscription.key.topic.0;
         let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
         let principal = batch.owner.principal_tag();
-        let push =
-            Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
+        let push = Push {
+            peers: &self.peers,
+            topic,
+            compression,
+            principal,
+            copy: &copy,
+            large,
+            deduplicate: true,
+            deadline,
+        };
         let admitted = self.admit(batch, topic, outcome);
         let at_producer_limit = push.run(admitted, outcome).await;
         Push { deduplicate: false, ..push }.run(at_producer_limit, outcome).await;
@@ -227,7 +237,7 @@ impl DeadLetterPublisher {
         let mut admitted = BTreeSet::new();
         for (&id, dead) in &batch.messages {
             if let Err(error) =
-                self.access.admit_copies(&batch.to, topic, [dead.received()], dead.error_bytes())
+                self.access.admit_copies(&batch.to, topic, [&dead.received()], dead.error_bytes())
             {
                 outcome.error = error;
                 break;

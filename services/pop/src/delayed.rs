@@ -15,12 +15,12 @@ use trunkline_types::access::Permission;
 use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::DueKey;
 use trunkline_types::{MessageId, TopicId, TopicName};
-use trunkline_wire::convert::timestamp;
 
 use crate::calls::access::{AccessControl, received_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
+use crate::stores::memory::CachedMessage;
 use crate::stores::{ReadBatch, ReadRange, StoreClient};
 
 /// How long a read waits for a message that is in the delay log but has not reached the store.
@@ -84,14 +84,14 @@ impl DelayedHandler {
         }
         let batch = self.read(caller, topic, from..end, deadline).await?;
         let mut next = batch.first_retained(from);
-        for mut received in batch.messages {
+        for message in &batch.messages {
             if response.messages.len() == size as usize || bytes_left == 0 {
                 break;
             }
-            let key = due_key(&received);
+            let key = due_key(message);
             next = key.id + 1;
             if releases.is_waiting(key) {
-                received.message_id = 0;
+                let mut received = v1::ReceivedMessage { message_id: 0, ..message.received() };
                 if response.content_hidden {
                     (received.message, received.large) = (None, None);
                 }
@@ -165,6 +165,7 @@ impl DelayedHandler {
             principal: caller.principal_tag(),
             from: ids.start,
             messages_max: (ids.end - ids.start).min(PAGE_SIZE_MAX as u64),
+            overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT,
             filter: None,
@@ -182,7 +183,6 @@ pub(crate) fn audit_target(request: &v1::CancelDelayedMessagesRequest) -> String
     format!("{} delay_ids={ids}", target("topic", &request.topic))
 }
 
-fn due_key(received: &v1::ReceivedMessage) -> DueKey {
-    let due_ms = received.due_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
-    DueKey { due_ms, id: MessageId(received.message_id) }
+fn due_key(message: &CachedMessage) -> DueKey {
+    DueKey { due_ms: message.properties().due_ms, id: message.id() }
 }

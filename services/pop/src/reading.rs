@@ -9,22 +9,34 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::{BatchSize, Payload};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
+use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
 use trunkline_types::{MessageId, TopicId};
 
-use crate::calls::access::{AccessControl, received_bytes};
+use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, ReadStart};
 use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
 use crate::reading::starts::StartResolver;
-use crate::stores::memory::response_bytes;
+use crate::stores::memory::CachedMessage;
+use crate::stores::sizes::message_sizes;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
 
-/// Stores limit a read by stored bytes, which include the framing and the push time of each message. A read asks for this
-/// many more bytes per message, and the result is cut by its content.
-const RECORD_OVERHEAD_BYTES: u64 = 64;
+/// Stores limit a read by the size of its batches, which includes their framing. A read asks for this many more bytes per
+/// message, and the result is cut by its content.
+const RECORD_OVERHEAD_BYTES: u64 = 128;
+
+/// The limits of one response.
+#[derive(Clone, Copy)]
+struct ResponseLimits {
+    messages_max: u64,
+    bytes_max: u64,
+    /// The most messages that one entry may stand for. Only the first entry may exceed `messages_max`.
+    batch_messages_max: u64,
+}
 
 /// Handler of the Read call.
 pub(crate) struct ReadHandler {
@@ -48,24 +60,38 @@ impl ReadHandler {
         let read = async {
             access.check_rate(caller)?;
             access.limit_batch(caller, &mut request.max_messages, &mut request.max_bytes);
-            self.read(&request, caller.principal_tag(), deadline).await
+            // A batch may exceed the caller's own limit, but not one that its quota has set.
+            let allows_overrun = u64::from(request.max_messages) == messages_max;
+            self.read_with(&request, caller.principal_tag(), allows_overrun, deadline).await
         };
         let response = access.while_consuming(caller, &topic, read).await?;
-        access.charge(caller, response.messages.iter().map(received_bytes));
+        access.charge(caller, response.messages.iter().flat_map(message_sizes));
         Ok(response)
     }
 
-    /// Validates and serves a Read. Waits up to the request's `wait` for the first message.
+    /// Validates and serves a Read. Waits up to the request's `wait` for the first message. Not even a whole batch exceeds
+    /// `max_messages`.
     pub(crate) async fn read(
         &self,
         request: &v1::ReadRequest,
         principal: Option<PrincipalTag>,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
+        self.read_with(request, principal, false, deadline).await
+    }
+
+    /// With `allows_overrun`, a whole batch at the start of the response may exceed `max_messages`.
+    async fn read_with(
+        &self,
+        request: &v1::ReadRequest,
+        principal: Option<PrincipalTag>,
+        allows_overrun: bool,
+        deadline: Instant,
+    ) -> Result<v1::ReadResponse, PopError> {
         let (name, .., wait) = validate::read(request)?;
         let is_empty =
             |response: &v1::ReadResponse| response.messages.is_empty() && response.expired.is_empty();
-        let call = pin!(self.read_stores(request, principal, deadline));
+        let call = pin!(self.read_stores(request, principal, allows_overrun, deadline));
         unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
     }
 
@@ -73,9 +99,15 @@ impl ReadHandler {
         &self,
         request: &v1::ReadRequest,
         principal: Option<PrincipalTag>,
+        allows_overrun: bool,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
+        let batch_messages_max = match (request.accept_batches, allows_overrun) {
+            (false, _) => 0,
+            (true, false) => messages_max,
+            (true, true) => u64::from(ENCODED_BATCH_RECORDS_MAX),
+        };
         // After the wait, a store must still return the bounds of the topic.
         let until = (Instant::now() + wait).min(respond_by(deadline));
         loop {
@@ -103,11 +135,12 @@ impl ReadHandler {
                 principal,
                 from,
                 messages_max,
+                overrun_max: batch_messages_max,
                 bytes_max: stored_max,
                 wait,
                 filter: None,
             });
-            let mut batch = match timeout_at(deadline, read).await {
+            let batch = match timeout_at(deadline, read).await {
                 Ok(Err(ReadError::Deleted)) => {
                     self.topics.evict(&name);
                     return Err(PopError::NoTopic(name));
@@ -119,43 +152,50 @@ impl ReadHandler {
                 Ok(Ok(batch)) => batch,
                 Err(_) => return Err(PopError::StoresUnreadable),
             };
-            truncate(&mut batch.messages, bytes_max);
             // A store ends its wait early if a message is ordered but has not arrived there. Keep waiting in
             // that case.
             if !batch.is_empty(from) || Instant::now() >= until {
                 // A read from the earliest message (`from` = 0) reports no expired range.
                 let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
-                return Ok(response(topic, batch, requested));
+                let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max };
+                return Ok(response(topic, &batch, requested, limits));
             }
         }
     }
 }
 
-/// Keeps the first message, and as many more as fit in `bytes_max` bytes, as counted by [`response_bytes`].
-fn truncate(messages: &mut Vec<v1::ReceivedMessage>, bytes_max: u64) {
-    let mut bytes = 0;
-    let fitting = messages.iter().take_while(|received| {
-        bytes += response_bytes(received);
-        bytes <= bytes_max
-    });
-    let count = fitting.count().max(1);
-    messages.truncate(count);
+/// Returns the entries for the first message and as many more as fit, and the number of these messages. They end before a
+/// batch that the next response could contain whole.
+fn entries(mut messages: &[CachedMessage], limits: ResponseLimits) -> (Vec<v1::ReceivedMessage>, u64) {
+    let ResponseLimits { messages_max, bytes_max, batch_messages_max } = limits;
+    let (mut entries, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
+    while let Some(first) = messages.first() {
+        let batch = first
+            .starts_batch()
+            .filter(|batch| batch.messages <= batch_messages_max && batch.bytes <= bytes_max);
+        let needed = batch.unwrap_or_else(|| BatchSize { messages: 1, bytes: first.bytes() });
+        if count > 0 && (count + needed.messages > messages_max || bytes + needed.bytes > bytes_max) {
+            break;
+        }
+        let whole = batch.and_then(|_| CachedMessage::whole_batch(messages.iter()));
+        let (entry, length) = whole.unwrap_or_else(|| (first.received(), 1));
+        entries.push(entry);
+        count += length as u64;
+        bytes += messages[..length].iter().map(Payload::bytes).sum::<u64>();
+        messages = &messages[length..];
+    }
+    (entries, count)
 }
 
 /// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
-fn response(topic: TopicId, batch: ReadBatch, from: MessageId) -> v1::ReadResponse {
+fn response(topic: TopicId, batch: &ReadBatch, from: MessageId, limits: ResponseLimits) -> v1::ReadResponse {
     let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
-    let next = first + batch.messages.len() as u64;
+    let (messages, count) = entries(&batch.messages, limits);
+    let next = first + count;
     let expired = if from < first {
         vec![v1::ExpiredRange { from: from.0, to: first.0, token: bytes::Bytes::new() }]
     } else {
         Vec::new()
     };
-    v1::ReadResponse {
-        messages: batch.messages,
-        next: next.0,
-        watermark: batch.watermark.0,
-        expired,
-        topic_id: topic.0,
-    }
+    v1::ReadResponse { messages, next: next.0, watermark: batch.watermark.0, expired, topic_id: topic.0 }
 }

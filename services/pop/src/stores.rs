@@ -5,12 +5,14 @@
 //! stores are tried too, in case they have become replicas in a cluster map that this server lacks.
 
 pub(crate) mod append;
+mod batches;
 mod filtering;
 mod lag;
 pub(crate) mod memory;
 pub(crate) mod payloads;
 mod ranges;
 mod read_link;
+pub(crate) mod sizes;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,24 +21,27 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::time::Instant;
 use tracing::warn;
-use trunkline_api::{Code, Message, Status, retry, v1};
+use trunkline_api::{Code, Status, retry};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
+use trunkline_delivery::dispatcher::Payload as _;
 use trunkline_delivery::position::Filters;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::trace;
-use trunkline_types::{MessageId, TopicId, checksum};
-use trunkline_wire::convert::timestamp;
+use trunkline_types::limits::READ_MESSAGES_MAX;
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
-    ChunkedPayload, CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, Record, RecordBody,
-    StoreFindTimeRequest, StoreFindTimeResponse,
+    CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, SelectedBatch, StoreFindTimeRequest,
+    StoreFindTimeResponse,
 };
 
 use crate::error::PopError;
 use crate::metrics::Metrics;
 use crate::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
+use batches::{BatchCache, SharedBatch, SharedResponse};
 use lag::LagTracker;
+use memory::CachedMessage;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
 /// bounds.
@@ -55,10 +60,12 @@ pub(crate) struct ReadRange<'a> {
     /// The first message ID to read.
     pub(crate) from: MessageId,
     pub(crate) messages_max: u64,
+    /// The number of messages by which the read may exceed `messages_max`, if that completes a batch.
+    pub(crate) overrun_max: u64,
     pub(crate) bytes_max: u64,
     /// How long to wait for a first message.
     pub(crate) wait: Duration,
-    /// Messages that this filter excludes are counted toward the limits, but are not decoded or returned.
+    /// Messages that this filter excludes are counted toward the limits, but are not returned.
     pub(crate) filter: Option<&'a Filters>,
 }
 
@@ -67,17 +74,19 @@ pub(crate) struct ReadRange<'a> {
 pub(crate) struct ReadBatch {
     /// The ID of the first message.
     pub(crate) first_id: MessageId,
-    pub(crate) messages: Vec<v1::ReceivedMessage>,
+    pub(crate) messages: Vec<CachedMessage>,
     /// The number of messages that the read's filter has left out of `messages`.
     pub(crate) filtered: u64,
+    /// The size of all messages that were read, including those.
+    bytes: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
     /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
     pub(crate) lost: bool,
-    /// The store's response. Its records start at `first_id`, and have the fields that consumers do not receive.
-    pub(crate) response: Option<Arc<ReadResponse>>,
+    /// The record that a restore has appended in place of that lost message, if there is one.
+    pub(crate) placeholder: Option<CachedMessage>,
     /// The further ranges of [`StoreClient::read_ranges`], in order.
     pub(crate) further: Vec<Self>,
     /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
@@ -98,6 +107,46 @@ impl ReadBatch {
     /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
     pub(crate) fn is_empty(&self, from: MessageId) -> bool {
         self.messages.is_empty() && self.filtered == 0 && self.first_retained(from) == from
+    }
+
+    /// Adds the `selected` messages of `batch`, up to the limits of `range` or the first placeholder. Returns whether it has
+    /// added all.
+    fn add_selected(
+        &mut self,
+        batch: &Arc<SharedBatch>,
+        selected: &SelectedBatch,
+        range: ReadRange<'_>,
+    ) -> bool {
+        let (start, count) = (self.messages.len(), self.read_count() + selected.count());
+        let messages_max =
+            if count <= range.messages_max + range.overrun_max { count } else { range.messages_max };
+        let is_complete = selected.selected().flatten().all(|offset| {
+            let message =
+                CachedMessage::new(batch.clone(), offset, self.first_id.saturating_add(self.read_count()));
+            self.read_count() < messages_max && self.add_message(message, range)
+        });
+        CachedMessage::detach_if_few(&mut self.messages[start..]);
+        is_complete
+    }
+
+    /// Adds the next message, or counts it as filtered. Returns `false` if the read ends before it.
+    fn add_message(&mut self, message: CachedMessage, range: ReadRange<'_>) -> bool {
+        if self.bytes + message.bytes() > range.bytes_max && message.id() > self.first_id {
+            return false;
+        }
+        self.bytes += message.bytes();
+        if range.filter.is_some_and(|filter| filtering::excludes(filter, &message)) {
+            self.filtered += 1;
+        } else if message.is_lost() {
+            // After other messages or an expired range, the next read reports it.
+            self.lost = message.id() == range.from;
+            self.placeholder = self.lost.then_some(message);
+            return false;
+        } else {
+            self.has_relative_times |= message.properties().relative_times.is_some();
+            self.messages.push(message);
+        }
+        true
     }
 }
 
@@ -122,7 +171,7 @@ enum ReadOutcome {
     Lagging(ReadBatch),
     UnknownTopic,
     Deleted,
-    /// The first record is corrupt.
+    /// The first batch is corrupt.
     Corrupt,
 }
 
@@ -130,6 +179,7 @@ enum ReadOutcome {
 pub(crate) struct StoreClient {
     peers: PeerSelector,
     links: ReadLinks,
+    decompressed: BatchCache,
     lag: LagTracker,
     metrics: Metrics,
 }
@@ -137,7 +187,7 @@ pub(crate) struct StoreClient {
 impl StoreClient {
     pub(crate) fn new(peers: PeerSelector, metrics: Metrics) -> Arc<Self> {
         let links = ReadLinks::new(peers.ctx().clone());
-        Arc::new(Self { peers, links, lag: LagTracker::default(), metrics })
+        Arc::new(Self { peers, links, decompressed: BatchCache::new(), lag: LagTracker::default(), metrics })
     }
 
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
@@ -376,13 +426,14 @@ impl StoreClient {
                 if may_wait { until.saturating_duration_since(Instant::now()) } else { Duration::ZERO };
             let (result, ended_wait) = self.send_read(candidate, range, wait).await;
             self.track_reachability(candidate, result.as_ref().err());
-            let response = match result {
-                // The store detected that the first record is corrupt.
+            let shared = match result {
+                // The store detected that the first batch is corrupt.
                 Err(error) if error.code() == Code::DataLoss => return Ok(ReadOutcome::Corrupt),
                 result => result?,
             };
+            let response = shared.response();
             self.lag.record_watermark(store, topic, MessageId(response.watermark));
-            match self.decode(range, &response, candidate) {
+            match self.decode(range, &shared, candidate) {
                 ReadOutcome::Empty(batch) => {
                     // A store ends a long poll for an ordered but missing message only after the message is
                     // overdue.
@@ -396,7 +447,7 @@ impl StoreClient {
                     may_wait = true;
                 }
                 ReadOutcome::Batch(batch) if batch.has_relative_times => {
-                    let resolved = Box::pin(self.resolve_times(topic, &response)).await?;
+                    let resolved = Box::pin(self.resolve_times(topic, response)).await?;
                     return Ok(self.decode(range, &resolved, candidate));
                 }
                 outcome => return Ok(outcome),
@@ -405,17 +456,22 @@ impl StoreClient {
     }
 
     /// Returns a copy of `response` in which the relative times of the records are replaced with absolute ones.
-    async fn resolve_times(
-        &self,
-        topic: TopicId,
-        response: &ReadResponse,
-    ) -> Result<Arc<ReadResponse>, Status> {
-        let (first, last) = (MessageId(response.first_id), MessageId(response.last_id()));
-        let rows = self.commit_times(topic, first, last, self.failure_deadline()).await;
+    async fn resolve_times(&self, topic: TopicId, response: &ReadResponse) -> Result<SharedResponse, Status> {
+        let (mut first, last) = (MessageId(response.first_id), MessageId(response.last_id()));
+        let (mut rows, mut covered) = (Vec::new(), MessageId(0));
+        // A call covers fewer IDs than a response can have, and only the first ID of each batch is needed.
+        for selected in &response.batches {
+            if covered < first && first <= last {
+                covered = last.min(first.saturating_add(READ_MESSAGES_MAX as u64 - 1));
+                let found = self.commit_times(topic, first, covered, self.failure_deadline()).await;
+                rows.extend(found.map_err(|error| error.to_status())?);
+            }
+            first = first.saturating_add(selected.count());
+        }
         let mut resolved = response.clone();
-        // A record that stays unchanged is corrupt, which `decode` detects, or has just expired.
-        resolved.resolve_times(&rows.map_err(|error| error.to_status())?);
-        Ok(Arc::new(resolved))
+        // A batch that stays unchanged is corrupt, which `decode` detects, or has just expired.
+        resolved.resolve_times(&rows);
+        Ok(SharedResponse::new(resolved))
     }
 
     /// Sends a read that waits up to `wait` for a first message. Also returns whether the store itself ended
@@ -475,61 +531,41 @@ impl StoreClient {
         }
     }
 
-    /// Verifies and decodes a store's response, up to the limits of `range` or the first corrupt record or
-    /// placeholder. A placeholder stands for a message that was already lost when its topic was backed up.
-    fn decode(&self, range: ReadRange<'_>, response: &Arc<ReadResponse>, from: &Candidate) -> ReadOutcome {
+    /// Verifies and opens the batches of a store's response, up to the limits of `range` or the first corrupt batch.
+    fn decode(&self, range: ReadRange<'_>, shared: &SharedResponse, from: &Candidate) -> ReadOutcome {
+        let response = shared.response();
         if response.topic_deleted {
             return ReadOutcome::Deleted;
         }
         if response.unknown_topic {
             return ReadOutcome::UnknownTopic;
         }
-        let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
-        let first_id = MessageId(response.first_id);
-        // A shared response may exceed this caller's limits.
-        let messages_max = usize::try_from(range.messages_max).unwrap_or(usize::MAX);
-        let capacity = if range.filter.is_some() { 0 } else { response.records.len().min(messages_max) };
-        let (mut messages, mut bytes) = (Vec::with_capacity(capacity), 0);
-        let (mut lost, mut filtered, mut has_relative_times) = (response.lost, 0, false);
-        for (id, record) in first_id.up_to(MessageId::MAX).zip(&response.records).take(messages_max) {
-            bytes += record.body.len() as u64;
-            if bytes > range.bytes_max && id > first_id {
+        let mut read = ReadBatch {
+            first_id: MessageId(response.first_id),
+            watermark: MessageId(response.watermark),
+            earliest: MessageId(response.earliest),
+            lost: response.lost,
+            ..ReadBatch::default()
+        };
+        for (index, selected) in response.batches.iter().enumerate() {
+            // A shared response may exceed this caller's limits.
+            if read.read_count() >= range.messages_max {
                 break;
             }
-            if range.filter.is_some_and(|filter| filtering::excludes(filter, id, &record.body))
-                && is_intact(record)
-            {
-                filtered += 1;
-                continue;
-            }
-            let Some(body) = decode_body(record) else {
+            let Some(batch) = shared.open(index, &self.decompressed) else {
+                let id = read.first_id.saturating_add(read.read_count());
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
-                if id == first_id {
+                if id == read.first_id {
                     return ReadOutcome::Corrupt;
                 }
                 break;
             };
-            if body.restored.as_ref().is_some_and(|restored| restored.lost) {
-                // After other messages or an expired range, the next read reports it.
-                lost = id == range.from;
+            if !read.add_selected(batch, selected, range) {
                 break;
             }
-            has_relative_times |= body.relative_times.is_some();
-            messages.push(to_received(id, body));
         }
-        let batch = ReadBatch {
-            first_id,
-            messages,
-            filtered,
-            watermark,
-            earliest,
-            lost,
-            response: Some(response.clone()),
-            further: Vec::new(),
-            has_relative_times,
-        };
-        if batch.is_empty(range.from) { ReadOutcome::Empty(batch) } else { ReadOutcome::Batch(batch) }
+        if read.is_empty(range.from) { ReadOutcome::Empty(read) } else { ReadOutcome::Batch(read) }
     }
 
     fn count_if_remote(&self, candidate: &Candidate) {
@@ -547,39 +583,6 @@ impl StoreClient {
 /// Returns whether the store knows the commit time of the requested ID.
 fn has_time(found: &StoreFindTimeResponse) -> bool {
     found.commit_time_ms > 0 || !found.rows.is_empty()
-}
-
-fn is_intact(record: &Record) -> bool {
-    checksum(&record.body) == record.checksum
-}
-
-/// Decodes the body of a record. Returns `None` if it is corrupt.
-pub(crate) fn decode_body(record: &Record) -> Option<RecordBody> {
-    if !is_intact(record) {
-        return None;
-    }
-    RecordBody::decode(record.body.clone()).ok()
-}
-
-/// Returns a message as consumers receive it.
-pub(crate) fn to_received(id: MessageId, body: RecordBody) -> v1::ReceivedMessage {
-    let message = v1::Message {
-        payload: body.payload,
-        key: body.key,
-        attributes: body.attributes,
-        ..v1::Message::default()
-    };
-    let push_time = timestamp::from_ms(body.push_time_ms);
-    let large = body.large.as_ref().map(ChunkedPayload::to_public);
-    v1::ReceivedMessage {
-        message_id: id.0,
-        message: Some(message),
-        push_time: Some(push_time),
-        large,
-        provenance: body.provenance,
-        expire_time: (body.expire_time_ms > 0).then(|| timestamp::from_ms(body.expire_time_ms)),
-        due_time: (body.due_ms > 0).then(|| timestamp::from_ms(body.due_ms)),
-    }
 }
 
 impl From<ReadError> for PopError {

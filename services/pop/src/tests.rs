@@ -1,6 +1,7 @@
 //! Black-box tests of pop servers in three simulated datacenters.
 
 mod access;
+mod batches;
 mod cluster;
 mod commits;
 mod consume;
@@ -43,12 +44,19 @@ use trunkline_api::v1::start_position::At;
 use trunkline_api::{Code, Status, v1};
 use trunkline_testkit::network::Side;
 use trunkline_types::limits::{READ_THROUGH_AFTER, WAITING_POPS_MAX};
+use trunkline_wire::convert::StoredMessage;
+use trunkline_wire::internal::RecordProperties;
 
 use cluster::TestCluster;
 
 const EARLIEST: At = At::Earliest(v1::Earliest {});
 
 const LATEST: At = At::Latest(v1::Latest {});
+
+/// Returns a message without properties and without a deduplication key.
+fn stored(content: v1::Message) -> StoredMessage {
+    StoredMessage { content, ..StoredMessage::default() }
+}
 
 /// Returns the message IDs of `deliveries`, and asserts that each payload matches its ID.
 fn ids(deliveries: &[v1::Delivery]) -> Vec<u64> {

@@ -47,7 +47,7 @@ use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
     Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, StoreRead,
 };
-use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag};
+use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag, Token};
 use trunkline_rpc::trace;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
@@ -267,7 +267,8 @@ impl Worker {
                 self.step(Event::AckUnconfirmed { tokens });
             }
             AckOp::Nack(tokens) | AckOp::NackAndCommit(tokens) => {
-                self.subscription.context.metrics.nacks.inc_by(tokens.len() as u64);
+                let count: u64 = tokens.iter().map(|nack| nack.token.message_count()).sum();
+                self.subscription.context.metrics.nacks.inc_by(count);
                 self.step(Event::Nack { ack, tokens, commit_by_ms });
             }
             AckOp::Extend(tokens) => {
@@ -278,7 +279,8 @@ impl Worker {
                 self.step(Event::Extend { ack, tokens });
             }
             AckOp::Release(tokens) => {
-                self.subscription.context.metrics.releases.inc_by(tokens.len() as u64);
+                let count: u64 = tokens.iter().map(Token::message_count).sum();
+                self.subscription.context.metrics.releases.inc_by(count);
                 self.step(Event::ReleaseDeliveries { ack, tokens });
             }
             AckOp::EndStream { name, end, last_acks } => {

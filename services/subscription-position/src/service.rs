@@ -141,7 +141,6 @@ impl PositionService for PositionServer {
     ) -> Result<CommitAllResponse, PositionError> {
         let until = self.admit(&context, request.envelope.as_ref())?;
         at_most("commits", request.commits.len(), COMMITS_PER_CALL_MAX)?;
-        self.ctx.batching.record(request.commits.len() as u64);
         let mut results =
             join_all(request.commits.into_iter().map(|commit| self.commit(commit, until))).await;
         if results.iter().all(|result| result.as_ref().is_err_and(PositionError::is_retryable_elsewhere))

@@ -1,38 +1,39 @@
 //! Converts records to saved messages, and back.
 
 use trunkline_api::{Message as _, v1};
-use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
-use trunkline_types::{MessageId, ProducerId};
-use trunkline_wire::convert::{producer_seq, timestamp};
-use trunkline_wire::internal::{Record, RecordBody, RestoredRecord};
+use trunkline_types::limits::{
+    ATTRIBUTES_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RECORD_BYTES_MAX, RECORD_HEADERS_MAX,
+};
+use trunkline_types::{MessageId, ProducerId, ProducerSeq};
+use trunkline_wire::convert::{StoredMessage, from_producer_seq, producer_seq, timestamp};
+use trunkline_wire::internal::{RecordProperties, RestoredRecord};
 
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
-use crate::stores::{decode_body, to_received};
+use crate::stores::memory::without_content;
 
-/// The size limit of a restored record without its payload, in bytes. It is above the limits of a push, because the
-/// server adds attributes and provenance to a dead letter.
-const METADATA_BYTES_MAX: usize = 4 * ATTRIBUTES_BYTES_MAX;
+/// The size limit of a restored record with its properties, in bytes. It is above the limit of a push, because the server
+/// adds attributes and provenance to a dead letter.
+const RESTORED_BYTES_MAX: usize = RECORD_BYTES_MAX + 4 * ATTRIBUTES_BYTES_MAX;
+/// Like [`RESTORED_BYTES_MAX`], for the number of attributes and for the number of headers.
+const RESTORED_HEADERS_MAX: usize = RECORD_HEADERS_MAX + 6;
 
-/// Returns the saved form of a record, or `None` if it is corrupt.
+/// Returns the saved form of message `id`.
 ///
 /// A record that was itself restored gets its original commit time and deduplication key. Any other record gets no
 /// commit time, because that is stored in the index.
-pub(super) fn save(id: MessageId, record: &Record) -> Option<v1::SavedMessage> {
-    let mut body = decode_body(record)?;
-    let restored = body.restored.take();
+pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
+    let StoredMessage { mut content, mut properties, producer_seq: key } = stored;
+    let restored = properties.restored.take();
     let commit_time = restored.as_ref().map(|restored| timestamp::from_ms(restored.commit_time_ms));
-    let key = match restored {
-        Some(restored) if restored.lost => return Some(v1::SavedMessage { commit_time, ..placeholder(id) }),
+    (content.producer_id, content.producer_sequence) = match restored {
+        Some(restored) if restored.lost => return v1::SavedMessage { commit_time, ..placeholder(id) },
         Some(restored) => (restored.producer_id, restored.producer_sequence),
         // The key of a delayed message stays in its delay log. The topic's producer state has it.
-        None if record.producer_id[..] == ProducerId::RELEASE.0 => Default::default(),
-        None => (record.producer_id.clone(), record.producer_sequence),
+        None => from_producer_seq(key.filter(|key| key.producer != ProducerId::RELEASE)),
     };
-    let mut received = to_received(id, body);
-    let message = received.message.get_or_insert_default();
-    (message.producer_id, message.producer_sequence) = key;
-    Some(v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false })
+    let received = v1::ReceivedMessage { message: Some(content), ..without_content(id, &properties) };
+    v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false }
 }
 
 /// Returns the saved form of a lost message, without a commit time.
@@ -46,8 +47,8 @@ pub(super) struct RestoredMessage {
     pub(super) id: MessageId,
     /// Whether the message and its ID belong to the topic's delay log.
     pub(super) waiting: bool,
-    /// The body of its record, without the description of a large payload.
-    pub(super) body: RecordBody,
+    /// Its record, without the description of a large payload.
+    pub(super) stored: StoredMessage,
     pub(super) large: Option<v1::LargePayload>,
 }
 
@@ -73,50 +74,85 @@ pub(super) fn restore(field: &str, saved: v1::SavedMessage) -> Result<RestoredMe
     if saved.lost {
         received = v1::ReceivedMessage::default();
     }
-    let v1::Message { payload, key, attributes, producer_id, producer_sequence, ttl, .. } =
-        received.message.unwrap_or_default();
-    let part = |name: &str| format!("{field}.received.message{name}");
-    if ttl.is_some() {
-        return Err(invalid(part(".ttl"), "must not be set; use received.expire_time"));
-    }
-    if producer_seq(&producer_id, producer_sequence).is_err() {
-        let problem = "must be empty, or have 16 bytes and a valid producer_sequence";
-        return Err(invalid(part(".producer_id"), problem));
-    }
-    validate::at_most(&part(".key"), key.len(), KEY_BYTES_MAX, "bytes")?;
-    let payload_bytes_max = if received.large.is_some() { 0 } else { PAYLOAD_INLINE_BYTES_MAX };
-    validate::at_most(&part(".payload"), payload.len(), payload_bytes_max, "bytes")?;
-    let restored = RestoredRecord { commit_time_ms, lost: saved.lost, producer_id, producer_sequence };
-    let body = RecordBody {
-        payload,
-        key,
-        attributes,
+    let content = received.message.unwrap_or_default();
+    let path = format!("{field}.received.message");
+    check_content(&path, &content, received.large.is_some())?;
+    let (producer_id, producer_sequence) = (content.producer_id.clone(), content.producer_sequence);
+    let properties = RecordProperties {
         push_time_ms: time_ms("received.push_time", received.push_time.unwrap_or_default())?,
         large: None,
         provenance: received.provenance,
-        restored: Some(restored),
+        restored: Some(RestoredRecord { commit_time_ms, lost: saved.lost, producer_id, producer_sequence }),
         expire_time_ms: time_ms("received.expire_time", received.expire_time.unwrap_or_default())?,
         due_ms: time_ms("received.due_time", received.due_time.unwrap_or_default())?,
         relative_times: None,
     };
-    let metadata_bytes = body.encoded_len() - body.payload.len();
-    validate::at_most(&part(".attributes"), metadata_bytes, METADATA_BYTES_MAX, "bytes")?;
-    Ok(RestoredMessage { id, waiting: saved.waiting, body, large: received.large })
+    let headers: usize =
+        content.all_headers().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len)).sum();
+    let bytes = content.payload.len() + content.key_bytes().map_or(0, <[u8]>::len) + headers;
+    validate::at_most(&path, bytes + properties.encoded_len(), RESTORED_BYTES_MAX, "bytes")?;
+    let key = ProducerSeq { producer: ProducerId::RESTORE, sequence: id.0 };
+    let stored = StoredMessage { content, properties, producer_seq: Some(key) };
+    Ok(RestoredMessage { id, waiting: saved.waiting, stored, large: received.large })
+}
+
+/// Validates the fields of the message at `path`, which the encoder would otherwise drop or change.
+fn check_content(path: &str, content: &v1::Message, is_large: bool) -> Result<(), PopError> {
+    let part = |name: &str| format!("{path}.{name}");
+    if content.ttl.is_some() {
+        return Err(invalid(part("ttl"), "must not be set; use received.expire_time"));
+    }
+    if producer_seq(&content.producer_id, content.producer_sequence).is_err() {
+        let problem = "must be empty, or have 16 bytes and a valid producer_sequence";
+        return Err(invalid(part("producer_id"), problem));
+    }
+    if content.binary_key.is_some() && !content.key.is_empty() {
+        return Err(invalid(part("binary_key"), "cannot be combined with key"));
+    }
+    if content.null_payload && (is_large || !content.payload.is_empty()) {
+        return Err(invalid(part("null_payload"), "cannot be combined with a payload"));
+    }
+    if content.timestamp.is_some_and(|at| timestamp::to_ms(&at).is_none()) {
+        return Err(validate::invalid_time(&part("timestamp")));
+    }
+    let payload_bytes_max = if is_large { 0 } else { PAYLOAD_INLINE_BYTES_MAX };
+    validate::at_most(&part("payload"), content.payload.len(), payload_bytes_max, "bytes")?;
+    validate::at_most(&part("attributes"), content.attributes.len(), RESTORED_HEADERS_MAX, "entries")?;
+    validate::at_most(&part("headers"), content.headers.len(), RESTORED_HEADERS_MAX, "entries")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn save_and_restore(stored: StoredMessage) -> Result<StoredMessage, PopError> {
+        let saved =
+            v1::SavedMessage { commit_time: Some(timestamp::from_ms(1)), ..save(MessageId(1), stored) };
+        restore("message", saved).map(|restored| restored.stored)
+    }
+
     #[test]
     fn end_of_ttl_survives_save_and_restore() {
         for expire_time_ms in [0, 1_800_000_000_250] {
-            let body = RecordBody { expire_time_ms, ..RecordBody::default() }.encode_to_vec();
-            let record =
-                Record { checksum: trunkline_types::checksum(&body), body: body.into(), ..Record::default() };
-            let commit_time = Some(timestamp::from_ms(1));
-            let saved = v1::SavedMessage { commit_time, ..save(MessageId(1), &record).unwrap() };
-            assert_eq!(restore("message", saved).unwrap().body.expire_time_ms, expire_time_ms);
+            let properties = RecordProperties { expire_time_ms, ..RecordProperties::default() };
+            let restored =
+                save_and_restore(StoredMessage { properties, ..StoredMessage::default() }).unwrap();
+            assert_eq!(restored.properties.expire_time_ms, expire_time_ms);
         }
+    }
+
+    #[test]
+    fn restore_accepts_the_dead_letter_of_any_record() {
+        let restore = |key_bytes: usize, headers: usize| {
+            let (key, headers) = ("k".repeat(key_bytes), vec![v1::Header::default(); headers]);
+            let content = v1::Message { key, headers, ..v1::Message::default() };
+            save_and_restore(StoredMessage { content, ..StoredMessage::default() })
+        };
+        assert!(restore(RECORD_BYTES_MAX + ATTRIBUTES_BYTES_MAX, RECORD_HEADERS_MAX + 6).is_ok());
+        assert!(restore(2 * RECORD_BYTES_MAX, 0).is_err());
+        assert_eq!(
+            restore(0, 1_031).unwrap_err().to_string(),
+            "message.received.message.headers is 1031, at most 1030 entries are allowed"
+        );
     }
 }

@@ -1,7 +1,8 @@
 //! The calls that restore a topic.
 //!
-//! A restored record has the producer [`ProducerId::RESTORE`], and its original ID as the sequence number. The ordering
-//! group discards it unless that number is the topic's next ID. Retries and concurrent restores are therefore harmless.
+//! A restored record has the producer [`RESTORE`](trunkline_types::ProducerId::RESTORE), and its original ID as the
+//! sequence number. The ordering group discards it unless that number is the topic's next ID. Retries and concurrent
+//! restores are therefore harmless.
 //!
 //! Only the ID range in the topic's `restore` option keeps such records out of a topic that is in use: once the restore
 //! is complete, the next ID is above that range. Waiting messages go to the topic's delay log by the same rule. A late
@@ -22,8 +23,9 @@ use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES,
     PAYLOAD_IDLE_MAX,
 };
-use trunkline_types::{Checksum, IntervalSet, MessageId, ProducerId, ProducerSeq, TopicId};
-use trunkline_wire::internal::{ChunkedPayload, RecordBody};
+use trunkline_types::{Checksum, IntervalSet, MessageId, TopicId};
+use trunkline_wire::convert::StoredMessage;
+use trunkline_wire::internal::ChunkedPayload;
 
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
@@ -152,15 +154,15 @@ impl Restorer {
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
         let waiting = request.messages.first().is_some_and(|saved| saved.waiting);
-        let bodies = batch(request.messages, waiting)?;
-        let (Some(&first), Some(&last)) = (bodies.keys().next(), bodies.keys().next_back()) else {
+        let records = batch(request.messages, waiting)?;
+        let (Some(&first), Some(&last)) = (records.keys().next(), records.keys().next_back()) else {
             return Err(invalid("messages", "must not be empty"));
         };
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
         let to = destination(&found, "messages", waiting, first, last)?;
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
         for store in self.peers.stores(found.id.bucket()).iter() {
-            appended = self.append(store, to, &bodies, None, deadline).await;
+            appended = self.append(store, &found, to, &records, None, deadline).await;
             if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
                 break;
             }
@@ -179,7 +181,7 @@ impl Restorer {
     ) -> Result<MessageId, PopError> {
         let first = next_request(&mut requests).await?;
         let reference = with_id(first.topic.as_ref())?;
-        let RestoredMessage { id, waiting, body, large } =
+        let RestoredMessage { id, waiting, stored, large } =
             record::restore("message", first.message.unwrap_or_default())?;
         let payload = chunked_payload(large, first.chunk_checksums)?;
         let found =
@@ -207,8 +209,8 @@ impl Restorer {
         upload.finish().await?;
         // The upload may have taken longer than a call is allowed to.
         let deadline = validate::deadline(context);
-        let (bodies, uploaded) = (BTreeMap::from([(id, body)]), Some((upload.id(), payload)));
-        let appended = self.append(&store, to, &bodies, uploaded, deadline).await;
+        let (records, uploaded) = (BTreeMap::from([(id, stored)]), Some((upload.id(), payload)));
+        let appended = self.append(&store, &found, to, &records, uploaded, deadline).await;
         self.next_id(appended, reference, to, id, deadline).await
     }
 
@@ -248,35 +250,42 @@ impl Restorer {
         Err(last_error)
     }
 
-    /// Appends records at `store`, and waits until the ordering group has processed them.
+    /// Appends records to `topic`, which is `found` or its delay log, at `store`. Waits until the ordering group has
+    /// processed them.
     async fn append(
         &self,
         store: &Candidate,
+        found: &FoundTopic,
         topic: TopicId,
-        bodies: &BTreeMap<MessageId, RecordBody>,
+        records: &BTreeMap<MessageId, StoredMessage>,
         uploaded: Option<(u64, ChunkedPayload)>,
         deadline: Instant,
     ) -> Appended {
-        let copy = |id: MessageId| {
-            (ProducerSeq { producer: ProducerId::RESTORE, sequence: id.0 }, bodies[&id].clone())
-        };
+        let copy = |id: MessageId| records[&id].clone();
         let push = Push {
             peers: &self.peers,
             topic,
+            compression: found
+                .topic
+                .options
+                .as_ref()
+                .map(|options| options.compression())
+                .unwrap_or_default(),
             principal: None,
             copy: &copy,
             large: None,
             deduplicate: true,
             deadline,
         };
-        let ids: BTreeSet<MessageId> = bodies.keys().copied().collect();
+        let ids: BTreeSet<MessageId> = records.keys().copied().collect();
         let (mut is_discarded, mut rejection) = (false, None);
         let on_result = |_, result: Result<Option<MessageId>, PopError>| match result {
             Ok(Some(_)) => {}
             Ok(None) | Err(PopError::TopicDeleted) => is_discarded = true,
             Err(error) => drop(rejection.get_or_insert(error)),
         };
-        let result = timeout_at(deadline, push.append_uploaded(store, &ids, uploaded, on_result)).await;
+        let append = push.append_uploaded(store, &ids, BATCH_MESSAGES_MAX, uploaded, on_result);
+        let result = timeout_at(deadline, append).await;
         match rejection.or(result.unwrap_or(Err(PopError::StoresUnreachable)).err()) {
             Some(error) => Appended::Failed(error),
             None if is_discarded => Appended::Discarded,
@@ -374,30 +383,30 @@ fn destination(
     Ok(found.id)
 }
 
-/// Validates the messages of a `RestoreMessages` call, and returns the bodies of their records.
+/// Validates the messages of a `RestoreMessages` call, and returns their records.
 fn batch(
     messages: Vec<v1::SavedMessage>,
     waiting: bool,
-) -> Result<BTreeMap<MessageId, RecordBody>, PopError> {
+) -> Result<BTreeMap<MessageId, StoredMessage>, PopError> {
     validate::at_most("messages", messages.len(), BATCH_MESSAGES_MAX, "messages")?;
     let bytes = messages.iter().map(v1::SavedMessage::encoded_len).sum();
     validate::at_most("messages", bytes, BATCH_BYTES_MAX, "bytes")?;
-    let mut bodies = BTreeMap::<MessageId, RecordBody>::new();
+    let mut records = BTreeMap::<MessageId, StoredMessage>::new();
     for (index, saved) in messages.into_iter().enumerate() {
         let field = format!("messages[{index}]");
         if saved.waiting != waiting {
             return Err(invalid(format!("{field}.waiting"), "must be the same in all messages of a request"));
         }
-        let RestoredMessage { id, body, large, .. } = record::restore(&field, saved)?;
+        let RestoredMessage { id, stored, large, .. } = record::restore(&field, saved)?;
         if large.is_some() {
             return Err(invalid(field, "has a large payload; use RestoreLargeMessage"));
         }
-        if bodies.last_key_value().is_some_and(|(&previous, _)| previous + 1 != id) {
+        if records.last_key_value().is_some_and(|(&previous, _)| previous + 1 != id) {
             return Err(invalid(field, format!("has the ID {id}, but the IDs must be consecutive")));
         }
-        bodies.insert(id, body);
+        records.insert(id, stored);
     }
-    Ok(bodies)
+    Ok(records)
 }
 
 /// Validates the description of a large payload, and its chunks' checksums.

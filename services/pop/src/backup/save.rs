@@ -204,6 +204,7 @@ impl Saver {
             principal: None,
             from,
             messages_max: (last.0 - from.0 + 1).min(READ_MESSAGES_MAX as u64),
+            overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             filter: None,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
@@ -220,7 +221,7 @@ impl Saver {
                 break batch;
             }
         };
-        let mut messages = saved_messages(&batch, last)?;
+        let mut messages = saved_messages(&batch, last);
         self.add_commit_times(topic, batch.first_id, &mut messages, deadline).await?;
         Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0, ..Default::default() })
     }
@@ -246,6 +247,7 @@ impl Saver {
             principal: None,
             from,
             messages_max: (until - from).min(READ_MESSAGES_MAX as u64),
+            overrun_max: 0,
             bytes_max: RESPONSE_CONTENT_BYTES_MAX,
             wait: READ_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2),
             filter: None,
@@ -253,7 +255,7 @@ impl Saver {
         let batch =
             timeout_at(deadline, self.stores.read(range)).await.map_err(|_| PopError::StoresUnreadable)??;
         response.waiting_next = batch.first_retained(from).0;
-        for saved in saved_messages(&batch, until - 1)? {
+        for saved in saved_messages(&batch, until - 1) {
             let Some(received) = saved.received.as_ref().filter(|_| !saved.lost) else { continue };
             let (id, commit_time) = (MessageId(received.message_id), received.push_time);
             let due_ms = received.due_time.as_ref().and_then(timestamp::to_ms).unwrap_or(0);
@@ -304,14 +306,12 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
 }
 
 /// Returns the messages of `batch` up to ID `last`.
-fn saved_messages(batch: &ReadBatch, last: MessageId) -> Result<Vec<v1::SavedMessage>, PopError> {
-    let records = batch.response.as_ref().map_or(&[][..], |response| &response.records);
-    if batch.lost && records.is_empty() {
-        return Ok(Vec::from_iter((batch.first_id <= last).then(|| record::placeholder(batch.first_id))));
+fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
+    if batch.lost && batch.placeholder.is_none() {
+        return Vec::from_iter((batch.first_id <= last).then(|| record::placeholder(batch.first_id)));
     }
-    let count = if batch.lost { 1 } else { batch.messages.len() };
-    let records = (batch.first_id.0..=last.0).map(MessageId).zip(records).take(count);
-    records.map(|(id, stored)| record::save(id, stored).ok_or(PopError::Corrupt(id))).collect()
+    let messages = batch.placeholder.iter().chain(&batch.messages).take_while(|message| message.id() <= last);
+    messages.map(|message| record::save(message.id(), message.stored())).collect()
 }
 
 fn invalid_page_token() -> PopError {

@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
-use trunkline_api::{Status, v1};
+use trunkline_api::{Message as _, Status, v1};
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
 use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
@@ -14,7 +14,7 @@ use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{TopicId, TopicName};
 
 use crate::error::{AccessError, PopError};
-use crate::stores::memory::{content_bytes, response_bytes};
+use crate::stores::sizes::{content_bytes, message_sizes};
 
 /// The permission checks and quotas of one pop server.
 pub(crate) struct AccessControl {
@@ -189,9 +189,9 @@ impl AccessControl {
         messages: impl IntoIterator<Item = &'a v1::ReceivedMessage>,
         added_bytes: u64,
     ) -> Result<(), PopError> {
-        let copies = messages.into_iter().map(|received| NewMessage {
-            bytes: response_bytes(received) + received.large.map_or(0, |large| large.bytes) + added_bytes,
-            is_delayed: false,
+        let copies = messages.into_iter().map(|received| {
+            let provenance = received.provenance.as_ref().map_or(0, |provenance| provenance.encoded_len());
+            NewMessage { bytes: copied_bytes(received) + provenance as u64 + added_bytes, is_delayed: false }
         });
         self.storage.admit(name, topic, copies).map_err(|full| {
             self.quota_rejections.inc();
@@ -205,14 +205,14 @@ impl AccessControl {
     }
 }
 
-/// Returns the bytes that a message counts toward a rate when it is received. A large payload counts when it is downloaded.
+/// Returns the bytes that a single message counts toward a rate when it is received. A large payload counts when it is downloaded.
 pub(crate) fn received_bytes(received: &v1::ReceivedMessage) -> u64 {
     received.message.as_ref().map_or(0, content_bytes)
 }
 
-/// Returns the [`received_bytes`] of each delivery.
+/// Returns the [`received_bytes`] of each delivered message, also of those in whole batches.
 pub(crate) fn delivered_bytes(deliveries: &[v1::Delivery]) -> impl Iterator<Item = u64> {
-    deliveries.iter().filter_map(|delivery| delivery.message.as_ref()).map(received_bytes)
+    deliveries.iter().filter_map(|delivery| delivery.message.as_ref()).flat_map(message_sizes)
 }
 
 /// Returns the bytes that a dead letter or a redriven copy of a message counts toward a rate.

@@ -15,7 +15,7 @@ use trunkline_types::limits::{
     ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX,
     NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
     POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
+    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX, UNACKNOWLEDGED_MAX,
 };
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
@@ -63,6 +63,7 @@ pub(crate) fn delivery_options(options: Option<v1::DeliveryOptions>) -> Result<D
         one_batch_per_key: options.one_batch_per_key || options.acks_in_key_order,
         acks_in_key_order: options.acks_in_key_order,
         confirms_receipt: options.confirms_receipt,
+        accepts_batches: false,
     })
 }
 
@@ -153,14 +154,17 @@ pub(crate) fn pop_call(
         round,
         messages_max: u64::from(request.max_messages.max(1)),
         bytes_max: content_bytes_max(request.max_bytes),
-        options: delivery_options(request.delivery)?,
+        options: DeliveryOptions {
+            accepts_batches: request.accept_batches,
+            ..delivery_options(request.delivery)?
+        },
         is_for_webhook: false,
         wait_until: (now + wait).min(deadline),
         deadline,
     })
 }
 
-/// Returns how many bytes of payloads, keys and attributes a response may have, given the request's `max_bytes`.
+/// Returns how many bytes of content a response may have, given the request's `max_bytes`.
 fn content_bytes_max(max_bytes: u64) -> u64 {
     if max_bytes == 0 { RESPONSE_CONTENT_BYTES_MAX } else { max_bytes.min(RESPONSE_CONTENT_BYTES_MAX) }
 }
@@ -172,7 +176,20 @@ pub(crate) fn tokens(field: &str, tokens: &[Bytes], key: &SubscriptionKey) -> Re
     }
     let check = subscription_check(key.topic, &key.consumer);
     let entries = tokens.iter().enumerate();
-    entries.map(|(index, bytes)| token(|| format!("{field}[{index}]"), bytes, check)).collect()
+    let decoded = entries.map(|(index, bytes)| token(|| format!("{field}[{index}]"), bytes, check));
+    let decoded = decoded.collect::<Result<Vec<Token>, PopError>>()?;
+    selected_messages(field, decoded.iter().map(Token::message_count).sum()).map(|()| decoded)
+}
+
+/// Checks the total number of messages that the tokens in `field` select, which bounds the dispatcher's work.
+pub(crate) fn selected_messages(field: &str, count: u64) -> Result<(), PopError> {
+    if count > UNACKNOWLEDGED_MAX {
+        return Err(invalid(
+            field,
+            format!("select {count} messages, at most {UNACKNOWLEDGED_MAX} are allowed"),
+        ));
+    }
+    Ok(())
 }
 
 /// Decodes a token and compares its subscription checksum with `check`.
@@ -362,8 +379,10 @@ mod tests {
             generation: trunkline_types::Generation(0),
             fencing_token: trunkline_types::FencingToken(1),
             id: MessageId(1),
+            count: 1_000,
             attempt: 1,
             signature: 0,
+            selection: (0, 1_000),
         };
         let deadline = Instant::now() + Duration::from_secs(1);
         let client = |client_id: &str, ack_tokens: Vec<Vec<u8>>| {
@@ -377,6 +396,10 @@ mod tests {
         assert_eq!(
             problem(&client("a", vec![vec![9]]).unwrap_err()),
             "ack_tokens[0] is not a delivery token"
+        );
+        assert_eq!(
+            problem(&client("a", vec![token.encode(); 51]).unwrap_err()),
+            "ack_tokens select 51000 messages, at most 50000 are allowed"
         );
         let foreign = trunkline_delivery::token::DeliveryToken { check: check ^ 1, ..token }.encode();
         assert!(

@@ -11,13 +11,13 @@ use trunkline_rpc::{Caller, Traces};
 
 use crate::calls::decoded::AckOp;
 use crate::error::{PopError, by_token};
+use crate::stores::sizes::open_records;
 
 /// Records a `receive` span for each sampled delivery.
 pub(super) fn record_deliveries(tracer: &MessageTracer<'_>, deliveries: &[v1::Delivery]) {
     for delivery in deliveries {
-        if let Some(received) = &delivery.message
-            && let Some(span) = start(tracer, Operation::Receive, received)
-        {
+        let Some(received) = &delivery.message else { continue };
+        for span in start(tracer, Operation::Receive, received) {
             span.number(DELIVERY_ATTEMPT, delivery.attempt.into());
             span.set_outcome(Ok(()));
         }
@@ -32,20 +32,25 @@ pub(crate) fn record_reads<'m>(
     messages: impl Iterator<Item = &'m v1::ReceivedMessage>,
 ) {
     let Some(tracer) = traces.messages(&caller.trace, caller.principal_tag(), topic, "") else { return };
-    for span in messages.filter_map(|received| start(&tracer, Operation::Read, received)) {
+    for span in messages.flat_map(|received| start(&tracer, Operation::Read, received)) {
         span.set_outcome(Ok(()));
     }
 }
 
+/// Starts the spans of the sampled messages that `received` stands for.
 fn start(
     tracer: &MessageTracer<'_>,
     operation: Operation,
     received: &v1::ReceivedMessage,
-) -> Option<PendingSpan> {
-    tracer.start(operation, Some(received.message_id), received.message.as_ref())
+) -> Vec<PendingSpan> {
+    let Some(records) = open_records(received) else {
+        return Vec::from_iter(tracer.start(operation, Some(received.message_id), received.message.as_ref()));
+    };
+    let ids = (0..records.count()).zip(received.message_id..);
+    ids.filter_map(|(offset, id)| tracer.start(operation, Some(id), Some(&records.message(offset)))).collect()
 }
 
-/// The spans of the deliveries that one call to a dispatcher settles.
+/// The spans of the deliveries that one call to a dispatcher settles. A token has one span, which names its first message.
 #[derive(Default)]
 pub(super) struct SettleSpans {
     /// Each span, with the index of its token.
@@ -81,7 +86,7 @@ impl SettleSpans {
 
     fn add(&mut self, tracer: &MessageTracer<'_>, operation: Operation, token: &Token) {
         if let Token::Delivery(delivery) = token
-            && let Some(span) = tracer.start(operation, Some(delivery.id.0), None)
+            && let Some(span) = tracer.start(operation, Some(delivery.first_id().0), None)
         {
             self.spans.push((self.tokens, span));
         }

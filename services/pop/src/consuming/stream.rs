@@ -170,11 +170,7 @@ impl<'a> ConsumeStream<'a> {
         source: MessageSource,
     ) -> Self {
         Self {
-            pending_acks: PendingAcks::new(
-                handler.deliveries.clone(),
-                source.subscription().cloned(),
-                handler.ctx.batching.clone(),
-            ),
+            pending_acks: PendingAcks::new(handler.deliveries.clone(), source.subscription().cloned()),
             source,
             handler,
             caller,
@@ -238,8 +234,10 @@ impl<'a> ConsumeStream<'a> {
                 }
                 result = finished(&mut self.pending_pop) => {
                     pause_report.as_mut().reset(Instant::now() + PAUSE_REPORT_AFTER);
-                    if let Some(response) = self.handle_pop_result(result)? {
-                        self.pop_bytes = (POP_BYTES_GROWTH * outbox.push(response)).max(POP_BYTES_FIRST);
+                    if let Some((response, content_bytes)) = self.handle_pop_result(result)? {
+                        // The limit applies before compression, so a compressed batch counts with its content.
+                        let bytes = outbox.push(response).max(content_bytes);
+                        self.pop_bytes = (POP_BYTES_GROWTH * bytes).max(POP_BYTES_FIRST);
                     }
                 }
             }
@@ -313,12 +311,12 @@ impl<'a> ConsumeStream<'a> {
         }))
     }
 
-    /// Handles the result of a pop, and returns the response to send, if any. Schedules a retry after a
-    /// transient error.
+    /// Handles the result of a pop, and returns the response to send, if any, with the size of its content in bytes.
+    /// Schedules a retry after a transient error.
     fn handle_pop_result(
         &mut self,
         result: Result<SourceBatch, PopError>,
-    ) -> Result<Option<v1::ConsumeResponse>, PopError> {
+    ) -> Result<Option<(v1::ConsumeResponse, usize)>, PopError> {
         match result {
             Ok(SourceBatch {
                 response: v1::PopResponse { deliveries, expired, ack_deadline, terms },
@@ -332,17 +330,20 @@ impl<'a> ConsumeStream<'a> {
                 let topic_id = next.map_or(0, |(topic_id, _)| topic_id);
                 self.failing_since = None;
                 self.backoff.reset();
-                self.credit.spend(&deliveries);
-                self.handler.access.stream_quotas().charge(self.caller, delivered_bytes(&deliveries));
+                let sizes: Vec<u64> = delivered_bytes(&deliveries).collect();
+                let bytes: u64 = sizes.iter().sum();
+                self.credit.spend(sizes.len() as u64, bytes);
+                self.handler.access.stream_quotas().charge(self.caller, sizes);
                 let is_empty = deliveries.is_empty() && expired.is_empty();
-                Ok((!is_empty).then(|| v1::ConsumeResponse {
+                let response = v1::ConsumeResponse {
                     deliveries,
                     expired,
                     topic_id,
                     ack_deadline,
                     terms,
                     ..Default::default()
-                }))
+                };
+                Ok((!is_empty).then_some((response, usize::try_from(bytes).unwrap_or(POP_BYTES_MAX))))
             }
             Err(error) => {
                 let since = *self.failing_since.get_or_insert_with(Instant::now);

@@ -5,8 +5,9 @@
 
 use trunkline_api::v1::{self, Provenance, ProvenanceKind};
 use trunkline_delivery::dispatcher::ExhaustedMessage;
-use trunkline_types::{MessageId, TopicName};
-use trunkline_wire::internal::RecordBody;
+use trunkline_types::{MessageId, ProducerSeq, TopicName};
+use trunkline_wire::convert::StoredMessage;
+use trunkline_wire::internal::RecordProperties;
 
 use crate::positions::SubscriptionKey;
 use crate::stores::memory::CachedMessage;
@@ -28,9 +29,13 @@ pub(crate) struct FailedSubscription {
 
 impl FailedSubscription {
     /// Returns the dead letter of a message that has used up its delivery attempts or its TTL.
-    pub(super) fn dead_letter(&self, exhausted: &ExhaustedMessage<CachedMessage>) -> RecordBody {
-        let (failed, counts) = (exhausted.message.received(), exhausted.counts);
-        let mut body = body_of(failed);
+    pub(super) fn dead_letter(
+        &self,
+        exhausted: &ExhaustedMessage<CachedMessage>,
+        dedup_key: ProducerSeq,
+    ) -> StoredMessage {
+        let (mut failed, counts) = (exhausted.message.received(), exhausted.counts);
+        let mut content = failed.message.take().unwrap_or_default();
         let reason = match counts.nacks {
             _ if exhausted.ttl_expired => "ttl",
             0 if exhausted.is_left_out => "next-pop",
@@ -47,9 +52,9 @@ impl FailedSubscription {
         ];
         // Without an error text, the message's own attribute is still removed, because it would pass for that text.
         let replace = |(name, value): (&str, String)| {
-            let own = body.attributes.remove_entry(name);
-            body.attributes.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
-            own
+            let own = content.remove_attribute(name);
+            content.attributes.extend((!value.is_empty()).then(|| (name.to_owned(), value)));
+            own.map(|own| (name.to_owned(), own))
         };
         let replaced_attributes = added.into_iter().filter_map(replace).collect();
         let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
@@ -57,17 +62,17 @@ impl FailedSubscription {
         let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
         let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
         let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
-        let provenance = Provenance { previous_publish_time: publish_time(failed), ..provenance };
-        RecordBody { provenance: Some(Box::new(provenance)), ..body }
+        let provenance = Provenance { previous_publish_time: publish_time(&failed), ..provenance };
+        copy(content, provenance, dedup_key)
     }
 
     /// Parses a message of the dead letter topic, and restores its original attributes. Returns `None` unless its
     /// attributes name this subscription.
     pub(super) fn parse(&self, mut received: v1::ReceivedMessage) -> Option<v1::DeadLetter> {
-        let attributes = &mut received.message.as_mut()?.attributes;
+        let content = received.message.as_mut()?;
         let [reason, error, attempts, topic, message_id, consumer] =
             [REASON, ERROR, ATTEMPTS, TOPIC, MESSAGE_ID, CONSUMER]
-                .map(|name| attributes.remove(name).unwrap_or_default());
+                .map(|name| content.remove_attribute(name).unwrap_or_default());
         if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
             return None;
         }
@@ -75,7 +80,7 @@ impl FailedSubscription {
             // A subscription of the dead letter topic has had this dead letter redriven. The copy is only meant for it.
             Some(provenance) if provenance.kind() != ProvenanceKind::DeadLetter => return None,
             Some(provenance) => {
-                attributes.extend(provenance.replaced_attributes.clone());
+                content.attributes.extend(provenance.replaced_attributes.clone());
                 let is_same = provenance.topic_id == self.key.topic.0
                     && provenance.subscription_instance == self.instance;
                 (provenance.original_id, is_same)
@@ -100,7 +105,8 @@ impl FailedSubscription {
         dead_letter: &v1::DeadLetter,
         skipped: Option<MessageId>,
         restore: Option<v1::TopicRestore>,
-    ) -> RecordBody {
+        dedup_key: ProducerSeq,
+    ) -> StoredMessage {
         let mut provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
         let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
         if let Some(skipped) = skipped {
@@ -109,8 +115,9 @@ impl FailedSubscription {
             provenance.previous_id = failed.previous_id;
             provenance.previous_expire_time = failed.previous_expire_time;
         }
-        let body = dead_letter.message.as_ref().map(body_of).unwrap_or_default();
-        RecordBody { provenance: Some(Box::new(provenance)), ..body }
+        let content =
+            dead_letter.message.as_ref().and_then(|received| received.message.clone()).unwrap_or_default();
+        copy(content, provenance, dedup_key)
     }
 
     /// Returns whether the subscription's topic has issued the `previous_id` of a dead letter.
@@ -138,7 +145,7 @@ impl FailedSubscription {
     pub(super) fn link(&self, dead_letter: &mut v1::DeadLetter, candidate: &v1::ReceivedMessage) {
         let Some(received) = &mut dead_letter.message else { return };
         // The time is not enough, because many messages can have the same due time.
-        let has_same_content = body_of(received) == body_of(candidate) && received.large == candidate.large;
+        let has_same_content = received.message == candidate.message && received.large == candidate.large;
         if let Some(failed) = &mut received.provenance
             && has_same_content
             && failed.previous_id == candidate.message_id
@@ -164,8 +171,9 @@ fn publish_time(received: &v1::ReceivedMessage) -> Option<prost_types::Timestamp
     received.due_time.or(received.push_time)
 }
 
-/// Returns a body with the payload, key and attributes of `received`, and without a TTL.
-fn body_of(received: &v1::ReceivedMessage) -> RecordBody {
-    let v1::Message { payload, key, attributes, .. } = received.message.clone().unwrap_or_default();
-    RecordBody { payload, key, attributes, ..RecordBody::default() }
+/// Returns a copy of a message, which has neither a TTL nor a delay.
+fn copy(content: v1::Message, provenance: Provenance, dedup_key: ProducerSeq) -> StoredMessage {
+    let properties =
+        RecordProperties { provenance: Some(Box::new(provenance)), ..RecordProperties::default() };
+    StoredMessage { content, properties, producer_seq: Some(dedup_key) }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use trunkline_api::v1;
 use trunkline_types::limits::PRODUCER_RANGES_MAX;
 use trunkline_types::{ClusterId, MessageId, ProducerId, ProducerSeq, TopicId, TopicName, hash64};
-use trunkline_wire::internal::RecordBody;
+use trunkline_wire::convert::StoredMessage;
 
 /// The number of keys per producer ID. An allocated key may never be pushed, which leaves a gap. Even if
 /// every other key is skipped, the producer stays within its limit of sequence ranges.
@@ -17,8 +17,12 @@ const TOPICS_MAX: usize = 10_000;
 
 /// Records in a dead letter that it is pushed to `topic`. Topic IDs repeat in other clusters, into which a restore can
 /// bring both the dead letter and the keys of its redrives.
-pub(super) fn with_origin(mut dead_letter: RecordBody, cluster: ClusterId, topic: TopicId) -> RecordBody {
-    dead_letter.provenance.get_or_insert_default().origin = cluster.0 ^ topic.0;
+pub(super) fn with_origin(
+    mut dead_letter: StoredMessage,
+    cluster: ClusterId,
+    topic: TopicId,
+) -> StoredMessage {
+    dead_letter.properties.provenance.get_or_insert_default().origin = cluster.0 ^ topic.0;
     dead_letter
 }
 
@@ -119,8 +123,9 @@ mod tests {
     #[test]
     fn redrive_key_survives_a_restore_and_differs_between_clusters() {
         let pushed_to = |cluster, topic| {
-            let provenance =
-                with_origin(RecordBody::default(), ClusterId(cluster), TopicId(topic)).provenance;
+            let provenance = with_origin(StoredMessage::default(), ClusterId(cluster), TopicId(topic))
+                .properties
+                .provenance;
             let message = Some(v1::ReceivedMessage { message_id: 3, provenance, ..Default::default() });
             v1::DeadLetter { message, ..Default::default() }
         };

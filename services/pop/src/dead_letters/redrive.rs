@@ -45,7 +45,7 @@ use crate::metrics::Metrics;
 use crate::positions::ownership::{dead_letter_topic, history};
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::reading::ReadHandler;
-use crate::stores::append::{Push, PushOutcome};
+use crate::stores::append::{Push, PushOutcome, compression_of};
 
 /// Maximum number of redrives of one server that continue if their call is cancelled.
 const DETACHED_MAX: usize = 16;
@@ -366,11 +366,20 @@ impl RedriveHandler {
                 None if target.uncertain.contains(&id) => forced_redrive_key(first_key(id), passed_end),
                 None => first_key(id),
             };
-            (key, subscription.redriven(&batch[&id], skipped, target.restore))
+            subscription.redriven(&batch[&id], skipped, target.restore, key)
         };
         let (topic, principal) = (subscription.key.topic, caller.principal_tag());
-        let push =
-            Push { peers: &self.peers, topic, principal, copy: &copy, large, deduplicate: true, deadline };
+        let compression = compression_of(&self.topics, &subscription.topic, caller, deadline).await;
+        let push = Push {
+            peers: &self.peers,
+            topic,
+            compression,
+            principal,
+            copy: &copy,
+            large,
+            deduplicate: true,
+            deadline,
+        };
         let mut outcome = PushOutcome::new(batch.keys().copied().collect());
         let spans = self.start_spans(caller, target, batch);
         let append = async {

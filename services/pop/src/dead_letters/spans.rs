@@ -1,5 +1,7 @@
 //! The spans of dead letters and redrives. A copy keeps the trace context of its message, so both join that trace.
 
+use std::borrow::Borrow;
+
 use trunkline_api::v1;
 use trunkline_rpc::spans::{MESSAGE_ID, MessageTracer, Operation, PendingSpan};
 use trunkline_types::{MessageId, TopicName};
@@ -12,14 +14,15 @@ pub(super) struct CopySpans(Vec<(MessageId, PendingSpan)>);
 
 impl CopySpans {
     /// Starts the spans of `messages`, which are in the topic `source`. `tracer` names the topic of the copies.
-    pub(super) fn start<'m>(
+    pub(super) fn start(
         tracer: Option<MessageTracer<'_>>,
         operation: Operation,
         source: &TopicName,
-        messages: impl Iterator<Item = &'m v1::ReceivedMessage>,
+        messages: impl Iterator<Item = impl Borrow<v1::ReceivedMessage>>,
     ) -> Self {
         let Some(tracer) = tracer else { return Self(Vec::new()) };
         let spans = messages.filter_map(|received| {
+            let received: &v1::ReceivedMessage = received.borrow();
             let span = tracer.start(operation, None, received.message.as_ref())?;
             span.attribute("messaging.trunkline.source.name", source.to_string());
             span.attribute("messaging.trunkline.source.message.id", received.message_id.to_string());

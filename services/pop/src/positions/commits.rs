@@ -1,7 +1,7 @@
 //! Batches the commits of all local dispatchers into one call per position group.
 //!
-//! A commit is sent at once if the server is not busy and no call to its group is in flight. Otherwise it waits for
-//! the server's next batching tick.
+//! A commit is sent at once if the server is not busy and no call to its group is in flight. Otherwise it waits
+//! briefly for each call in flight and then, on a busy server, for the next batching tick.
 //!
 //! The number of calls in flight to a group is limited. After a failed call, the batcher backs off and then
 //! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
@@ -28,9 +28,11 @@ use crate::error::PopError;
 
 /// A batch is full when it reaches this encoded size.
 const CALL_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of calls in flight to one group. Exceeds the number of batch intervals in the longest round
-/// trip.
+/// Maximum number of calls in flight to one group.
 const CALLS_MAX: usize = 32;
+/// The time for which each call in flight delays a new batch. Ticks can be 1 ms apart, and [`CALLS_MAX`] calls must still
+/// last longer than a commit across the WAN. With this spacing, they last about 500 ms.
+const SPACING_PER_CALL: Duration = Duration::from_millis(1);
 /// Timeout of one call. After it, the outcome of the commits is unknown and the dispatchers retry them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -123,7 +125,8 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
                 let Some(next) = next else { return };
                 if batch.waiting.is_empty() {
                     let now = Instant::now();
-                    send_at = if calls.is_empty() { batching.flush_at(now) } else { batching.next_tick(now) };
+                    let spacing = SPACING_PER_CALL * u32::try_from(calls.len()).unwrap_or(u32::MAX);
+                    send_at = batching.flush_at(now + spacing);
                 }
                 batch.push(next);
             }
@@ -164,11 +167,18 @@ fn was_processed(result: &CommitReply) -> bool {
 
 /// Sends the commits to the group. Returns one result per commit, in order.
 async fn call_group(peers: &PeerSelector, group: GroupId, commits: Vec<CommitRequest>) -> Vec<CommitReply> {
-    let (voters, until) = (peers.voters(group), Instant::now() + CALL_TIMEOUT);
+    let (voters, started) = (peers.voters(group), Instant::now());
     let (count, envelope) = (commits.len(), Some(peers.ctx().envelope()));
     let request = CommitAllRequest { envelope, commits };
-    match peers.call(&voters, COMMIT_ALL, &request, until).await {
-        Ok(result) if result.outcomes.len() == count => result.outcomes.into_iter().map(outcome).collect(),
+    match peers.call(&voters, COMMIT_ALL, &request, started + CALL_TIMEOUT).await {
+        Ok(result) if result.outcomes.len() == count => {
+            let results: Vec<CommitReply> = result.outcomes.into_iter().map(outcome).collect();
+            // A rejection may not have needed another datacenter.
+            if results.iter().flatten().any(|response| response.committed) {
+                peers.ctx().batching.record_round_trip(started.elapsed());
+            }
+            results
+        }
         Ok(_) => vec![Err(PopError::MalformedResponse("outcomes").into()); count],
         Err(error) => vec![Err(error); count],
     }

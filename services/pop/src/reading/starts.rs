@@ -199,6 +199,7 @@ impl StartResolver {
             principal: None,
             from: id,
             messages_max: 1,
+            overrun_max: 0,
             bytes_max: 1,
             wait: PROBE_WAIT,
             filter: None,
@@ -208,10 +209,12 @@ impl StartResolver {
             Ok(batch) => batch?,
             Err(_) => return Err(PopError::StoresUnreadable),
         };
-        let message = batch.messages.first().filter(|message| message.message_id == id.0);
+        let message = batch.messages.first().filter(|message| message.id() == id);
         // A delayed message joins the topic when it is due, which can be long after its push.
-        let time = message.and_then(|message| message.due_time.or(message.push_time));
-        Ok(time.as_ref().and_then(timestamp::to_ms) >= Some(at_ms))
+        let time_ms = message.map(|message| message.properties()).map(|properties| {
+            if properties.due_ms > 0 { properties.due_ms } else { properties.push_time_ms }
+        });
+        Ok(time_ms >= Some(at_ms))
     }
 
     /// Returns the first ID to deliver in a topic that was just created, and so is empty.

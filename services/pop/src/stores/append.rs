@@ -3,27 +3,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::reason;
-use trunkline_api::{Message, Status, v1};
-use trunkline_cluster::append::{AppendOutcome, encode_record, timeout_ms};
+use trunkline_api::{Message, Status, check, v1};
+use trunkline_cluster::append::{AppendOutcome, timeout_ms};
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::stream::Inbound;
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::PrincipalTag;
-use trunkline_rpc::{CallOptions, Receiver, Sender};
+use trunkline_rpc::{CallOptions, Caller, Receiver, Sender};
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
-use trunkline_types::{MessageId, ProducerSeq, TopicId};
+use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::store_service::APPEND;
 use trunkline_wire::internal::{
-    AppendRecord, AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, RecordBody,
+    AppendRequest, AppendResponse, AppendResult, ChunkedPayload, MessageAddress, StoredBatch, TaggedBatch,
 };
 
 use super::payloads;
 use crate::error::PopError;
 
-/// The target size of one append request in bytes. Further records go into the next request.
-const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The size of a batch in bytes, before compression, that only a single message may exceed.
+const BATCH_BYTES_TARGET: usize = 1 << 20;
 
 /// The result of pushing copies of messages. Messages are identified by their IDs in the topic that they are copied from.
 pub(crate) struct PushOutcome {
@@ -44,16 +47,28 @@ impl PushOutcome {
     }
 }
 
+/// Returns the compression of the topic `name`, normally from the cache. If the lookup fails, copies stay uncompressed.
+pub(crate) async fn compression_of(
+    topics: &Arc<TopicResolver>,
+    name: &TopicName,
+    caller: &Caller,
+    deadline: Instant,
+) -> v1::Compression {
+    let topic = Box::pin(topics.for_push(name, caller, true, deadline)).await;
+    topic.map_or(v1::Compression::Unspecified, |topic| topic.compression)
+}
+
 /// One pass over the stores of a topic's bucket.
 pub(crate) struct Push<'a> {
     pub(crate) peers: &'a PeerSelector,
     /// The topic that receives the copies.
     pub(crate) topic: TopicId,
+    pub(crate) compression: v1::Compression,
     /// The principal toward whose share of a store's uploads a large payload counts.
     pub(crate) principal: Option<PrincipalTag>,
-    /// Returns the deduplication key and the body of a message's copy. The push sets `large`, and `push_time_ms`
-    /// unless the body has one or the message is restored.
-    pub(crate) copy: &'a (dyn Fn(MessageId) -> (ProducerSeq, RecordBody) + Sync),
+    /// Returns a message's copy, with its deduplication key. The push sets `large`, and `push_time_ms` unless the copy
+    /// has one or is restored.
+    pub(crate) copy: &'a (dyn Fn(MessageId) -> StoredMessage + Sync),
     /// Set if the push consists of one message with a large payload.
     pub(crate) large: Option<MessageAddress>,
     /// Whether the records have a producer ID and sequence number.
@@ -64,14 +79,18 @@ pub(crate) struct Push<'a> {
 impl Push<'_> {
     /// Tries the stores in turn until all messages in `ids` have moved. Returns the remaining messages that a store
     /// has rejected because of a producer limit.
+    ///
+    /// A store rejects a batch as a whole, although that limit may concern only some of its messages. They are then sent
+    /// one by one.
     pub(crate) async fn run(
         &self,
         mut ids: BTreeSet<MessageId>,
         outcome: &mut PushOutcome,
     ) -> BTreeSet<MessageId> {
-        let mut at_producer_limit = BTreeSet::new();
+        let (mut at_producer_limit, mut messages_max) = (BTreeSet::new(), BATCH_MESSAGES_MAX.min(ids.len()));
         // Use the same order as a push: local replicas by rank, then remote ones.
-        for store in self.peers.stores(self.topic.bucket()).iter() {
+        let (stores, mut index) = (self.peers.stores(self.topic.bucket()), 0);
+        while let Some(store) = stores.get(index) {
             if ids.is_empty() || Instant::now() >= self.deadline {
                 break;
             }
@@ -90,23 +109,30 @@ impl Push<'_> {
                     }
                 }
             };
-            let appended = timeout_at(self.deadline, self.append(store, &ids, record_result)).await;
+            let appended =
+                timeout_at(self.deadline, self.append(store, &ids, messages_max, record_result)).await;
             if let Ok(Err(error)) = appended
                 && !store.is_fallback
             {
                 outcome.error = error;
             }
             ids.retain(|id| outcome.failed.contains(id));
+            if messages_max > 1 && !at_producer_limit.is_empty() {
+                at_producer_limit.clear();
+                messages_max = 1;
+            } else {
+                index += 1;
+            }
         }
         &at_producer_limit & &ids
     }
 
-    /// Appends the messages in `ids` to store `to`, and calls `on_result` when one is ordered or rejected. A large
-    /// payload is copied there first.
+    /// Like [`Self::append_uploaded`], but first copies a large payload to the store.
     async fn append(
         &self,
         to: &Candidate,
         ids: &BTreeSet<MessageId>,
+        messages_max: usize,
         on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
     ) -> Result<(), PopError> {
         let mut upload = None;
@@ -114,11 +140,11 @@ impl Push<'_> {
             upload = Some(payloads::copy(self.peers, from, to, self.topic, self.principal).await?);
         }
         let uploaded = upload.as_ref().map(|(upload, payload)| (upload.id(), payload.clone()));
-        self.append_uploaded(to, ids, uploaded, on_result).await
+        self.append_uploaded(to, ids, messages_max, uploaded, on_result).await
     }
 
-    /// Appends the messages in `ids` to store `to`, and returns when each has a result. `uploaded` is the
-    /// upload ID and the description of a large payload at that store.
+    /// Appends the messages in `ids` to store `to`, in batches of up to `messages_max`, and returns when each has a
+    /// result. `uploaded` is the upload ID and the description of a large payload at that store.
     ///
     /// Calls `on_result` with the ID of a message's copy, `None` for a duplicate, or the reason that it got no ID. That
     /// reason is [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
@@ -126,6 +152,7 @@ impl Push<'_> {
         &self,
         to: &Candidate,
         ids: &BTreeSet<MessageId>,
+        messages_max: usize,
         uploaded: Option<(u64, ChunkedPayload)>,
         on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
     ) -> Result<(), PopError> {
@@ -133,80 +160,101 @@ impl Push<'_> {
         let opening = ctx.network.open(&to.peer, APPEND, CallOptions::default());
         let reached = timeout_at(Instant::now() + ctx.process.failure_timeout(), opening).await;
         let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
+        let (batches, tags) = self.encode(ids, messages_max, uploaded);
         tokio::select! {
             biased;
-            result = receive_results(responses, ids.clone(), on_result) => result,
-            never = self.send_records(sender, ids, uploaded) => match never {},
+            result = receive_results(responses, tags, on_result) => result,
+            never = self.send_batches(sender, batches) => match never {},
         }
     }
 
-    /// Sends the records of `ids`, and then keeps the stream open, because the store sends no results after its end.
-    async fn send_records(
-        &self,
-        sender: Sender<AppendRequest>,
-        ids: &BTreeSet<MessageId>,
-        uploaded: Option<(u64, ChunkedPayload)>,
-    ) -> Infallible {
-        let mut request = AppendRequest { hello: Some(self.peers.ctx().envelope()), records: Vec::new() };
-        let mut bytes = 0;
-        for &id in ids {
-            let record = self.record(id, uploaded.clone());
-            bytes += record.encoded_len();
-            request.records.push(record);
-            let is_full = bytes >= REQUEST_BYTES_MAX || request.records.len() >= BATCH_MESSAGES_MAX;
-            if is_full || ids.last() == Some(&id) {
-                // After a send error, the response stream has the more specific status.
-                if sender.send(&std::mem::take(&mut request)).await.is_err() {
-                    break;
-                }
-                bytes = 0;
+    /// Sends `batches`, and then keeps the stream open, because the store sends no results after its end.
+    async fn send_batches(&self, sender: Sender<AppendRequest>, batches: Vec<TaggedBatch>) -> Infallible {
+        let mut hello = Some(self.peers.ctx().envelope());
+        for batch in batches {
+            // After a send error, the response stream has the more specific status.
+            if sender.send(&AppendRequest { hello: hello.take(), batches: vec![batch] }).await.is_err() {
+                break;
             }
         }
         std::future::pending().await
     }
 
-    /// Returns the record of message `id`, with that ID as its tag.
-    fn record(&self, id: MessageId, uploaded: Option<(u64, ChunkedPayload)>) -> AppendRecord {
-        let (dedup_key, body) = (self.copy)(id);
+    /// Returns the batches of the copies of `ids`, and the ID for each tag. The tag of a batch is its first ID.
+    fn encode(
+        &self,
+        ids: &BTreeSet<MessageId>,
+        messages_max: usize,
+        uploaded: Option<(u64, ChunkedPayload)>,
+    ) -> (Vec<TaggedBatch>, BTreeMap<u64, MessageId>) {
+        let size = |copy: &StoredMessage| check::size(&copy.content) + copy.properties.encoded_len();
+        // A store reads a whole batch to release one of its delayed messages.
+        let due_ms = |copy: &StoredMessage| self.topic.is_delay_log().then_some(copy.properties.due_ms);
         let (upload, large) = uploaded.unzip();
-        let push_time_ms = if body.restored.is_some() || body.push_time_ms > 0 {
-            body.push_time_ms
-        } else {
-            self.peers.ctx().process.wall_clock_ms()
-        };
-        let body = RecordBody { push_time_ms, large, ..body };
-        AppendRecord {
-            tag: id.0,
-            record: Some(encode_record(self.topic, &body, self.deduplicate.then_some(dedup_key))),
-            level: v1::AckLevel::Ordered.into(),
-            timeout_ms: timeout_ms(self.deadline),
-            upload: upload.unwrap_or(0),
-            ..AppendRecord::default()
+        let mut copies = ids.iter().map(|&id| (id, self.copy_of(id, large.clone()))).peekable();
+        let (mut batches, mut tags) = (Vec::new(), BTreeMap::new());
+        while let Some((first_id, first)) = copies.next() {
+            let (mut bytes, mut messages) = (size(&first), vec![first]);
+            tags.insert(first_id.0, first_id);
+            while messages.len() < messages_max
+                && let Some((id, next)) = copies.next_if(|(_, next)| {
+                    bytes + size(next) <= BATCH_BYTES_TARGET && due_ms(next) == due_ms(&messages[0])
+                })
+            {
+                tags.insert(first_id.0 + messages.len() as u64, id);
+                bytes += size(&next);
+                messages.push(next);
+            }
+            batches.push(TaggedBatch {
+                tag: first_id.0,
+                batch: Some(StoredBatch::encode(self.topic, &messages, self.compression)),
+                level: v1::AckLevel::Ordered.into(),
+                timeout_ms: timeout_ms(self.deadline),
+                upload: upload.unwrap_or(0),
+                ..TaggedBatch::default()
+            });
         }
+        (batches, tags)
+    }
+
+    fn copy_of(&self, id: MessageId, large: Option<ChunkedPayload>) -> StoredMessage {
+        let mut copy = (self.copy)(id);
+        if copy.properties.restored.is_none() && copy.properties.push_time_ms == 0 {
+            copy.properties.push_time_ms = self.peers.ctx().process.wall_clock_ms();
+        }
+        copy.properties.large = large;
+        copy.producer_seq = copy.producer_seq.filter(|_| self.deduplicate);
+        copy
     }
 }
 
-/// Calls `on_result` once for each message in `waiting`, when the store has ordered or rejected its record. A
-/// successful result holds the record's ID, or `None` if it was a duplicate.
+/// Calls `on_result` once for each message in `waiting`, which has their IDs by tag, when the store has ordered or rejected
+/// its record. A successful result holds the record's ID, or `None` if it was a duplicate.
 ///
 /// Fails if the store's heartbeats stop, so that a hung store does not use up the deadline of every attempt.
 async fn receive_results(
     responses: Receiver<AppendResponse>,
-    mut waiting: BTreeSet<MessageId>,
+    mut waiting: BTreeMap<u64, MessageId>,
     mut on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
 ) -> Result<(), PopError> {
     let mut responses = Inbound::new(responses);
     while !waiting.is_empty() {
-        for AppendResult { tag, kind } in responses.next().await.map_err(Status::from)?.results {
-            let result = match AppendOutcome::decode(kind, PopError::from) {
-                Some(AppendOutcome::Ordered(MessageId(0))) => Err(PopError::TopicDeleted),
-                Some(AppendOutcome::Ordered(id)) => Ok(Some(id)),
-                Some(AppendOutcome::Duplicate(_)) => Ok(None),
-                Some(AppendOutcome::Rejected(error)) => Err(error),
-                _ => continue,
-            };
-            if waiting.remove(&MessageId(tag)) {
-                on_result(MessageId(tag), result);
+        for AppendResult { tag: first, count, kind } in responses.next().await.map_err(Status::from)?.results
+        {
+            let Some(outcome) = AppendOutcome::decode(kind, |rejection| rejection) else { continue };
+            let tags =
+                Vec::from_iter(waiting.range(first..first.saturating_add(count.into())).map(|(&tag, _)| tag));
+            for tag in tags {
+                let result = match outcome.clone().skip(tag - first) {
+                    AppendOutcome::Ordered(MessageId(0)) => Err(PopError::TopicDeleted),
+                    AppendOutcome::Ordered(id) => Ok(Some(id)),
+                    AppendOutcome::Duplicate(_) => Ok(None),
+                    AppendOutcome::Rejected(rejection) => Err(PopError::from(rejection)),
+                    _ => break,
+                };
+                if let Some(id) = waiting.remove(&tag) {
+                    on_result(id, result);
+                }
             }
         }
     }

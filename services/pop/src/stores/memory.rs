@@ -3,39 +3,42 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use bytes::Bytes;
-use trunkline_api::{Message as _, v1};
+use trunkline_api::v1;
 use trunkline_cluster::access::PerPrincipal;
-use trunkline_delivery::dispatcher::{Key, Payload, Redrive};
+use trunkline_delivery::dispatcher::{BatchSize, Key, Payload, Redrive};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
 use trunkline_types::{MessageId, hash64};
-use trunkline_wire::convert::timestamp;
+use trunkline_wire::convert::{StoredMessage, timestamp};
+use trunkline_wire::internal::{ChunkedPayload, RecordProperties};
 
-/// The memory that a decoded attribute needs beside its name and value.
-const ATTRIBUTE_BYTES: u64 = 128;
+use super::batches::SharedBatch;
 
-/// A message in a dispatcher's memory. Clones share the message.
+/// The memory of a batch that the messages of one read may keep in use, in addition to twice what they count.
+const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
+
+/// A message that has been read from a store. It refers to its record in a shared batch, so clones are cheap.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedMessage {
-    message: Arc<v1::ReceivedMessage>,
-    /// The size, as defined by [`response_bytes`].
-    bytes: u64,
-    /// Whether this stands for a message that the filter excludes. `message` is then empty.
+    batch: Arc<SharedBatch>,
+    offset: u32,
+    id: MessageId,
+    /// Whether this stands for a message that the filter excludes. It then has an empty record, and no ID.
     is_filtered: bool,
 }
 
 impl Payload for CachedMessage {
     fn bytes(&self) -> u64 {
-        self.bytes
+        self.batch.response_bytes(self.offset)
     }
 
     fn large_bytes(&self) -> u64 {
-        self.message.large.map_or(0, |large| large.bytes)
+        self.properties().large.as_ref().map_or(0, |large| large.bytes)
     }
 
+    /// A small message counts an equal share of its batch, because it can outlast the large ones.
     fn overhead(&self) -> u64 {
-        self.message.message.as_ref().map_or(0, |message| message.attributes.len() as u64) * ATTRIBUTE_BYTES
+        self.batch.share_bytes().saturating_sub(self.bytes())
     }
 
     fn copy_bytes(&self) -> u64 {
@@ -43,12 +46,11 @@ impl Payload for CachedMessage {
     }
 
     fn key(&self) -> Option<Key> {
-        let key = self.message.message.as_ref().map_or("", |message| &message.key);
-        (!key.is_empty()).then(|| hash64(key.as_bytes()))
+        self.batch.opened().records().get(self.offset).key.filter(|key| !key.is_empty()).map(hash64)
     }
 
     fn redrive(&self) -> Option<Redrive<'_>> {
-        let provenance = self.message.provenance.as_ref()?;
+        let provenance = self.properties().provenance.as_ref()?;
         (provenance.kind() == v1::ProvenanceKind::Redrive).then(|| Redrive {
             consumer: &provenance.consumer,
             original_id: MessageId(provenance.original_id),
@@ -58,7 +60,7 @@ impl Payload for CachedMessage {
     }
 
     fn attribute(&self, name: &str) -> Option<&[u8]> {
-        self.message.message.as_ref()?.attributes.get(name).map(String::as_bytes)
+        self.batch.opened().records().get(self.offset).attribute(name).map(str::as_bytes)
     }
 
     fn is_filtered(&self) -> bool {
@@ -66,63 +68,120 @@ impl Payload for CachedMessage {
     }
 
     fn expire_time_ms(&self) -> Option<u64> {
-        timestamp::to_ms(self.message.expire_time.as_ref()?)
+        Some(self.properties().expire_time_ms).filter(|end_ms| *end_ms > 0)
+    }
+
+    fn starts_batch(&self) -> Option<BatchSize> {
+        self.batch.whole().filter(|_| self.offset == 0)
     }
 
     fn detach(&mut self) {
-        if let Some(message) = &mut Arc::make_mut(&mut self.message).message {
-            message.payload = Bytes::copy_from_slice(&message.payload);
-        }
+        Self::detach_together(std::slice::from_mut(self));
     }
 }
 
 impl CachedMessage {
+    pub(super) fn new(batch: Arc<SharedBatch>, offset: u32, id: MessageId) -> Self {
+        Self { batch, offset, id, is_filtered: false }
+    }
+
     /// Returns an entry for each message of a read that starts at `first_id`: `messages`, and a placeholder for each of
     /// the `filtered` messages between them.
-    pub(crate) fn of_read(
-        first_id: MessageId,
-        messages: Vec<v1::ReceivedMessage>,
-        filtered: u64,
-    ) -> Vec<Self> {
+    pub(crate) fn of_read(first_id: MessageId, messages: Vec<Self>, filtered: u64) -> Vec<Self> {
         if filtered == 0 {
-            return messages.into_iter().map(Self::from).collect();
+            return messages;
         }
-        let ids = first_id.0..first_id.0 + messages.len() as u64 + filtered;
-        let placeholder = Self { message: Arc::default(), bytes: 0, is_filtered: true };
+        let ids = first_id.up_to(first_id + messages.len() as u64 + filtered);
+        let batch = SharedBatch::copy_of(&[StoredMessage::default()]);
+        let placeholder = Self { batch, offset: 0, id: MessageId(0), is_filtered: true };
         let mut messages = messages.into_iter().peekable();
-        ids.map(|id| {
-            messages.next_if(|next| next.message_id == id).map_or_else(|| placeholder.clone(), Self::from)
-        })
-        .collect()
+        ids.map(|id| messages.next_if(|next| next.id == id).unwrap_or_else(|| placeholder.clone())).collect()
+    }
+
+    /// Detaches `messages`, which must share one batch, if they count much less memory than it uses.
+    pub(super) fn detach_if_few(messages: &mut [Self]) {
+        let counted: u64 = messages.iter().map(|message| message.bytes() + message.overhead()).sum();
+        if messages
+            .first()
+            .is_some_and(|first| first.batch.memory_bytes() > 2 * counted + UNCOUNTED_BYTES_MAX)
+        {
+            Self::detach_together(messages);
+        }
+    }
+
+    fn detach_together(messages: &mut [Self]) {
+        let mut copies: Vec<StoredMessage> = messages.iter().map(Self::stored).collect();
+        // Headers imply the attributes, and the encoder would compare each attribute with each header.
+        for copy in copies.iter_mut().filter(|copy| !copy.content.headers.is_empty()) {
+            copy.content.attributes.clear();
+        }
+        let batch = SharedBatch::copy_of(&copies);
+        for (offset, message) in (0_u32..).zip(messages) {
+            (message.batch, message.offset) = (batch.clone(), offset);
+        }
+    }
+
+    pub(crate) fn id(&self) -> MessageId {
+        self.id
+    }
+
+    pub(crate) fn properties(&self) -> &RecordProperties {
+        self.batch.opened().properties(self.offset)
     }
 
     /// Returns whether the payload is stored separately, in chunks.
     pub(crate) fn is_large(&self) -> bool {
-        self.message.large.is_some()
+        self.properties().large.is_some()
     }
 
-    pub(crate) fn received(&self) -> &v1::ReceivedMessage {
-        &self.message
+    /// Returns whether the record stands for a message that was already lost when its topic was backed up.
+    pub(super) fn is_lost(&self) -> bool {
+        self.properties().restored.as_ref().is_some_and(|restored| restored.lost)
+    }
+
+    /// Decodes the message with everything that a store keeps about it.
+    pub(crate) fn stored(&self) -> StoredMessage {
+        self.batch.opened().message(self.offset)
+    }
+
+    /// Decodes the message as consumers receive it.
+    pub(crate) fn received(&self) -> v1::ReceivedMessage {
+        let message = Some(self.batch.opened().records().message(self.offset));
+        v1::ReceivedMessage { message, ..without_content(self.id, self.properties()) }
+    }
+
+    /// Returns one entry for the batch with which `messages` start, and its number of messages. Returns `None` unless they
+    /// have all its records in order and with consecutive IDs, and [`Payload::starts_batch`] allows that.
+    pub(crate) fn whole_batch<'a>(
+        mut messages: impl Iterator<Item = &'a Self>,
+    ) -> Option<(v1::ReceivedMessage, usize)> {
+        let first = messages.next().filter(|first| first.starts_batch().is_some())?;
+        let count = first.batch.opened().records().count();
+        let is_whole = (1..count).all(|offset| {
+            messages.next().is_some_and(|next| {
+                Arc::ptr_eq(&next.batch, &first.batch)
+                    && (next.offset, next.id) == (offset, first.id + u64::from(offset))
+            })
+        });
+        is_whole.then(|| {
+            let records = first.batch.encoded().clone();
+            (v1::ReceivedMessage { records, ..without_content(first.id, first.properties()) }, count as usize)
+        })
     }
 }
 
-impl From<v1::ReceivedMessage> for CachedMessage {
-    fn from(message: v1::ReceivedMessage) -> Self {
-        let bytes = response_bytes(&message);
-        Self { message: Arc::new(message), bytes, is_filtered: false }
+/// Returns the fields that consumers receive besides the content of message `id`.
+pub(crate) fn without_content(id: MessageId, properties: &RecordProperties) -> v1::ReceivedMessage {
+    let time = |ms: u64| (ms > 0).then(|| timestamp::from_ms(ms));
+    v1::ReceivedMessage {
+        message_id: id.0,
+        push_time: Some(timestamp::from_ms(properties.push_time_ms)),
+        large: properties.large.as_ref().map(ChunkedPayload::to_public),
+        provenance: properties.provenance.clone(),
+        expire_time: time(properties.expire_time_ms),
+        due_time: time(properties.due_ms),
+        ..v1::ReceivedMessage::default()
     }
-}
-
-/// Returns the total size of the payload, key and attributes, in bytes.
-pub(crate) fn content_bytes(content: &v1::Message) -> u64 {
-    let attributes: usize = content.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
-    (content.payload.len() + content.key.len() + attributes) as u64
-}
-
-/// Returns the bytes that a message counts toward the size limit of a response: its content and its provenance.
-pub(crate) fn response_bytes(received: &v1::ReceivedMessage) -> u64 {
-    let provenance = received.provenance.as_ref().map_or(0, |provenance| provenance.encoded_len());
-    received.message.as_ref().map_or(0, content_bytes) + provenance as u64
 }
 
 /// The memory used by the messages of all dispatchers. The limit is soft: workers check it and evict messages.
@@ -201,6 +260,24 @@ impl Drop for MemoryReservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn few_messages_do_not_keep_their_batch_in_memory() {
+        let stored = |number: u8| StoredMessage {
+            content: v1::Message { payload: vec![number; 1_000].into(), ..v1::Message::default() },
+            properties: RecordProperties { push_time_ms: number.into(), ..RecordProperties::default() },
+            producer_seq: None,
+        };
+        let batch = SharedBatch::copy_of(&Vec::from_iter((0..100).map(stored)));
+        for (first, references) in [(40, 60), (90, 0)] {
+            let message = |offset: u32| CachedMessage::new(batch.clone(), offset, MessageId(offset.into()));
+            let mut messages = Vec::from_iter((first..100_u32).map(message));
+            let before = Vec::from_iter(messages.iter().map(CachedMessage::received));
+            CachedMessage::detach_if_few(&mut messages);
+            assert_eq!(Arc::strong_count(&batch), 1 + references);
+            assert_eq!(Vec::from_iter(messages.iter().map(CachedMessage::received)), before);
+        }
+    }
 
     #[test]
     fn dropping_reservation_frees_memory() {

@@ -9,7 +9,6 @@ use futures::future::join_all;
 use trunkline_types::MessageId;
 
 use super::{ReadBatch, ReadError, ReadRange, StoreClient};
-use crate::stores::memory::response_bytes;
 
 /// The maximum number of ranges that are read at the same time.
 const CONCURRENCY_MAX: usize = 64;
@@ -24,12 +23,14 @@ impl StoreClient {
         first: ReadRange<'_>,
         mut further: &[Range<MessageId>],
     ) -> Result<ReadBatch, ReadError> {
+        // An overrun could reach into the next range.
+        let first =
+            ReadRange { overrun_max: if further.is_empty() { first.overrun_max } else { 0 }, ..first };
         let mut batch = self.read(first).await?;
         if further.is_empty() || batch.first_id != first.from || batch.read_count() != first.messages_max {
             return Ok(batch);
         }
-        let mut bytes: u64 = batch.messages.iter().map(response_bytes).sum();
-        let mut count = batch.read_count();
+        let (mut bytes, mut count) = (batch.bytes, batch.read_count());
         loop {
             // Start only as many reads as fit in the limit if their messages have the average size so far.
             let bytes_max = first.bytes_max.saturating_sub(bytes);
@@ -50,7 +51,7 @@ impl StoreClient {
                     return Ok(batch);
                 };
                 let is_complete = read.read_count() == ids.end - ids.start;
-                bytes += read.messages.iter().map(response_bytes).sum::<u64>();
+                bytes += read.bytes;
                 count += read.read_count();
                 batch.further.push(read);
                 if !is_complete || bytes >= first.bytes_max {

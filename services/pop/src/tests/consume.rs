@@ -94,7 +94,7 @@ async fn consume_honors_byte_credit() {
     cluster.topics.push_keys("t", &["key"; 9]);
     let mut consumer = cluster.consume("nyc", start(), 1).await;
     let first = consumer.deliveries().await.remove(0);
-    let message_bytes = crate::stores::memory::content_bytes(&first.message.unwrap().message.unwrap());
+    let message_bytes = crate::stores::sizes::content_bytes(&first.message.unwrap().message.unwrap());
     // Cancel the byte credit that the stream was opened with.
     consumer.send(v1::ConsumeRequest { stop: true, ..Default::default() }).await;
     consumer.credit(100).await;
@@ -427,7 +427,7 @@ async fn disconnect_applies_last_acks_without_waiting_for_commit() {
         let mut consumer = cluster.consume(datacenter, start(), 3).await;
         let held = tokens(&consumer.deliveries().await);
         cluster.set_quorum(false);
-        // The second ack waits for the next tick.
+        // The second ack waits for the next batch.
         consumer.ack(held[..1].to_vec()).await;
         consumer.ack(held[1..2].to_vec()).await;
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -450,7 +450,6 @@ async fn single_acks_do_not_block_stream_during_commit() {
     assert_eq!(held.len(), 60);
     cluster.set_quorum(false);
     let began = Instant::now();
-    // At 200 messages per second, the server is not busy.
     for token in held {
         consumer.ack(vec![token]).await;
         tokio::time::sleep(Duration::from_millis(5)).await;

@@ -33,6 +33,7 @@ async fn exhausted_message_is_dead_lettered() {
     fail_twice(&cluster, "nyc").await;
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [2]);
     let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
+    let dead_letter = &dead_letter.content;
     assert_eq!((&dead_letter.payload[..], dead_letter.key.as_str()), (b"1".as_slice(), "k"));
     let attributes: Vec<_> =
         dead_letter.attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
@@ -60,7 +61,10 @@ async fn error_text_survives_forwarding_and_takeover() {
     assert_eq!(modes::attempts(&cluster.pop("sea", "s", Vec::new(), 1, 3_000).await.unwrap()), [(2, 1)]);
     tokio::time::sleep(Duration::from_millis(2_100)).await;
     assert_eq!(cluster.pop("sea", "s", Vec::new(), 1, 3_000).await.unwrap(), []);
-    assert_eq!(cluster.topics.bodies("dead")[0].attributes["trunkline-dead-letter-error"], "no such user");
+    assert_eq!(
+        cluster.topics.bodies("dead")[0].content.attributes["trunkline-dead-letter-error"],
+        "no such user"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,7 +76,7 @@ async fn message_that_the_next_pop_leaves_out_has_its_own_reason() {
     for count in [1, 1, 0] {
         assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 3_000).await.unwrap().len(), count);
     }
-    let attributes = cluster.topics.bodies("dead").remove(0).attributes;
+    let attributes = cluster.topics.bodies("dead").remove(0).content.attributes;
     assert_eq!(attributes["trunkline-dead-letter-reason"], "next-pop");
     assert!(!attributes.contains_key("trunkline-dead-letter-error"));
 }
@@ -90,7 +94,7 @@ async fn dead_letter_keeps_large_payload() {
     }
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [0_u64; 0]);
     let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
-    assert_eq!(dead_letter.large.as_ref().map(|payload| payload.bytes), Some(large.len() as u64));
+    assert_eq!(dead_letter.properties.large.as_ref().map(|payload| payload.bytes), Some(large.len() as u64));
     assert!(cluster.topics.payload("dead", 1) == large);
 }
 
@@ -154,11 +158,12 @@ async fn dead_letters_have_consecutive_sequences() {
         assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 3_000).await.unwrap()), [id]);
     }
     assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 9, 4_000).await.unwrap()), [0_u64; 0]);
-    let mut records = cluster.topics.records("dead");
-    records.sort_by_key(|dead_letter| dead_letter.producer_sequence);
-    let [first, second] = &records[..] else { panic!("two dead letters") };
-    assert_eq!(first.producer_id, second.producer_id);
-    assert_eq!((first.producer_sequence, second.producer_sequence), (1, 2));
+    let mut keys =
+        Vec::from_iter(cluster.topics.bodies("dead").iter().map(|dead| dead.producer_seq.unwrap()));
+    keys.sort_by_key(|key| key.sequence);
+    let [first, second] = &keys[..] else { panic!("two dead letters") };
+    assert_eq!(first.producer, second.producer);
+    assert_eq!((first.sequence, second.sequence), (1, 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -192,22 +197,33 @@ async fn with_exhausted_batch() -> TestCluster {
 /// Waits in a Pop while dead letters move. Returns the payloads in the dead-letter topic, and the position.
 async fn move_dead_letters(cluster: &TestCluster) -> (Vec<u8>, u64) {
     assert_eq!(cluster.pop("nyc", "a", Vec::new(), 9, 8_000).await.unwrap(), []);
-    let payloads = cluster.topics.bodies("dead").into_iter().flat_map(|body| body.payload).collect();
+    let payloads = cluster.topics.bodies("dead").into_iter().flat_map(|body| body.content.payload).collect();
     (payloads, cluster.describe("nyc").await.unwrap().0.position)
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_rejected_dead_letters_are_retried() {
+async fn batch_at_a_producer_limit_is_retried_one_by_one() {
     let cluster = with_exhausted_batch().await;
-    cluster.set_append_behavior(&AppendBehavior::RejectTag(2, status::disk_full("the disk is full")));
+    cluster.set_append_behavior(&AppendBehavior::RejectTag(2, status::producer_limit("too many producers")));
     assert_eq!(move_dead_letters(&cluster).await, (b"13".to_vec(), 1));
     cluster.set_append_behavior(&AppendBehavior::Normal);
     assert_eq!(move_dead_letters(&cluster).await, (b"132".to_vec(), 3));
     let stores = ["nyc", "mci", "sea"].into_iter().flat_map(|at| cluster.stores(at, "dead"));
-    let mut sequences: Vec<_> = stores.flat_map(|name| cluster.store(&name).producer_sequences()).collect();
-    sequences.sort_unstable();
-    sequences.dedup_by(|a, b| (*a, *b) == (2, 2));
-    assert_eq!(sequences, [1, 2, 3], "only message 2 is repeated, and it keeps its deduplication key");
+    let appends = stores.flat_map(|name| cluster.store(&name).appends());
+    let sent = Vec::from_iter(appends.map(|append| (append.tag, append.batch.unwrap().count)));
+    assert_eq!(sent[..4], [(1, 3), (1, 1), (2, 1), (3, 1)]);
+    assert!(sent[4..].iter().all(|batch| *batch == (2, 1)), "only message 2 is repeated: {sent:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_dead_letters_keep_their_deduplication_keys() {
+    let cluster = with_exhausted_batch().await;
+    cluster.set_append_behavior(&AppendBehavior::RejectTag(2, status::disk_full("the disk is full")));
+    assert_eq!(move_dead_letters(&cluster).await, (Vec::new(), 0));
+    cluster.set_append_behavior(&AppendBehavior::Normal);
+    assert_eq!(move_dead_letters(&cluster).await, (b"123".to_vec(), 3));
+    let sequences = cluster.topics.bodies("dead").into_iter().map(|dead| dead.producer_seq.unwrap().sequence);
+    assert_eq!(Vec::from_iter(sequences), [1, 2, 3]);
 }
 
 #[tokio::test(start_paused = true)]

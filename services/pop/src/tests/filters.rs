@@ -1,6 +1,6 @@
 //! Subscriptions with a filter.
 
-use trunkline_wire::internal::{RecordBody, StoredSubscription};
+use trunkline_wire::internal::StoredSubscription;
 
 use super::modes::{ack, options};
 use super::redrive::drain;
@@ -17,7 +17,7 @@ fn push(cluster: &TestCluster, last: u64, matching: &[u64]) {
     for id in 1..=last {
         let region = if matching.contains(&id) { "eu" } else { "us" };
         let attributes = [("region".to_owned(), region.to_owned())].into();
-        let body = RecordBody { payload: id.to_string().into(), attributes, ..RecordBody::default() };
+        let body = stored(v1::Message { payload: id.to_string().into(), attributes, ..Default::default() });
         cluster.topics.push_bodies("t", &body, 1);
     }
 }

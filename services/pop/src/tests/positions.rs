@@ -1,6 +1,5 @@
 //! Seek, UpdateSubscription, DeleteSubscription, time-based positions and lag.
 
-use trunkline_wire::internal::RecordBody;
 use trunkline_wire::internal::position_service::FIND_SUBSCRIPTION;
 
 use super::modes::ack;
@@ -201,7 +200,8 @@ async fn seek_by_push_time_passes_no_message_before_a_delayed_one() {
     let cluster = TestCluster::new().await;
     // All commit times are too early. Message 3 was pushed first, and got its ID when it was due.
     for (push_time_ms, due_ms) in [(10_000, 0), (50_000, 0), (5_000, 60_000)] {
-        cluster.topics.push_bodies("t", &RecordBody { push_time_ms, due_ms, ..RecordBody::default() }, 1);
+        let properties = RecordProperties { push_time_ms, due_ms, ..Default::default() };
+        cluster.topics.push_bodies("t", &StoredMessage { properties, ..Default::default() }, 1);
     }
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     assert_eq!(cluster.seek("nyc", at_ms(40_000), "").await.unwrap().position, 1);

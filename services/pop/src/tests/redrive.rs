@@ -2,7 +2,6 @@
 
 use trunkline_testkit::fakes::AppendBehavior;
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
-use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
 use super::filters::change;
@@ -12,7 +11,7 @@ use super::*;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a cluster in which message 1 has become dead letter 1, and the body of that dead letter.
-pub(super) async fn with_one_dead_letter() -> (TestCluster, RecordBody) {
+pub(super) async fn with_one_dead_letter() -> (TestCluster, StoredMessage) {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
     cluster.topics.push("t", 1);
@@ -78,11 +77,11 @@ async fn expired_dead_letter_is_not_found() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_that_outlives_deduplication_needs_force() {
-    let (cluster, body) = with_one_dead_letter().await;
+    let (cluster, mut body) = with_one_dead_letter().await;
     // Only the commit time advances, and not the pop server's clock.
-    let push_time_ms = body.push_time_ms + u64::try_from(RETENTION_AGE_DEFAULT.as_millis()).unwrap();
-    cluster.topics.advance_commit_time(push_time_ms);
-    cluster.topics.push_bodies("dead", &RecordBody { push_time_ms, ..body }, 1);
+    body.properties.push_time_ms += u64::try_from(RETENTION_AGE_DEFAULT.as_millis()).unwrap();
+    cluster.topics.advance_commit_time(body.properties.push_time_ms);
+    cluster.topics.push_bodies("dead", &body, 1);
     let response = redrive(&cluster, &[1, 2], false).await;
     assert_eq!((response.redriven, response.unverified), (vec![2], vec![1]));
     assert_eq!(redrive(&cluster, &[1], true).await.redriven, [1]);

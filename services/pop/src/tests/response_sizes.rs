@@ -4,22 +4,23 @@ use bytes::Bytes;
 use trunkline_api::Message as _;
 use trunkline_delivery::token;
 use trunkline_types::limits::{
-    ATTRIBUTES_MAX, EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
+    EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RECORD_HEADERS_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
 };
-use trunkline_wire::internal::RecordBody;
 
 use super::*;
+use crate::stores::sizes::FREE_ENTRIES_MAX;
 
 const GRPC_DEFAULT_BYTES_MAX: usize = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 #[test]
 fn framing_fits_beside_the_content() {
-    // A dead letter has six more attributes. A value of 128 bytes needs a second length byte.
-    let attributes = (0..ATTRIBUTES_MAX + 6).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
+    // A value of 128 bytes needs a second length byte.
+    let attributes = (0..FREE_ENTRIES_MAX).map(|n| (format!("{n:0128}"), "v".repeat(128))).collect();
     let (payload, key) = (vec![0; 1 << 20].into(), "k".repeat(1 << 10));
-    let message = v1::Message { payload, key, attributes, ..Default::default() };
-    let content = usize::try_from(crate::stores::memory::content_bytes(&message)).unwrap();
+    let timestamp = Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 });
+    let message = v1::Message { payload, key, attributes, timestamp, ..Default::default() };
+    let content = usize::try_from(crate::stores::sizes::content_bytes(&message)).unwrap();
     let received = v1::ReceivedMessage {
         message_id: u64::MAX,
         message: Some(message),
@@ -28,6 +29,7 @@ fn framing_fits_beside_the_content() {
         large: Some(v1::LargePayload { bytes: u64::MAX, checksum: u64::MAX }),
         provenance: Some(Box::default()),
         expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
+        records: Bytes::new(),
     };
     let token = Bytes::from(vec![0; token::BYTES_MAX]);
     let (attempt, nacks) = (u32::MAX, u32::MAX);
@@ -49,7 +51,7 @@ async fn pop_and_read_limit_their_content() {
     cluster.subscribe("nyc", "t", "c", EARLIEST).await.unwrap();
     cluster.topics.push_bodies(
         "t",
-        &RecordBody { payload: vec![0; 5_000].into(), ..Default::default() },
+        &stored(v1::Message { payload: vec![0; 5_000].into(), ..Default::default() }),
         1_000,
     );
     let expected = usize::try_from(RESPONSE_CONTENT_BYTES_MAX / 5_000).unwrap();
@@ -57,6 +59,19 @@ async fn pop_and_read_limit_their_content() {
     let read = v1::ReadRequest { topic: "t".to_owned(), max_bytes: 4 << 20, ..Default::default() };
     let response = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap();
     assert!((expected - 2..=expected).contains(&response.messages.len()), "{}", response.messages.len());
+}
+
+#[tokio::test(start_paused = true)]
+async fn framing_of_many_headers_counts() {
+    let cluster = TestCluster::new().await;
+    // The content alone is within the limit, but the encoded messages have more than 4 MiB.
+    let headers = vec![v1::Header { name: "a".to_owned(), value: Some("b".into()) }; RECORD_HEADERS_MAX];
+    cluster.topics.push_bodies("t", &stored(v1::Message { headers, ..Default::default() }), 520);
+    let read = v1::ReadRequest { topic: "t".to_owned(), ..Default::default() };
+    let response = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap();
+    assert!(
+        (200..520).contains(&response.messages.len()) && response.encoded_len() <= GRPC_DEFAULT_BYTES_MAX
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,7 +1,6 @@
 //! Dead letters and redrives under a quota of stored bytes.
 
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
-use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
 use super::*;
@@ -11,7 +10,7 @@ const MEASURED: Duration = Duration::from_millis(2_500);
 
 /// Appends two messages that fill the quota of `topic`.
 async fn fill(cluster: &TestCluster, topic: &str) {
-    let body = RecordBody { payload: vec![1; 600_000].into(), ..RecordBody::default() };
+    let body = stored(v1::Message { payload: vec![1; 600_000].into(), ..Default::default() });
     cluster.topics.push_bodies(topic, &body, 2);
     tokio::time::sleep(MEASURED).await;
 }
@@ -28,10 +27,10 @@ async fn dead_letter_and_redrive_wait_for_room() {
     fail_twice(&cluster, "nyc").await;
     assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 5_000).await.unwrap(), []);
     let position = cluster.describe("nyc").await.unwrap().0.position;
-    assert_eq!((cluster.topics.records("dead").len(), position), (2, 0), "the message is kept");
+    assert_eq!((cluster.topics.bodies("dead").len(), position), (2, 0), "the message is kept");
     cluster.topics.trim("dead", 3);
     assert_eq!(cluster.pop("nyc", "a", Vec::new(), 1, 5_000).await.unwrap(), []);
-    assert_eq!(cluster.topics.records("dead").len(), 3);
+    assert_eq!(cluster.topics.bodies("dead").len(), 3);
 
     let (topic, consumer) = ("t".to_owned(), "c".to_owned());
     let request = v1::RedriveDeadLettersRequest { topic, consumer, ids: vec![3], ..Default::default() };

@@ -6,13 +6,12 @@ use tokio::time::Instant;
 use trunkline_api::trace::TRACEPARENT;
 use trunkline_api::v1::{self, pop_service};
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
-use trunkline_wire::internal::RecordBody;
 
 use super::cluster::TestCluster;
 use super::dead_letters::{fail_twice, with_dead_letters};
 use super::modes::options;
 use super::redrive::redrive;
-use super::{EARLIEST, tokens};
+use super::{EARLIEST, stored, tokens};
 
 const RECORDED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 pub(super) const PUSHED: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
@@ -23,7 +22,7 @@ pub(super) fn push_sampled(cluster: &TestCluster) {
     let attributes = [(TRACEPARENT.to_owned(), PUSHED.to_owned())].into();
     cluster.topics.push_bodies(
         "t",
-        &RecordBody { payload: "1".into(), attributes, ..RecordBody::default() },
+        &stored(v1::Message { payload: "1".into(), attributes, ..Default::default() }),
         1,
     );
 }

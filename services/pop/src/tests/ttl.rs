@@ -1,7 +1,6 @@
 //! Messages whose TTL has passed.
 
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::internal::RecordBody;
 
 use super::modes::{ack, nack, options};
 use super::*;
@@ -15,7 +14,8 @@ async fn cluster(options: v1::SubscriptionOptions) -> TestCluster {
     let cluster = TestCluster::new().await;
     cluster.subscribe_with("nyc", "t", "c", options).await.unwrap();
     for (payload, expire_time_ms) in [("1", END_MS), ("2", END_MS), ("3", 0)] {
-        let body = RecordBody { payload: payload.into(), expire_time_ms, ..RecordBody::default() };
+        let mut body = stored(v1::Message { payload: payload.into(), ..Default::default() });
+        body.properties.expire_time_ms = expire_time_ms;
         cluster.topics.push_bodies("t", &body, 1);
     }
     cluster
@@ -58,8 +58,9 @@ async fn expired_message_is_dead_lettered_and_redriven_without_its_ttl() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let dead = cluster.topics.bodies("dead");
-    let summary =
-        |body: &RecordBody| (body.attributes["trunkline-dead-letter-reason"].clone(), body.expire_time_ms);
+    let summary = |body: &StoredMessage| {
+        (body.content.attributes["trunkline-dead-letter-reason"].clone(), body.properties.expire_time_ms)
+    };
     assert_eq!(Vec::from_iter(dead.iter().map(summary)), vec![("ttl".to_owned(), 0); 2]);
 
     let (topic, consumer) = ("t".to_owned(), "c".to_owned());
@@ -80,6 +81,9 @@ async fn seek_backward_dead_letters_only_unfinished_messages() {
     for _ in 0..2 {
         cluster.seek("nyc", EARLIEST, "").await.unwrap();
         assert_eq!(redrive::drain(&cluster, "nyc").await, [3]);
-        assert_eq!(Vec::from_iter(cluster.topics.bodies("dead").into_iter().map(|body| body.payload)), ["1"]);
+        assert_eq!(
+            Vec::from_iter(cluster.topics.bodies("dead").into_iter().map(|body| body.content.payload)),
+            ["1"]
+        );
     }
 }

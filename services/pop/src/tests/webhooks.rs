@@ -11,7 +11,6 @@ use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::ByteSize;
 use trunkline_types::access::Permission::{Consume, Manage};
 use trunkline_types::access::PrincipalQuota;
-use trunkline_wire::internal::RecordBody;
 
 use super::dead_letters::with_dead_letters;
 use super::modes::options;
@@ -80,8 +79,12 @@ async fn request_has_the_message_and_a_token_for_its_subscription() {
     let cluster = subscribed(hook(), v1::SubscriptionOptions { filter, ..defaults() }).await;
     let pairs = [("traceparent", PUSHED), ("Authorization", "a&b")];
     let attributes = pairs.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-    let body =
-        RecordBody { payload: "hello".into(), key: "a\r\nb".to_owned(), attributes, ..RecordBody::default() };
+    let body = stored(v1::Message {
+        payload: "hello".into(),
+        key: "a\r\nb".to_owned(),
+        attributes,
+        ..Default::default()
+    });
     cluster.topics.push("t", 1);
     cluster.topics.push_bodies("t", &body, 1);
     wait_for_position(&cluster, 2).await;
@@ -165,8 +168,8 @@ async fn rejected_and_unanswered_messages_become_dead_letters() {
         wait_for_position(&cluster, 2).await;
         assert_eq!(Vec::from_iter(cluster.endpoints.calls().iter().map(WebhookCall::id)), [1, 1, 2]);
         let [dead_letter] = &cluster.topics.bodies("dead")[..] else { panic!("one message") };
-        assert_eq!(dead_letter.attributes["trunkline-dead-letter-reason"], "nack");
-        assert!(dead_letter.attributes["trunkline-dead-letter-error"].starts_with(text));
+        assert_eq!(dead_letter.content.attributes["trunkline-dead-letter-reason"], "nack");
+        assert!(dead_letter.content.attributes["trunkline-dead-letter-error"].starts_with(text));
     }
 }
 

@@ -32,10 +32,14 @@ pub(super) fn raw_framing(
         ("trunkline-attempt", attempt.to_string()),
     ];
     headers.extend(received.push_time.map(|time| ("trunkline-push-time", time.to_string())));
-    if let Some(v1::Message { key, attributes, .. }) = &received.message {
+    if let Some(v1::Message { key, binary_key, attributes, .. }) = &received.message {
         let encoded = form_urlencoded::Serializer::new(String::new()).extend_pairs(attributes).finish();
         headers.push(("trunkline-attributes", encoded));
-        headers.push(("trunkline-key", utf8_percent_encode(key, KEY_ESCAPES).to_string()));
+        let key = match binary_key {
+            Some(key) => STANDARD.encode(key),
+            None => utf8_percent_encode(key, KEY_ESCAPES).to_string(),
+        };
+        headers.push(("trunkline-key", key));
         let content_type = attributes.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
         headers.extend(content_type.map(|(_, value)| ("content-type", value.clone())));
     }
@@ -101,6 +105,13 @@ fn to_base64(payload: Chunks, mut remaining: u64) -> Chunks {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn binary_key_is_sent_in_base64() {
+        let message = Some(v1::Message { binary_key: Some(vec![0xff, 0].into()), ..Default::default() });
+        let framing = raw_framing("t", "c", &v1::ReceivedMessage { message, ..Default::default() }, 1);
+        assert_eq!(framing.headers["trunkline-key"], "/wA=");
+    }
 
     #[tokio::test]
     async fn wrapped_body_has_its_announced_length_for_any_chunks() {

@@ -8,9 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
-use trunkline_api::v1;
+use trunkline_api::{ack_token, v1};
 use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions};
-use trunkline_delivery::token::{self, DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
+use trunkline_delivery::token::{DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
 
 use super::reply::Reply;
 use crate::calls::decoded::{AckCall, PopCall};
@@ -48,9 +48,9 @@ impl PendingCalls {
         reply: oneshot::Sender<Reply<v1::PopResponse>>,
     ) -> Option<u64> {
         if let Some(principal) = call.principal {
+            let mut unbind = self.token_key.unbinder(principal);
             // The tokens of a deleted subscription were signed with another key. A Pop ignores them.
-            let is_foreign =
-                |token: &mut Token| !self.token_key.unbind(token, principal) && token.instance() == instance;
+            let is_foreign = |token: &mut Token| !unbind(token) && token.instance() == instance;
             if let Some(index) = call.ack_tokens.iter_mut().position(is_foreign) {
                 drop(reply.send(Reply::Rejected(DeliveryError::OtherPrincipalsToken(index).into())));
                 return None;
@@ -69,8 +69,9 @@ impl PendingCalls {
         reply: oneshot::Sender<Reply<v1::AckResponse>>,
     ) -> u64 {
         if let Some(principal) = call.principal {
+            let mut unbind = self.token_key.unbinder(principal);
             // The state machine reports another principal's tokens as expired.
-            call.op.for_each_token(|token| _ = self.token_key.unbind(token, principal));
+            call.op.for_each_token(|token| _ = unbind(token));
         }
         self.last_number += 1;
         self.acks.insert(self.last_number, reply);
@@ -103,7 +104,7 @@ impl PendingCalls {
             v1::ExpiredRange { from: range.from.0, to: range.to.0, token }
         };
         let response = v1::PopResponse {
-            deliveries: encode_deliveries(deliveries, bind),
+            deliveries: encode_deliveries(deliveries, options.accepts_batches, bind),
             expired: expired.iter().map(encode_range).collect(),
             ack_deadline: Duration::from_millis(ack_deadline_ms(&options)).try_into().ok(),
             terms: Some(terms),
@@ -137,26 +138,35 @@ impl PendingCalls {
     }
 }
 
-/// Converts a dispatcher's deliveries to protobuf messages. `bind` returns the token that the client receives.
+/// Converts a dispatcher's deliveries to protobuf messages. With `accepts_batches`, the first attempts of a whole batch
+/// become one entry. `bind` returns the token that the client receives.
 fn encode_deliveries(
     deliveries: &[DeliveredMessage<CachedMessage>],
+    accepts_batches: bool,
     bind: impl Fn(DeliveryToken) -> DeliveryToken,
 ) -> Vec<v1::Delivery> {
+    let mut entries: Vec<v1::Delivery> =
+        Vec::with_capacity(if accepts_batches { 0 } else { deliveries.len() });
     // All tokens share one allocation.
-    let mut tokens = Vec::with_capacity(deliveries.len() * token::BYTES_MAX);
-    let mut ranges = Vec::with_capacity(deliveries.len());
-    for delivered in deliveries {
-        let start = tokens.len();
-        bind(delivered.token).encode_into(&mut tokens);
-        ranges.push(start..tokens.len());
+    let (mut tokens, mut token_lengths) = (Vec::<u8>::new(), Vec::with_capacity(entries.capacity()));
+    for mut run in deliveries.chunk_by(|one, next| one.token.has_same_run(&next.token)) {
+        let signed = bind(run[0].token).signed_part();
+        while let Some(first) = run.first() {
+            let may_be_whole =
+                run.iter().take_while(|one| accepts_batches && (one.attempt, one.nacks) == (1, 0));
+            let whole = CachedMessage::whole_batch(may_be_whole.map(|one| &one.message));
+            let (received, count) = whole.unwrap_or_else(|| (first.message.received(), 1));
+            let start = tokens.len();
+            ack_token::write(&signed, first.token.selection.0..run[count - 1].token.selection.1, &mut tokens);
+            token_lengths.push(tokens.len() - start);
+            let (attempt, nacks) = (first.attempt, first.nacks);
+            entries.push(v1::Delivery { message: Some(received), attempt, token: Bytes::new(), nacks });
+            run = &run[count..];
+        }
     }
-    let tokens = Bytes::from(tokens);
-    let encode =
-        |(delivered, range): (&DeliveredMessage<CachedMessage>, std::ops::Range<usize>)| v1::Delivery {
-            message: Some(delivered.message.received().clone()),
-            attempt: delivered.attempt,
-            token: tokens.slice(range),
-            nacks: delivered.nacks,
-        };
-    deliveries.iter().zip(ranges).map(encode).collect()
+    let mut tokens = Bytes::from(tokens);
+    for (entry, length) in entries.iter_mut().zip(token_lengths) {
+        entry.token = tokens.split_to(length);
+    }
+    entries
 }

@@ -13,6 +13,7 @@ use trunkline_delivery::dispatcher::{Event, StoreRead};
 use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
 use trunkline_types::MessageId;
+use trunkline_types::limits::POP_MESSAGES_MAX;
 
 use super::context::Dispatched;
 use super::deletion_check::DeletionCheck;
@@ -72,6 +73,8 @@ impl Reads {
             principal: of.principal,
             from: request.from,
             messages_max: request.messages_max,
+            // A Pop can receive a batch of this size whole.
+            overrun_max: POP_MESSAGES_MAX as u64,
             bytes_max: request.bytes_max.min(bytes_max),
             wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
             filter: None,

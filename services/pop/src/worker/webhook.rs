@@ -338,8 +338,10 @@ impl Sender {
         let delivery = response.deliveries.pop()?;
         let mut received = delivery.message?;
         if let Some(message) = &mut received.message {
-            // The payload shares the buffer of a whole read, which a slow endpoint must not keep in memory.
+            // These share the buffer of a whole batch, which a slow endpoint must not keep in memory. It receives no headers.
             message.payload = Bytes::copy_from_slice(&message.payload);
+            message.binary_key = message.binary_key.as_deref().map(Bytes::copy_from_slice);
+            message.headers = Vec::new();
         }
         let timeout = response.ack_deadline.and_then(to_std).unwrap_or(ACK_DEADLINE_DEFAULT);
         Some(Job { received, attempt: delivery.attempt, token: decode(&delivery.token), timeout })

@@ -1,12 +1,12 @@
 //! Applies the acks, nacks, releases and deadline extensions of a Consume request, and reports the result per
 //! token.
 //!
-//! A stream passes acks to the dispatcher at most once per batching tick, unless a batch is full. A client that sends
+//! A stream passes acks to the dispatcher at most once per [`ACK_SPACING`], unless a batch is full. A client that sends
 //! many small requests therefore causes few calls, commits and responses.
 //!
-//! Unlike other batching, this also applies while the server is not busy. A batch stays in flight until its commit,
+//! Unlike other batching, this also applies while the machine is idle. A batch stays in flight until its commit,
 //! and the stream stops reading requests at [`BATCHES_MAX`] batches. With a batch per request and a commit of 300 ms,
-//! a stream would be limited to about 100 requests per second, which is too few to make the server busy.
+//! a stream would be limited to about 100 requests per second.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +20,7 @@ use trunkline_api::status::{from_message, to_message};
 use trunkline_api::{Status, v1};
 use trunkline_delivery::dispatcher::Nack;
 use trunkline_delivery::token::{self, Token};
-use trunkline_ports::Batching;
-use trunkline_types::limits::TOKENS_MAX;
+use trunkline_types::limits::{TOKENS_MAX, UNACKNOWLEDGED_MAX};
 
 use crate::calls::decoded::AckOp;
 use crate::calls::validate;
@@ -30,7 +29,9 @@ use crate::error::{PopError, by_token, invalid};
 
 /// Timeout of one ack batch. After it, the batch's tokens are reported as failed.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of batches in flight before the stream stops reading requests. With one batch per tick of 16 ms, this
+/// The shortest time between the starts of two batches of acks that are not full.
+const ACK_SPACING: Duration = Duration::from_millis(16);
+/// Maximum number of batches in flight before the stream stops reading requests. With [`ACK_SPACING`], this
 /// covers a commit of 500 ms.
 const BATCHES_MAX: usize = 32;
 /// The size of the error texts in flight at which the stream stops reading requests.
@@ -53,10 +54,8 @@ pub(super) struct PendingAcks {
     deliveries: Arc<DeliveryHandler>,
     /// `None` if the stream has no subscription.
     subscriber: Option<Arc<Subscriber>>,
-    batching: Batching,
-    /// The acks that wait for `next_batch_at`. At most [`TOKENS_MAX`].
+    /// The acks that wait for `next_batch_at`. They are within the limits of one request.
     queued: TokenBatch<Token>,
-    /// The first tick after the start of the last batch of acks.
     next_batch_at: Instant,
     in_flight: FuturesUnordered<AckFuture>,
     /// The size of the error texts in `in_flight`.
@@ -64,21 +63,9 @@ pub(super) struct PendingAcks {
 }
 
 impl PendingAcks {
-    pub(super) fn new(
-        deliveries: Arc<DeliveryHandler>,
-        subscriber: Option<Arc<Subscriber>>,
-        batching: Batching,
-    ) -> Self {
+    pub(super) fn new(deliveries: Arc<DeliveryHandler>, subscriber: Option<Arc<Subscriber>>) -> Self {
         let (queued, in_flight) = (TokenBatch::empty(), FuturesUnordered::new());
-        Self {
-            deliveries,
-            subscriber,
-            batching,
-            queued,
-            next_batch_at: Instant::now(),
-            in_flight,
-            error_bytes: 0,
-        }
+        Self { deliveries, subscriber, queued, next_batch_at: Instant::now(), in_flight, error_bytes: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -118,7 +105,9 @@ impl PendingAcks {
         });
         let extensions = TokenBatch::new("extensions", extensions, |token, ms| (token, ms))?;
 
-        if self.queued.len() + acks.len() > TOKENS_MAX {
+        if self.queued.len() + acks.len() > TOKENS_MAX
+            || self.queued.selected + acks.selected > UNACKNOWLEDGED_MAX
+        {
             self.start_queued();
         }
         self.queued.append(acks);
@@ -150,7 +139,7 @@ impl PendingAcks {
 
     fn start_queued(&mut self) {
         if !self.queued.is_empty() {
-            self.next_batch_at = self.batching.next_tick(Instant::now());
+            self.next_batch_at = Instant::now() + ACK_SPACING;
             let acks = std::mem::replace(&mut self.queued, TokenBatch::empty());
             self.start(acks, AckOp::Ack);
         }
@@ -158,7 +147,7 @@ impl PendingAcks {
 
     fn start<T>(&mut self, batch: TokenBatch<T>, make_op: fn(Vec<T>) -> AckOp) {
         let Some(subscriber) = self.subscriber.clone().filter(|_| !batch.is_empty()) else { return };
-        let (deliveries, TokenBatch { bytes, entries, errors }) = (self.deliveries.clone(), batch);
+        let (deliveries, TokenBatch { bytes, entries, errors, .. }) = (self.deliveries.clone(), batch);
         let op = make_op(entries);
         let error_bytes: usize = match &op {
             AckOp::Nack(nacks) => nacks.iter().filter_map(|nack| nack.error.as_deref()).map(str::len).sum(),
@@ -170,7 +159,7 @@ impl PendingAcks {
         }));
     }
 
-    /// Removes the acks that wait for the next tick, and returns their tokens.
+    /// Removes the acks that wait for the next batch, and returns their tokens.
     pub(super) fn take_queued(&mut self) -> Vec<Token> {
         std::mem::replace(&mut self.queued, TokenBatch::empty()).entries
     }
@@ -182,13 +171,15 @@ struct TokenBatch<T> {
     bytes: Vec<Bytes>,
     /// The valid entries.
     entries: Vec<T>,
+    /// The number of messages that they select.
+    selected: u64,
     /// One error per invalid entry.
     errors: Vec<v1::ConsumeError>,
 }
 
 impl<T> TokenBatch<T> {
     fn empty() -> Self {
-        Self { bytes: Vec::new(), entries: Vec::new(), errors: Vec::new() }
+        Self { bytes: Vec::new(), entries: Vec::new(), selected: 0, errors: Vec::new() }
     }
 
     /// Decodes the tokens of `entries`. Each comes with its validated arguments, and `join` combines the two.
@@ -201,20 +192,22 @@ impl<T> TokenBatch<T> {
         let mut batch = Self {
             bytes: Vec::with_capacity(entries.len()),
             entries: Vec::with_capacity(entries.len()),
+            selected: 0,
             errors: Vec::new(),
         };
         for (index, (bytes, arguments)) in entries.enumerate() {
             let decoded = Token::decode(&bytes)
                 .map_err(|problem| invalid(format!("{field}[{index}]"), problem.to_string()));
-            match decoded.and_then(|token| arguments.map(|arguments| join(token, arguments))) {
-                Ok(entry) => {
+            match decoded.and_then(|token| arguments.map(|arguments| (token, arguments))) {
+                Ok((token, arguments)) => {
                     batch.bytes.push(bytes);
-                    batch.entries.push(entry);
+                    batch.entries.push(join(token, arguments));
+                    batch.selected += token.message_count();
                 }
                 Err(error) => batch.errors.push(token_error(bytes, &error.to_status())),
             }
         }
-        Ok(batch)
+        validate::selected_messages(field, batch.selected).map(|()| batch)
     }
 
     fn len(&self) -> usize {
@@ -228,6 +221,7 @@ impl<T> TokenBatch<T> {
     fn append(&mut self, other: Self) {
         self.bytes.extend(other.bytes);
         self.entries.extend(other.entries);
+        self.selected += other.selected;
         self.errors.extend(other.errors);
     }
 }

@@ -1,11 +1,9 @@
 //! Credit-based flow control of a Consume stream.
 
+use trunkline_api::Status;
 use trunkline_api::status::invalid;
-use trunkline_api::{Status, v1};
 use trunkline_delivery::dispatcher::StreamCredit;
 use trunkline_types::limits::{CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX};
-
-use crate::stores::memory::content_bytes;
 
 /// The number of messages and bytes that the client is ready to receive.
 #[derive(Debug, Default)]
@@ -49,10 +47,8 @@ impl Credit {
         StreamCredit { messages: self.messages, bytes: u64::try_from(self.bytes).unwrap_or(0) }
     }
 
-    pub(super) fn spend(&mut self, deliveries: &[v1::Delivery]) {
-        let contents = deliveries.iter().filter_map(|delivery| delivery.message.as_ref()?.message.as_ref());
-        let bytes: u64 = contents.map(content_bytes).sum();
-        self.messages = self.messages.saturating_sub(deliveries.len() as u64);
+    pub(super) fn spend(&mut self, messages: u64, bytes: u64) {
+        self.messages = self.messages.saturating_sub(messages);
         self.bytes -= i64::try_from(bytes).unwrap_or(i64::MAX);
     }
 }
@@ -61,12 +57,6 @@ impl Credit {
 mod tests {
     use super::*;
 
-    fn delivery(bytes: usize) -> v1::Delivery {
-        let message = v1::Message { payload: vec![0; bytes].into(), ..v1::Message::default() };
-        let received = v1::ReceivedMessage { message: Some(message), ..v1::ReceivedMessage::default() };
-        v1::Delivery { message: Some(received), ..v1::Delivery::default() }
-    }
-
     #[test]
     fn credit_requires_both_messages_and_bytes() {
         let mut credit = Credit::default();
@@ -74,7 +64,7 @@ mod tests {
         assert_eq!(credit.remaining(), None);
         credit.add(0, 100).unwrap();
         assert_eq!(credit.remaining(), Some((3, 100)));
-        credit.spend(&[delivery(250)]);
+        credit.spend(1, 250);
         assert_eq!(credit.remaining(), None);
         credit.add(0, 150).unwrap();
         assert_eq!(credit.remaining(), None, "the overdraft is only just paid off");

@@ -38,6 +38,7 @@ pub(super) enum MessageSource {
         /// The number of the next pop, from 1. It advances only when a response arrives, so the dispatcher
         /// can detect a lost response.
         round: u64,
+        accept_batches: bool,
         close_guard: CloseGuard,
     },
     /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
@@ -48,6 +49,7 @@ pub(super) enum MessageSource {
         name: TopicName,
         id: u64,
         from: MessageId,
+        accept_batches: bool,
     },
 }
 
@@ -70,20 +72,28 @@ impl MessageSource {
         start: &v1::ConsumeStart,
     ) -> Result<Self, PopError> {
         validate::at_most("start.client_id", start.client_id.len(), CLIENT_ID_BYTES_MAX, "bytes")?;
+        let &v1::ConsumeStart { key_shard, accept_batches, .. } = start;
         if start.consumer.is_empty() {
-            if start.key_shard.is_some() {
+            if key_shard.is_some() {
                 return Err(invalid("start.key_shard", "has no meaning without a consumer"));
             }
             let from = validate::message_id("start.from", start.from)?;
             let (reader, principal) = (reader.clone(), caller.principal_tag());
-            return Ok(Self::Topic { reader, principal, name: topic, id: start.topic_id, from });
+            return Ok(Self::Topic {
+                reader,
+                principal,
+                name: topic,
+                id: start.topic_id,
+                from,
+                accept_batches,
+            });
         }
         if start.from > 0 || start.topic_id > 0 {
             let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
             return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
         let consumer = validate::consumer(&start.consumer).map_err(prefix_with_start)?;
-        validate::key_shard("start.key_shard", start.key_shard)?;
+        validate::key_shard("start.key_shard", key_shard)?;
         let random = || deliveries.process.random();
         let name = format!("{}/{:016x}{:016x}", start.client_id, random(), random()).into();
         let subscriber = Arc::new(Subscriber::new((topic, consumer), caller));
@@ -95,7 +105,7 @@ impl MessageSource {
             last_acks: Vec::new(),
         };
         let origin = origin_of(caller, &deliveries.datacenter.0);
-        Ok(Self::Subscription { subscriber, origin, key_shard: start.key_shard, round: 1, close_guard })
+        Ok(Self::Subscription { subscriber, origin, key_shard, round: 1, accept_batches, close_guard })
     }
 
     /// Returns the subscription and its principal, or `None` if the stream reads without a subscription.
@@ -159,7 +169,7 @@ impl MessageSource {
     ) -> BoxFuture<'static, Result<SourceBatch, PopError>> {
         let wait = prost_types::Duration::try_from(WAIT).ok();
         match self {
-            Self::Subscription { subscriber, origin, key_shard, round, close_guard } => {
+            Self::Subscription { subscriber, origin, key_shard, round, accept_batches, close_guard } => {
                 let report = ClientReport {
                     origin: Some(origin.clone()),
                     credit: Some(credit),
@@ -172,6 +182,7 @@ impl MessageSource {
                     wait,
                     key_shard: *key_shard,
                     delivery,
+                    accept_batches: *accept_batches,
                     ..v1::PopRequest::default()
                 };
                 let (deliveries, subscriber, round) =
@@ -184,7 +195,7 @@ impl MessageSource {
                     Ok(SourceBatch { response, next: None })
                 })
             }
-            Self::Topic { reader, principal, name, id, from } => {
+            Self::Topic { reader, principal, name, id, from, accept_batches } => {
                 let request = v1::ReadRequest {
                     topic: name.as_str().to_owned(),
                     topic_id: *id,
@@ -193,6 +204,7 @@ impl MessageSource {
                     max_bytes,
                     wait,
                     from_time: None,
+                    accept_batches: *accept_batches,
                 };
                 let (reader, principal) = (reader.clone(), *principal);
                 Box::pin(async move { read(&reader, &request, principal, meter.as_deref()).await })

@@ -14,6 +14,7 @@ use trunkline_wire::internal::{
 };
 
 use crate::error;
+use crate::stores::batches::SharedResponse;
 
 /// Maximum number of reads, and of cancellations, in one stream message.
 const READS_PER_MESSAGE_MAX: usize = 1_000;
@@ -21,7 +22,7 @@ const READS_PER_MESSAGE_MAX: usize = 1_000;
 const BACKLOGS_MAX: usize = 1_024;
 
 /// The result of a read. Long polls for the same message share the response.
-pub(crate) type SharedReadResult = Result<Arc<ReadResponse>, Status>;
+pub(crate) type SharedReadResult = Result<Arc<SharedResponse>, Status>;
 
 /// The parameters of one read from a store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -199,7 +200,7 @@ impl PendingReads {
         let result = match response.kind {
             Some(read_result::Kind::Read(found)) => {
                 self.record_backlog(read.params.topic, &found);
-                Ok(Arc::new(found))
+                Ok(Arc::new(SharedResponse::new(found)))
             }
             Some(read_result::Kind::Failed(failed)) => Err(status::from_message(&failed)),
             None => Err(Status::internal(
@@ -210,7 +211,7 @@ impl PendingReads {
     }
 
     fn record_backlog(&mut self, topic: TopicId, response: &ReadResponse) {
-        let count = response.records.len() as u64;
+        let count = response.count();
         if count > 0 && response.first_id.saturating_add(count) <= response.watermark {
             if self.backlogs.len() >= BACKLOGS_MAX {
                 self.backlogs.clear();
@@ -257,6 +258,7 @@ fn encode_read(tag: u64, params: &ReadParams) -> TaggedRead {
 #[cfg(test)]
 mod tests {
     use trunkline_types::Bucket;
+    use trunkline_wire::internal::{SelectedBatch, StoredBatch};
 
     use super::*;
 
@@ -299,7 +301,7 @@ mod tests {
         assert_eq!(tags(&pending.next_message()), [3]);
         pending.complete(found(1, 7, 0));
         for mut result in [first, second] {
-            assert_eq!(result.try_recv().unwrap().unwrap().first_id, 7);
+            assert_eq!(result.try_recv().unwrap().unwrap().response().first_id, 7);
         }
         assert_eq!(pending.reads.len(), 2, "the long poll for ID 8 and the immediate read remain");
         let (again, _answer) = read(7, true);
@@ -314,8 +316,8 @@ mod tests {
         let (first, _result) = read(1, true);
         pending.add(first);
         pending.next_message();
-        let records = vec![trunkline_wire::internal::Record::default()];
-        let found = ReadResponse { first_id: 1, records, watermark: 5, ..ReadResponse::default() };
+        let batches = vec![SelectedBatch::whole(StoredBatch { count: 1, ..StoredBatch::default() })];
+        let found = ReadResponse { first_id: 1, batches, watermark: 5, ..ReadResponse::default() };
         pending.complete(ReadResult { tag: 1, counted_bytes: 0, kind: Some(read_result::Kind::Read(found)) });
         for (from, is_urgent) in [(5, true), (6, false)] {
             let (next, _result) = read(from, true);

@@ -12,7 +12,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::NodeId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
-use trunkline_wire::internal::{ReadsRequest, ReadsResponse, read_result, store_service};
+use trunkline_wire::internal::{ReadsRequest, ReadsResponse, store_service};
 
 use super::pending::{PendingReads, QueuedRead};
 
@@ -104,9 +104,6 @@ impl ReadSession {
                 }
                 response = inbound.next() => {
                     for result in response?.results {
-                        if let Some(read_result::Kind::Read(found)) = &result.kind {
-                            self.ctx.batching.record(found.records.len() as u64);
-                        }
                         self.pending.complete(result);
                     }
                 }

@@ -1,0 +1,196 @@
+//! Opens the batches that stores return, and shares them among their readers.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use lru::LruCache;
+use trunkline_api::{Message as _, v1};
+use trunkline_delivery::dispatcher::BatchSize;
+use trunkline_types::TopicId;
+use trunkline_types::limits::{DECOMPRESSED_CACHE_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
+use trunkline_wire::convert::{OpenedBatch, StoredMessage};
+use trunkline_wire::internal::{ReadResponse, RecordProperties, StoredBatch};
+
+use super::sizes::RecordSize;
+
+/// An estimate of the memory that an opened batch needs whatever its size.
+const BATCH_OVERHEAD_BYTES: usize = 512;
+/// The memory for the position and the size of a record.
+const RECORD_OVERHEAD_BYTES: usize = size_of::<u32>() + size_of::<u64>();
+
+/// A verified and opened batch, with the sizes of its messages.
+#[derive(Debug)]
+pub(super) struct SharedBatch {
+    stored: StoredBatch,
+    opened: OpenedBatch,
+    /// See [`Self::response_bytes`].
+    sizes: Vec<u64>,
+    /// See [`Self::whole`].
+    whole: Option<BatchSize>,
+    memory_bytes: u64,
+}
+
+impl SharedBatch {
+    /// Returns `None` if the batch is corrupt.
+    fn open(stored: StoredBatch) -> Option<Self> {
+        let opened = stored.open().ok()?;
+        let size_of_record = |offset: u32| {
+            let RecordSize { content, framing } = RecordSize::of(opened.records(), offset);
+            let provenance = opened.properties(offset).provenance.as_ref();
+            content + framing + provenance.map_or(0, |provenance| provenance.encoded_len() as u64)
+        };
+        let sizes: Vec<u64> = (0..stored.count).map(size_of_record).collect();
+        let (encoded, uncompressed) = (stored.records.len(), opened.records().uncompressed_bytes());
+        let shared = opened.shared_properties();
+        // A producer can pad compressed data, which would break the size limit of a response.
+        let can_be_whole = stored.count > 1
+            && shared.is_some_and(|shared| shared.provenance.is_none() && shared.large.is_none())
+            && encoded <= uncompressed
+            && encoded as u64 <= RESPONSE_CONTENT_BYTES_MAX;
+        let whole =
+            can_be_whole.then(|| BatchSize { messages: stored.count.into(), bytes: sizes.iter().sum() });
+        // An uncompressed batch is opened without a copy.
+        let data = if encoded == uncompressed { encoded } else { encoded + uncompressed };
+        let per_record =
+            RECORD_OVERHEAD_BYTES + if shared.is_some() { 0 } else { size_of::<RecordProperties>() };
+        let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + sizes.len() * per_record;
+        Some(Self { stored, opened, sizes, whole, memory_bytes: memory as u64 })
+    }
+
+    /// Returns a batch with its own copy of `messages`, which must come from valid batches. There must be at least one.
+    pub(super) fn copy_of(messages: &[StoredMessage]) -> Arc<Self> {
+        let stored = StoredBatch::encode(TopicId(0), messages, v1::Compression::Unspecified);
+        Arc::new(Self { whole: None, ..Self::open(stored).expect("the batch was just encoded") })
+    }
+
+    pub(super) fn opened(&self) -> &OpenedBatch {
+        &self.opened
+    }
+
+    /// Returns the records as they are stored, which may be compressed.
+    pub(super) fn encoded(&self) -> &Bytes {
+        &self.stored.records
+    }
+
+    /// Returns the bytes that the message at `offset` counts toward the size limit of a response: its [`RecordSize`] and
+    /// its provenance.
+    pub(super) fn response_bytes(&self, offset: u32) -> u64 {
+        self.sizes[offset as usize]
+    }
+
+    /// Returns the size of the batch, if one entry of a response can stand for all its messages.
+    pub(super) fn whole(&self) -> Option<BatchSize> {
+        self.whole
+    }
+
+    /// Returns the approximate memory in bytes that the batch uses.
+    pub(super) fn memory_bytes(&self) -> u64 {
+        self.memory_bytes
+    }
+
+    /// Returns an equal share of [`Self::memory_bytes`] for each message.
+    pub(super) fn share_bytes(&self) -> u64 {
+        self.memory_bytes / u64::from(self.stored.count)
+    }
+}
+
+/// A store's response to a read that several callers may share. Each batch is opened by the first caller that needs it.
+#[derive(Debug)]
+pub(crate) struct SharedResponse {
+    response: ReadResponse,
+    /// One entry per batch. It has `None` if the batch is corrupt.
+    opened: Vec<OnceLock<Option<Arc<SharedBatch>>>>,
+}
+
+impl SharedResponse {
+    pub(super) fn new(response: ReadResponse) -> Self {
+        Self { opened: response.batches.iter().map(|_| OnceLock::new()).collect(), response }
+    }
+
+    pub(super) fn response(&self) -> &ReadResponse {
+        &self.response
+    }
+
+    /// Returns the batch at `index`, or `None` if it is corrupt.
+    pub(super) fn open(&self, index: usize, cache: &BatchCache) -> Option<&Arc<SharedBatch>> {
+        self.opened[index].get_or_init(|| cache.open(self.response.batches[index].batch.as_ref()?)).as_ref()
+    }
+}
+
+/// The most recently used compressed batches in their opened form, so that small reads of a large batch do not each
+/// decompress it. Opening any other batch costs less than receiving it.
+pub(super) struct BatchCache(Mutex<Entries>);
+
+struct Entries {
+    /// By topic ID and checksum.
+    batches: LruCache<(u64, u64), Arc<SharedBatch>>,
+    bytes: u64,
+}
+
+impl BatchCache {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(Entries { batches: LruCache::unbounded(), bytes: 0 }))
+    }
+
+    /// Returns `None` if the batch is corrupt.
+    fn open(&self, stored: &StoredBatch) -> Option<Arc<SharedBatch>> {
+        if stored.records.len() >= stored.uncompressed_bytes as usize {
+            return SharedBatch::open(stored.clone()).map(Arc::new);
+        }
+        let key = (stored.topic_id, stored.checksum);
+        let cached = self.entries().batches.get(&key).cloned();
+        // A producer can make two batches have the same checksum.
+        if let Some(batch) = cached.filter(|batch| batch.stored == *stored) {
+            return Some(batch);
+        }
+        // The original shares its buffer with other responses, which the cache must not keep in memory.
+        let copy = StoredBatch::decode(Bytes::from(stored.encode_to_vec())).ok()?;
+        let batch = Arc::new(SharedBatch::open(copy)?);
+        let mut entries = self.entries();
+        let replaced = entries.batches.put(key, batch.clone());
+        entries.bytes =
+            entries.bytes + batch.memory_bytes - replaced.map_or(0, |replaced| replaced.memory_bytes);
+        while entries.bytes > DECOMPRESSED_CACHE_BYTES_MAX
+            && let Some((_, oldest)) = entries.batches.pop_lru()
+        {
+            entries.bytes -= oldest.memory_bytes;
+        }
+        Some(batch)
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn compressed(bytes: usize) -> StoredBatch {
+        let content = v1::Message { payload: vec![0; bytes].into(), ..v1::Message::default() };
+        StoredBatch::encode(
+            TopicId(1),
+            &[StoredMessage { content, ..Default::default() }],
+            v1::Compression::Lz4,
+        )
+    }
+
+    #[test]
+    fn cache_returns_only_an_equal_batch() {
+        let (cache, stored) = (BatchCache::new(), compressed(1_000));
+        let first = cache.open(&stored).unwrap();
+        assert!(Arc::ptr_eq(&first, &cache.open(&stored).unwrap()));
+        assert!(cache.open(&StoredBatch { checksum: stored.checksum, ..compressed(1_001) }).is_none());
+    }
+
+    #[test]
+    fn cache_is_bounded() {
+        let cache = BatchCache::new();
+        for extra in 0..3 {
+            cache.open(&compressed((12 << 20) + extra)).unwrap();
+        }
+        let entries = cache.entries();
+        assert!(entries.batches.len() == 2 && entries.bytes <= DECOMPRESSED_CACHE_BYTES_MAX);
+    }
+}
