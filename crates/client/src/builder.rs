@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, err};
 use tokio::runtime::Handle;
 use trunkline_api::status::not_stored;
+use trunkline_api::v1::Compression;
 use trunkline_api::{Code, Status};
 use trunkline_channel::{Credentials, CredentialsError, GrpcTransport, is_tls_failure};
 use trunkline_rpc::{CallOptions, Network, Peer, Process, RawStream, Transport};
@@ -154,6 +155,12 @@ impl ClientBuilder {
     /// these, which makes every push safe to retry. Enabled by default. See [`Options::producers`].
     pub fn assign_producer_ids(mut self, enabled: bool) -> Self {
         self.options.producers = enabled;
+        self
+    }
+
+    /// Makes the client compress its pushes. See [`Options::compression`].
+    pub fn compression(mut self, compression: Compression) -> Self {
+        self.options.compression = compression;
         self
     }
 

@@ -38,6 +38,7 @@
 //!   message without a producer ID is retried only if it was certainly not stored.
 //! - [`api::Message::delayed_by`] and [`api::Message::delayed_until`] hide a message from consumers until it is due.
 //! - [`PushStream`] pushes many messages to one topic, in order and in batches.
+//! - [`Options::compression`] compresses pushes. Consumers need no setting to receive them.
 //! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
 //!   memory or from a [`PayloadSource`].
 //! - [`Subscriber`] polls a subscription; each pop acknowledges the previous one.
@@ -51,6 +52,7 @@
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
 mod backup;
+mod batch;
 mod builder;
 mod client;
 mod consumer;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
-use trunkline_api::v1::{AckLevel, KeyShard};
+use trunkline_api::v1::{AckLevel, Compression, KeyShard};
 use trunkline_types::limits::{
     ACK_DEADLINE_MIN, CREDIT_BYTES_MAX, CREDIT_MESSAGES_MAX, DEADLINE_DEFAULT, KEY_SHARDS_MAX,
     PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
@@ -30,6 +30,14 @@ pub struct Options {
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
+    /// The algorithm with which the client compresses the messages of each push request together. Defaults to none.
+    ///
+    /// A request is sent uncompressed unless its messages have the same TTL, no delay, and either no producer ID or one
+    /// with consecutive sequence numbers. Payloads above 1 MiB are never compressed.
+    ///
+    /// The server rejects a compressed request as a whole if a message exceeds the topic's size limit. With
+    /// [`StreamOptions::reopen`], a stream then sends the request again uncompressed, so that only that message fails.
+    pub compression: Compression,
     /// The largest payload, in bytes, that is sent inline. Larger payloads are sent in chunks. Must equal the
     /// servers' limit.
     pub inline_bytes_max: u64,
@@ -46,6 +54,7 @@ impl Default for Options {
             fail_without_server: false,
             wait_for_quota: true,
             producers: true,
+            compression: Compression::Unspecified,
             inline_bytes_max: PAYLOAD_INLINE_BYTES_MAX as u64,
             chunk_bytes: PAYLOAD_CHUNK_BYTES,
         }
@@ -63,8 +72,8 @@ pub struct StreamOptions {
     /// The batch size in bytes at which a batch is sent without lingering. Capped at 2 MiB, so that one more
     /// message still fits in a request. Defaults to 256 KiB.
     pub batch_bytes: usize,
-    /// The maximum number of messages without a result. Sending waits while this many are in flight. Defaults
-    /// to 4,096.
+    /// The maximum number of messages without a result. Sending waits while this many are in flight. A batch with more
+    /// messages waits until none is. Defaults to 4,096.
     pub window: usize,
     /// Whether to continue on a new stream if the stream fails. Messages without a result are then sent
     /// again; those without a producer ID only if they were certainly not stored. A rate quota only

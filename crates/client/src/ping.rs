@@ -76,7 +76,7 @@ async fn ping(inner: &Inner, endpoint: usize) -> Result<(), Status> {
     let peer = inner.peer(endpoint, TrafficClass::Calls);
     let deadline = Some(started + PING_TIMEOUT);
     let options = CallOptions { deadline, trace: Some(UNSAMPLED_TRACEPARENT.to_owned()) };
-    let request = GetReceiptRequest { receipt: String::new() };
+    let request = GetReceiptRequest::default();
     let response = inner.network.call(&peer, push_service::GET_RECEIPT, &request, options).await;
     match response {
         Err(error) if error.code() != Code::InvalidArgument => {

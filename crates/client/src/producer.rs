@@ -43,9 +43,9 @@ impl Producer {
         }
     }
 
-    /// Returns whether the message carries the current producer ID.
-    pub(crate) fn is_own(&self, message: &Message) -> bool {
-        !message.producer_id.is_empty() && message.producer_id == self.id
+    /// Returns whether `id` is the current producer ID.
+    pub(crate) fn is_own(&self, id: &Bytes) -> bool {
+        !id.is_empty() && *id == self.id
     }
 
     /// Records that a message of this producer was not acknowledged.
@@ -96,7 +96,7 @@ mod tests {
         messages[1].producer_sequence = 9;
         producer.assign_keys(&process, "a", &mut messages);
         assert_eq!(sequences(&messages), [1, 9, 2]);
-        assert!(producer.is_own(&messages[0]) && !producer.is_own(&messages[1]));
+        assert!(producer.is_own(&messages[0].producer_id) && !producer.is_own(&messages[1].producer_id));
         for (topic, first) in [("a", 3), ("b", 1), ("a", 4)] {
             let mut single = [Message::default()];
             producer.assign_keys(&process, topic, &mut single);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use trunkline_api::Status;
 use trunkline_api::check;
 use trunkline_api::status::{from_message, is_not_stored, reason, reason_of, to_message};
@@ -10,6 +11,7 @@ use trunkline_api::v1::{
 };
 use trunkline_rpc::TrafficClass;
 
+use crate::batch;
 use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
@@ -20,6 +22,9 @@ use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pushed {
     /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
+    ///
+    /// For a message that the client has compressed, it can have the form `RECEIPT.OFFSET`. These are the two fields of a
+    /// [`GetReceiptRequest`].
     pub receipt: String,
     /// The ID of the message. Set at level `ORDERED` and above, unless the message is delayed.
     pub message_id: Option<u64>,
@@ -65,7 +70,7 @@ impl std::error::Error for PushError {}
 
 impl Client {
     /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing topic
-    /// if automatic creation is on.
+    /// if automatic creation is on. The messages that are neither delayed nor duplicates get consecutive IDs.
     ///
     /// Failed calls are retried, in any datacenter. By default the client gives every message a producer ID, so
     /// retries create no duplicates. If the topic has reached its limit on producers, the client pushes without
@@ -86,11 +91,14 @@ impl Client {
             self.producer().assign_keys(&self.inner.process, topic, &mut messages);
         }
         let kind = RetrySafety::for_push(&messages);
+        let count = messages.len();
+        let (messages, batch) = batch::pack(messages, self.inner.options.compression, &self.inner.process);
         let mut request = PushRequest {
             topic: topic.to_owned(),
             messages,
             ack_level: level.into(),
             require_topic: self.requires_topic,
+            batch,
         };
         let params = CallParams {
             class: TrafficClass::Records,
@@ -108,11 +116,11 @@ impl Client {
         if response.as_ref().map_or(true, |results| results.iter().any(failed)) {
             self.producer().record_failure();
         }
-        let results = response?;
-        if results.len() != request.messages.len() {
+        let outcomes = Vec::from_iter(response?.into_iter().flat_map(batch::expand_result).map(to_outcome));
+        if outcomes.len() != count {
             return Err(Status::internal("the server did not return one result per message"));
         }
-        Ok(results.into_iter().map(to_outcome).collect())
+        Ok(outcomes)
     }
 
     /// If the topic has reached its producer limit and this client assigned all deduplication keys in
@@ -123,11 +131,15 @@ impl Client {
         response: &Result<Vec<PushResult>, Status>,
     ) -> bool {
         let mut producer = self.producer();
-        let own = request.messages.iter().all(|message| producer.is_own(message));
+        let own = request.messages.iter().all(|message| producer.is_own(&message.producer_id))
+            && request.batch.as_ref().is_none_or(|batch| producer.is_own(&batch.producer_id));
         let should_clear = own && response.as_ref().is_err_and(is_producer_limit);
         if should_clear {
             producer.disable_for_topic(&request.topic);
             request.messages.iter_mut().for_each(clear_dedup_key);
+            if let Some(batch) = &mut request.batch {
+                (batch.producer_id, batch.producer_sequence) = (Bytes::new(), 0);
+            }
         }
         should_clear
     }
@@ -209,7 +221,8 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
-        let request = GetReceiptRequest { receipt: receipt.to_owned() };
+        let (receipt, offset) = batch::split_receipt(receipt);
+        let request = GetReceiptRequest { receipt: receipt.to_owned(), offset };
         let params = CallParams {
             class: TrafficClass::Calls,
             kind: IDEMPOTENT,

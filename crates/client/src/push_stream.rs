@@ -17,7 +17,7 @@ use crate::push::PushOutcome;
 use crate::traces::ContextSource;
 use worker::{QueuedPush, Worker};
 
-/// The capacity of the channel between the handle and its worker task, in messages.
+/// The capacity of the channel between the handle and its worker task, in calls of the handle.
 const QUEUED_MAX: usize = 256;
 
 /// An ordered stream of pushes to one topic, created by [`Client::push_stream`].
@@ -27,8 +27,9 @@ const QUEUED_MAX: usize = 256;
 /// the messages that it has already accepted.
 #[derive(Debug)]
 pub struct PushStream {
-    queue: mpsc::Sender<QueuedPush>,
+    queue: mpsc::Sender<Vec<QueuedPush>>,
     window: Arc<Semaphore>,
+    window_size: usize,
     inline_bytes_max: u64,
     trace: ContextSource,
 }
@@ -53,6 +54,7 @@ impl Client {
         PushStream {
             queue,
             window: Arc::new(Semaphore::new(options.window)),
+            window_size: options.window,
             inline_bytes_max,
             trace: self.trace.clone(),
         }
@@ -76,6 +78,27 @@ impl PushStream {
         }
         let checked = check::message(0, &message);
         self.queue(message, None, checked).await
+    }
+
+    /// Like [`PushStream::send`], but sends 1 to 1,000 messages with at most 4 MiB in one request. Those that are neither
+    /// delayed nor duplicates get consecutive IDs, unless only some of them have to be [sent again](StreamOptions::reopen).
+    ///
+    /// # Errors
+    /// No message is sent after an error.
+    /// - `INVALID_ARGUMENT` if the batch or a message exceeds a limit, such as 1 MiB for a payload. The stream stays usable.
+    /// - `UNAVAILABLE` if the stream has ended.
+    pub async fn send_batch(&self, mut messages: Vec<Message>) -> Result<Vec<PendingPush>, Status> {
+        check::messages(&messages)?;
+        self.trace.add_to(&mut messages);
+        let count = u32::try_from(messages.len().min(self.window_size)).expect("the count was checked");
+        let mut permits = self.window.clone().acquire_many_owned(count).await.expect("never closed");
+        let to_queued = |message| {
+            let (reply, pending) = oneshot::channel();
+            (QueuedPush { message, large: None, reply, permit: permits.split(1) }, PendingPush(pending))
+        };
+        let (queued, pending): (Vec<_>, Vec<_>) = messages.into_iter().map(to_queued).unzip();
+        self.queue.send(queued).await.map_err(|_| closed_error())?;
+        Ok(pending)
     }
 
     /// Like [`PushStream::send`], but reads the payload in chunks from `payload`. The message keeps its order
@@ -108,8 +131,8 @@ impl PushStream {
             let _ = reply.send(Err(error.into()));
             return Ok(PendingPush(pending));
         }
-        let queued = QueuedPush { message, large, reply, permit };
-        self.queue.send(queued).await.map_err(|_| closed_error())?;
+        let queued = QueuedPush { message, large, reply, permit: Some(permit) };
+        self.queue.send(vec![queued]).await.map_err(|_| closed_error())?;
         Ok(PendingPush(pending))
     }
 

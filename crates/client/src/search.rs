@@ -27,7 +27,7 @@ const WINDOW_GROWTH_BYTES_MAX: usize = 1 << 20;
 /// The conditions that a message must all meet. The default matches every message. Comparisons are case-sensitive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MessageFilter {
-    /// The whole key. An empty one selects the messages without a key.
+    /// The whole key. An empty one selects the messages whose key is missing or empty.
     pub key: Option<String>,
     /// Each is `NAME=VALUE`, or `NAME` for an attribute with any value.
     pub attributes: Vec<String>,
@@ -42,7 +42,7 @@ impl MessageFilter {
     }
 
     fn matches_metadata(&self, message: &Message) -> bool {
-        self.key.as_ref().is_none_or(|key| *key == message.key)
+        self.key.as_ref().is_none_or(|key| key.as_bytes() == message.key_bytes().unwrap_or_default())
             && self.attributes.iter().all(|attribute| match attribute.split_once('=') {
                 Some((name, value)) => message.attributes.get(name).is_some_and(|found| found == value),
                 None => message.attributes.contains_key(attribute),
@@ -66,7 +66,7 @@ pub struct SearchPage {
     pub messages: Vec<ReceivedMessage>,
     /// The IDs that could not be examined, because they have expired or were declared lost.
     pub expired: Vec<ExpiredRange>,
-    /// The bytes of payloads, keys and attributes that this step has read.
+    /// The bytes of payloads, keys, attributes and headers that this step has read.
     pub bytes_read: u64,
 }
 

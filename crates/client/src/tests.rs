@@ -1,5 +1,6 @@
 //! Tests of the client against scripted fake servers.
 
+mod batches;
 mod calls;
 mod connecting;
 mod consuming;

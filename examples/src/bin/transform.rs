@@ -76,5 +76,6 @@ async fn main() -> anyhow::Result<()> {
 
 fn transform(source: &Message) -> Message {
     let text = String::from_utf8_lossy(&source.payload).to_uppercase();
-    Message { payload: text.into(), key: source.key.clone(), ..Message::default() }
+    let (key, binary_key) = (source.key.clone(), source.binary_key.clone());
+    Message { payload: text.into(), key, binary_key, ..Message::default() }
 }

@@ -246,7 +246,7 @@ def test_corrupt_table_causes_no_crash_loop(processes):
     client = processes.launch(["nyc"]).client()
     store, contents = "nyc-store1", [b"%04d" % n * 1250 for n in range(20)]
     for topic in ("t", "doomed"):
-        client.using(topic=topic).push(*contents)
+        client.using(topic=topic).push(*contents, batch=1)
     # A clean stop writes the locations of the records to a table file.
     processes.stop(store)
     table = next(path for path in processes.data(store).glob("store/*.sst") if b"namerecords" in path.read_bytes())

@@ -50,7 +50,7 @@ def isolate(processes):
 def test_flipped_bits_are_repaired(processes, tmp_path):
     client = processes.launch(["nyc"], SETTINGS).client()
     small, large = [os.urandom(200) for _ in range(100)], os.urandom(2 * MIB)
-    client.push(*small)
+    client.push(*small, batch=50)
     large_id = client.push_large(large)
     processes.stop(STORE)
     for part in (small[3][:32], small[70][:32], large[MIB + 100 :][:32]):
@@ -82,7 +82,8 @@ def test_deleted_segment_is_restored(processes):
     code, results = scrub(processes, STORE, "--rate", "1GiB")
     corrupt, repaired, unrepaired = counts(results[STORE])
     assert (code, repaired, unrepaired) == (0, corrupt, 0)
-    assert corrupt > size / 5000 / 2
+    # A scrub counts batches.
+    assert corrupt > size / (100 * 5000) / 2
 
     isolate(processes)
     assert payloads(client.read(len(contents))) == contents
@@ -91,7 +92,7 @@ def test_deleted_segment_is_restored(processes):
 def test_remaining_damage_is_reported(processes):
     client = processes.launch(["nyc"], SETTINGS).client()
     content = os.urandom(200)
-    client.push(content, b"last")
+    client.push(content, b"last", batch=1)
     processes.stop(SIBLING)
     processes.stop(STORE)
     flip(processes, content[:32])

@@ -9,12 +9,16 @@ from trunkline._proto import message_class
 CLUSTER_TIME = 1_000_000
 
 
+def key_field(key):
+    return {"binary_key" if isinstance(key, bytes) else "key": key}
+
+
 def receive(buffer, *messages, now=0, round_="a", **terms):
     """Delivers messages, each as (ID, key) or (ID, key, TTL). The token of message 1 in round "a" is b"1a"."""
     deliveries = [
         {
             "token": f"{id_}{round_}".encode(),
-            "message": {"message_id": id_, "message": {"key": key}, "expire_time": seconds(CLUSTER_TIME + ttl[0]) if ttl else None},
+            "message": {"message_id": id_, "message": key_field(key), "expire_time": seconds(CLUSTER_TIME + ttl[0]) if ttl else None},
         }
         for id_, key, *ttl in messages
     ]
@@ -35,8 +39,9 @@ def buffer():
     return Buffer(100, 1 << 20, one_per_key=True)
 
 
-def test_key_waits_for_its_ack_and_others_do_not(buffer):
-    receive(buffer, (1, "k"), (2, "k"), (3, "other"), (4, ""), (5, ""))
+@pytest.mark.parametrize("key, empty", [("k", ""), (b"\xff", b"")])
+def test_key_waits_for_its_ack_and_others_do_not(buffer, key, empty):
+    receive(buffer, (1, key), (2, key), (3, "other"), (4, empty), (5, empty))
     taken = take_all(buffer)
     assert ids(taken) == [1, 3, 4, 5]
     buffer.ack(taken[0])

@@ -105,10 +105,16 @@ def test_large_payloads(package, topic):
     assert [(message.key, message.payload == payload) for message, payload in zip(received, sent)] == [("k", True)] * 3
 
 
-@pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 3 * 1005}])
-def test_credit_is_bounded_and_returned(package, nyc, topic, limit):
+TEXT_FIELDS = {"payload": bytes(1000), "key": "é", "attributes": {"a": "é"}}
+BINARY_FIELDS = {"payload": bytes(500), "binary_key": b"\xff" * 250, "headers": [{"name": "a", "value": b"\xff" * 254}]}
+
+
+@pytest.mark.parametrize(
+    "limit, fields", [({"max_messages": 3}, TEXT_FIELDS), ({"max_bytes": 3 * 1005}, TEXT_FIELDS), ({"max_bytes": 3 * 1005}, BINARY_FIELDS)]
+)
+def test_credit_is_bounded_and_returned(package, nyc, topic, limit, fields):
     nyc.subscribe()
-    nyc.push(*[{"payload": bytes(1000), "key": "é", "attributes": {"a": "é"}}] * 50)
+    nyc.push(*[fields] * 50)
     with package.consume(topic, "c", **limit) as messages:
         for message in islice(messages, 40):
             message.ack()
@@ -227,6 +233,9 @@ def test_errors_name_the_invalid_argument(package, topic, tmp_path):
     key.write_text('{"private_key":"secret"}')
     for error, name, call in [
         (TypeError, "attributes", lambda: package.push(topic, b"", attributes={"a": 1})),
+        (TypeError, "headers", lambda: package.push(topic, b"", headers={"a": "b"})),
+        (TypeError, "headers", lambda: package.push(topic, b"", headers=[("a", 1)])),
+        (ValueError, "compression", lambda: package.push(topic, b"", compression="gzip")),
         (ValueError, "start", lambda: package.subscribe(topic, "c", start="first")),
         (TypeError, "retry_delay", lambda: package.subscribe(topic, "c", retry_delay=5)),
         (ValueError, "ack_mode", lambda: package.subscribe(topic, "c", ack_mode="on next pop")),

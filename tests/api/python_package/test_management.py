@@ -20,6 +20,7 @@ TOPIC_OPTIONS = {
     "retain_within_limits": True,
     "declared_lost_below": 0,
     "default_ttl": 60,
+    "compression": "zstd",
 }
 SUBSCRIPTION_OPTIONS = {
     "start": "earliest",

@@ -5,6 +5,7 @@ import importlib
 import json
 import os
 import pkgutil
+import struct
 import subprocess
 import sys
 import tempfile
@@ -12,6 +13,7 @@ import time
 import uuid
 
 import grpc
+import record_batch
 import trunkline.internal.v1
 import trunkline.v1
 from client import MIB, TIMEOUT, ApiError, messages, seconds, tokens
@@ -21,7 +23,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
-from trunkline.internal.v1.envelope_pb2 import RecordBody
+from trunkline.internal.v1.envelope_pb2 import BatchProperties
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from xxhash import xxh3_64_intdigest
 
@@ -118,6 +120,15 @@ def call(credential, address, name, /, **fields):
         return BY_NAME[name].call(channel, fields)
 
 
+def stored_batch(topic_id, payload):
+    """A valid StoredBatch with one message."""
+    records = record_batch.encode([payload])
+    properties = BatchProperties(runs=[{"count": 1, "properties": {"push_time_ms": int(time.time() * 1000)}}]).SerializeToString()
+    # The checksum covers the header of the records, which has 61 bytes.
+    checksum = xxh3_64_intdigest(struct.pack(">II", 1, len(records)) + records[:61] + properties)
+    return dict(topic_id=topic_id, checksum=checksum, count=1, records=records, uncompressed_bytes=len(records), properties=properties)
+
+
 class Target:
     """A topic with messages and a subscription, and requests that read or change them.
 
@@ -194,8 +205,7 @@ class Target:
         changed_options.ack_deadline.seconds -= 1
         commit = instance | {"generation": stored.generation, "fencing_token": stored.fencing_token}
         dispatcher = key | {"node": stored.dispatcher.node, "fencing_token": stored.fencing_token}
-        body = RecordBody(payload=b"intruder", push_time_ms=int(time.time() * 1000)).SerializeToString()
-        record = {"topic_id": self.topic_id, "body": body, "checksum": xxh3_64_intdigest(body)}
+        batch = stored_batch(self.topic_id, b"intruder")
         change = {"remove_datacenter": {"datacenter": "sea"}, "allow_lower_redundancy": True}
         vote = {"vote": {"leader": {"term": FORGED_TERM, "node": 1}}, "leadership_transfer": True}
         public = self.public_requests()
@@ -234,7 +244,7 @@ class Target:
             "PositionService/DeleteSubscription": instance,
             "PopPeerService/ForwardPop": {"target": dispatcher, "pop": public["PopService/Pop"], "datacenter": "nyc", "timeout_ms": 9000},
             "PopPeerService/ForwardAck": {"target": dispatcher, "ack": public["PopService/Ack"], "timeout_ms": 9000},
-            "StoreService/Append": {"records": [{"tag": 1, "record": record, "level": ACK_LEVEL_ORDERED, "timeout_ms": 9000}]},
+            "StoreService/Append": {"batches": [{"tag": 1, "batch": batch, "level": ACK_LEVEL_ORDERED, "timeout_ms": 9000}]},
             "StoreService/Read": {"topic_id": self.topic_id, "from": 1, "max_messages": 1, "max_bytes": MIB},
             "StoreService/FindTopic": {"name": self.topic},
             "RaftService/Exchange": {"frames": [{"id": 1, "group": ORDERING_GROUP, "vote": vote}]},

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import record_batch
 import trunkline
 from client import MIB, fails, ids, messages, outcome, payloads, seconds, stays, wait_until
 from credentials import DAY, HOUR
@@ -61,6 +62,13 @@ def test_empty_messages_count_toward_the_byte_rate(tenant):
     assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
 
 
+def test_compressed_batch_counts_with_its_uncompressed_size(tenant):
+    user = limited_user(tenant, "--bytes-per-second 10KiB")
+    user.CreateTopic()
+    user.Push(batch={"records": record_batch.encode([KIB * 100] * 2, record_batch.ZSTD)})
+    assert 10 < assert_exceeded(lambda: user.Push(messages=messages(b""))) < 20
+
+
 def test_push_stream_is_slowed_down(tenant):
     user = limited_user(tenant, RATES[0])
     user.CreateTopic()
@@ -102,8 +110,8 @@ def test_cli_makes_progress_under_a_rate_quota(secured, tenant):
     user.subscribe()
     start = time.monotonic()
     secured.cli("push", user.topic, "--lines", "--ack", "ordered", input="\n".join(lines), credential=user.credential)
-    assert time.monotonic() - start > 1.5
     secured.cli("push", user.topic, "last", "--ack", "ordered", credential=user.credential)
+    assert time.monotonic() - start > 1.5
     assert payloads(tenant.admin.read(151)) == [line.encode() for line in [*lines, "last"]]
     assert len(secured.cli("consume", user.topic, "c", "--max", "151", "--json", credential=user.credential).stdout.splitlines()) == 151
 

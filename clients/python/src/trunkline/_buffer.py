@@ -18,6 +18,7 @@ from collections import OrderedDict, deque
 from dataclasses import dataclass
 from typing import Any
 
+from ._message import key_bytes_of, size_of
 from ._proto import get_field, message_class
 
 # The part of the ack deadline, and of the processing time, that a message may spend in the buffer.
@@ -36,7 +37,7 @@ class Held:
     token: bytes
     generation: int
     # Empty if the message need not stay in order with others.
-    key: str
+    key: bytes
     # In the ack mode "immediate", the delivery never ends, and the message is lost unless it is handed out.
     is_acknowledged: bool
     # The bytes of credit that it has used.
@@ -72,7 +73,7 @@ class Buffer:
         self._bytes = 0
         # Those that the application has not taken, by ID in the order of arrival.
         self._waiting: OrderedDict[int, Held] = OrderedDict()
-        self._busy_keys: dict[str, Held] = {}
+        self._busy_keys: dict[bytes, Held] = {}
         # The messages that the application is processing, by ID, even if their deliveries have ended.
         self._processing: weakref.WeakValueDictionary[int, Held] = weakref.WeakValueDictionary()
         # The generation and the ID of each message whose ack is not committed, even if it was rejected.
@@ -103,7 +104,6 @@ class Buffer:
         for delivery in response.deliveries:
             received = delivery.message
             message = received.message
-            texts = (message.key, *message.attributes, *message.attributes.values())
             has_ttl = received.HasField("expire_time") and terms.HasField("time")
             ttl = (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
             held = Held(
@@ -111,9 +111,9 @@ class Buffer:
                 received.message_id,
                 delivery.token,
                 terms.generation_id,
-                key=message.key if terms.keys_ordered else "",
+                key=(key_bytes_of(message) or b"") if terms.keys_ordered else b"",
                 is_acknowledged=terms.acknowledged,
-                size=len(message.payload) + sum(len(text.encode()) for text in texts),
+                size=size_of(message),
                 unconfirmed_at=math.inf if terms.acknowledged else now + self.ack_deadline * DEADLINE_SHARE,
                 stale_at=math.inf if terms.acknowledged else stale_at,
                 expires_at=now + ttl,
@@ -149,7 +149,7 @@ class Buffer:
             self._prefetch = 0
             self.release_waiting()
         # The later messages of a key go too, because the server may not regard the TTL as over yet.
-        keys: set[str] = set()
+        keys: set[bytes] = set()
         for held in list(self._waiting.values()):
             if now >= held.expires_at or held.key in keys:
                 self._release(held)

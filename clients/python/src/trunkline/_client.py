@@ -14,11 +14,12 @@ from typing import Any, Generic, Literal
 
 from typing_extensions import Unpack
 
+from ._batch import Compression
 from ._buffer import Buffer
 from ._connection import Connection
 from ._consumer import AsyncConsumer, Consumer, Receiver
 from ._download import Downloader
-from ._message import AsyncMessage, M, Message, OnExpired, fields_of
+from ._message import AsyncMessage, M, Message, OnExpired, content_of, fields_of
 from ._options import (
     SubscriptionOptions,
     TopicOptions,
@@ -30,7 +31,7 @@ from ._options import (
 )
 from ._popping import Popper, Subscriber
 from ._process import PerProcess
-from ._producer import AckLevel, NewMessage, Payload, Producer, PushResult
+from ._producer import AckLevel, Headers, NewMessage, Payload, Producer, PushResult, receipt_fields
 from ._proto import Position, Seconds, decode, encode, get_field, to_count, to_seconds
 from ._reading import AsyncTail, Page, Reader, Tail, TailT
 from ._results import (
@@ -124,10 +125,12 @@ class _Calls(_State[M, TailT]):
     async def push(
         self,
         topic: str,
-        payload: Payload,
+        payload: Payload | None,
         *,
-        key: str = "",
+        key: str | bytes | None = None,
         attributes: Mapping[str, str] | None = None,
+        headers: Headers | None = None,
+        timestamp: datetime | None = None,
         ack_level: AckLevel | None = None,
         ttl: Seconds | None = None,
         delay: Seconds | None = None,
@@ -135,18 +138,24 @@ class _Calls(_State[M, TailT]):
         producer_id: str | uuid.UUID | bytes = b"",
         sequence: int = 0,
         require_topic: bool = False,
+        compression: Compression | None = None,
     ) -> PushResult:
         """Pushes a message, and waits until it has reached `ack_level`. Retries do not create duplicates.
 
         Args:
-            payload: Up to 100,000,000 bytes. Text is encoded as UTF-8.
-            key: Messages with the same key are delivered in ID order, and processed one at a time.
+            payload: Up to 100,000,000 bytes. Text is encoded as UTF-8. Consumers can tell None from an empty payload.
+            key: Messages with the same key are delivered in ID order, and processed one at a time. "" means no key, and
+                b"" is an empty key, which orders nothing either.
+            headers: Pairs of a name and a value. Unlike in `attributes`, their order is kept, names can repeat, and
+                values can be binary or None.
+            timestamp: Any time from 1970 on, which is stored in milliseconds. It has no effect on order or retention.
             ack_level: Defaults to the level of the topic, which is "local" unless configured otherwise.
             ttl: The time after which subscriptions skip the message.
             delay: The time before the message is delivered. `deliver_at` gives a point in time instead.
             producer_id: A name of up to 16 bytes, a UUID, or exactly 16 bytes, as in `trunkline push --producer`. Set
                 it and `sequence` (from 1) to also deduplicate repeated calls of `push`.
             require_topic: Fails instead of creating a missing topic.
+            compression: See `push_batch`.
 
         Raises:
             NotStoredError: The message will never be delivered.
@@ -156,13 +165,15 @@ class _Calls(_State[M, TailT]):
             payload,
             key=key,
             attributes=attributes,
+            headers=headers,
+            timestamp=timestamp,
             ttl=ttl,
             delay=delay,
             deliver_at=deliver_at,
             producer_id=producer_id,
             sequence=sequence,
         )
-        [result] = await self._session.producer.push(topic, [message], ack_level, require_topic)
+        [result] = await self._session.producer.push(topic, [message], ack_level, require_topic, compression)
         return result
 
     async def push_batch(
@@ -172,11 +183,17 @@ class _Calls(_State[M, TailT]):
         *,
         ack_level: AckLevel | None = None,
         require_topic: bool = False,
+        compression: Compression | None = None,
     ) -> list[PushResult]:
         """Pushes any number of messages in order, and returns their results. See `push`.
 
-        A batch is not atomic. It is sent in requests of up to 1,000 messages, and ends at the first one that fails. If
-        only some messages of a request have to be retried, they come after the others.
+        A batch is not atomic. It is sent in requests of up to 1,000 messages and 3 MiB, and ends at the first one that
+        fails. The messages of a request that are neither delayed nor duplicates get consecutive IDs. If only some of
+        them have to be retried, they come after the others.
+
+        Args:
+            compression: Compresses the messages of each request together, if they have the same TTL, no delay, and no
+                producer ID or one with consecutive sequence numbers. It needs the extra `trunkline[compression]`.
 
         Raises:
             NotStoredError: None of the messages will ever be delivered.
@@ -184,12 +201,12 @@ class _Calls(_State[M, TailT]):
         """
         if isinstance(messages, str | bytes | bytearray | memoryview | Mapping):
             raise TypeError(f"messages must be a list of payloads or of NewMessage, not {type(messages).__name__}")
-        batch = [message if isinstance(message, NewMessage) else NewMessage(message) for message in messages]
-        return await self._session.producer.push(topic, batch, ack_level, require_topic)
+        batch = [_new_message(message) for message in messages]
+        return await self._session.producer.push(topic, batch, ack_level, require_topic, compression)
 
     async def get_receipt(self, receipt: str) -> Receipt:
         """Returns the current state of the message that has this `PushResult.receipt`."""
-        response = await self._call("GetReceipt", receipt=receipt)
+        response = await self._call("GetReceipt", **receipt_fields(receipt))
         return Receipt(get_field(response, "state"), response.message_id or None, list(response.datacenters))
 
     async def subscribe(
@@ -421,16 +438,13 @@ class _Calls(_State[M, TailT]):
         A message is listed once its push has reached the ack level "ordered".
         """
         items = await self._session.connection.items("ListDelayedMessages", "messages", limit, topic=topic)
-        return [
-            DelayedMessage(
-                one.delay_id,
-                get_field(one.message, "due_time"),
-                None if page.content_hidden or one.message.HasField("large") else one.message.message.payload,
-                one.message.message.key,
-                dict(one.message.message.attributes),
-            )
-            for page, one in items
-        ]
+        delayed = []
+        for page, one in items:
+            received = one.message
+            payload = None if page.content_hidden or received.HasField("large") else received.message.payload
+            content = content_of(received.message, payload)
+            delayed.append(DelayedMessage(one.delay_id, get_field(received, "due_time"), **content))
+        return delayed
 
     async def cancel_delayed(self, topic: str, delay_ids: Iterable[int] | Literal["all"]) -> CancelResult:
         """Cancels the delayed messages with these delay IDs, or "all". A cancelled message is never delivered."""
@@ -537,6 +551,13 @@ class Client(_State[Message, Tail]):
     redrive_dead_letters = blocking(AsyncClient.redrive_dead_letters)
     list_delayed = blocking(AsyncClient.list_delayed)
     cancel_delayed = blocking(AsyncClient.cancel_delayed)
+
+
+def _new_message(message: NewMessage | Payload | None) -> NewMessage:
+    # A stray None in a list is more likely a mistake than a message.
+    if message is None:
+        raise TypeError("payload must be bytes or str; for a message without one, use NewMessage(None)")
+    return message if isinstance(message, NewMessage) else NewMessage(message)
 
 
 def _check_name(argument: str, name: object) -> None:

@@ -18,9 +18,12 @@ if TYPE_CHECKING:
 NACK_DELAY_MAX = 3_600
 NACK_ERROR_BYTES_MAX = 1_024
 ACK_DEADLINE_MAX = 600
+ATTRIBUTES_MAX = 64
+ATTRIBUTES_BYTES_MAX = 16 << 10
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
+Header = tuple[str, bytes | None]
 OnExpired = Callable[[range], None]
 M = TypeVar("M", bound="Delivered")
 
@@ -31,12 +34,18 @@ class StoredMessage:
 
     `id` is its position in the topic, starting at 1. `expire_time` is the end of its TTL, and `due_time` the end of its
     delay. A dead letter or a redriven message has `original_id`, the ID under which it was first pushed.
+
+    `payload` is None if it was pushed as None. `key` is None if there is none, and bytes if it is empty or not UTF-8.
+    `headers` is the whole list with which the message was pushed, including its attributes. `attributes` has the last
+    value of each name, if that is UTF-8. `timestamp` is None if the producer set none, or one beyond the year 9999.
     """
 
     id: int
-    payload: bytes
-    key: str
+    payload: bytes | None
+    key: str | bytes | None
     attributes: dict[str, str]
+    headers: list[Header] = field(repr=False)
+    timestamp: datetime | None = field(repr=False)
     push_time: datetime = field(repr=False)
     expire_time: datetime | None = field(repr=False)
     due_time: datetime | None = field(repr=False)
@@ -47,9 +56,7 @@ def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
     """Converts a ReceivedMessage to the fields of `StoredMessage`."""
     return {
         "id": received.message_id,
-        "payload": payload,
-        "key": received.message.key,
-        "attributes": dict(received.message.attributes),
+        **content_of(received.message, payload),
         "original_id": received.provenance.original_id or None,
         "push_time": _time(received, "push_time"),
         "expire_time": _time(received, "expire_time"),
@@ -57,11 +64,51 @@ def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
     }
 
 
-def _time(received: Any, name: str) -> datetime | None:
-    if not received.HasField(name):
+def content_of(message: Any, payload: bytes | None) -> dict[str, Any]:
+    """Converts a Message to the fields that its producer has set."""
+    return {
+        "payload": None if message.null_payload else payload,
+        "key": message.key or key_bytes_of(message),
+        "attributes": dict(message.attributes),
+        "headers": headers_of(message),
+        "timestamp": _time(message, "timestamp"),
+    }
+
+
+def key_bytes_of(message: Any) -> bytes | None:
+    """Returns the key of a Message, or None if it has none."""
+    key: bytes = message.binary_key or message.key.encode()
+    return key if key or message.HasField("binary_key") else None
+
+
+def headers_of(message: Any) -> list[Header]:
+    """Returns the list with which a Message is stored: its headers, and then the attributes that they do not imply."""
+    headers = [(header.name, header.value if header.HasField("value") else None) for header in message.headers]
+    implied, attributes = dict(headers), sorted((name, text.encode()) for name, text in message.attributes.items())
+    return headers + [(name, value) for name, value in attributes if implied.get(name) != value]
+
+
+def are_headers_allowed(headers: list[Header]) -> bool:
+    """Returns whether a result of `headers_of` is within the limits of a Message."""
+    size = sum(len(name.encode()) + len(value or b"") for name, value in headers)
+    return len(headers) <= ATTRIBUTES_MAX and size <= ATTRIBUTES_BYTES_MAX
+
+
+def size_of(message: Any) -> int:
+    """Returns the bytes of credit that a Message uses."""
+    texts = (message.key, *message.attributes, *message.attributes.values())
+    headers = sum(len(header.name.encode()) + len(header.value) for header in message.headers)
+    return len(message.payload) + len(message.binary_key) + sum(len(text.encode()) for text in texts) + headers
+
+
+def _time(message: Any, name: str) -> datetime | None:
+    if not message.HasField(name):
         return None
-    time = getattr(received, name)
-    return _EPOCH + timedelta(0, time.seconds, time.nanos // 1_000)
+    time = getattr(message, name)
+    try:
+        return _EPOCH + timedelta(0, time.seconds, time.nanos // 1_000)
+    except OverflowError:
+        return None
 
 
 def ids_of(expired: Any) -> range:

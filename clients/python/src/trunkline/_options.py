@@ -6,6 +6,7 @@ An option has the name and the meaning of its field in the protos, unless `_PATH
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
+from ._batch import Compression
 from ._producer import AckLevel
 from ._proto import Position, Seconds, get_field, message_class, set_field
 
@@ -22,6 +23,7 @@ class TopicOptions(TypedDict, total=False):
     retain_within_limits: Makes `retain_until_acknowledged` yield to `retention_bytes` and to quotas.
     declared_lost_below: Lets readers skip the messages below this ID that are corrupt on every replica.
     default_ttl: The TTL of messages that are pushed without one.
+    compression: Compresses the messages that their producer has not compressed. Defaults to none.
     """
 
     default_ack_level: AckLevel | None
@@ -33,6 +35,7 @@ class TopicOptions(TypedDict, total=False):
     retain_within_limits: bool | None
     declared_lost_below: int | None
     default_ttl: Seconds | None
+    compression: Compression | None
 
 
 class Webhook(TypedDict, total=False):

@@ -3,7 +3,7 @@
 import os
 import re
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import KW_ONLY, dataclass
 from datetime import datetime
@@ -14,20 +14,21 @@ import grpc
 import xxhash
 
 from . import _tracing
+from ._batch import Compression, Compressor
 from ._connection import SLOW_BYTES_PER_SECOND, Attempt, Connection, log
 from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError, from_status
+from ._message import are_headers_allowed, headers_of
 from ._proto import Seconds, encode, message_class, set_field
 
 AckLevel = Literal["none", "local", "ordered", "everywhere"]
 Payload = bytes | bytearray | memoryview | str
+Headers = Sequence[tuple[str, Payload | None]]
 
 INLINE_BYTES_MAX = 1 << 20
 CHUNK_BYTES = 1 << 18
 BATCH_MESSAGES_MAX = 1_000
 # Below the server's 4 MiB, to leave room for the encoding and the producer IDs.
 BATCH_BYTES_MAX = 3 << 20
-ATTRIBUTES_MAX = 64
-ATTRIBUTES_BYTES_MAX = 16 << 10
 PRODUCER_ID_BYTES = 16
 # The producer ID is replaced after this many failed pushes, because each leaves a gap and the server allows 1,023.
 FAILURES_MAX = 256
@@ -39,10 +40,12 @@ TOPICS_MAX = 1 << 16
 class NewMessage:
     """A message for `push_batch`. The fields are the arguments of `push`."""
 
-    payload: Payload
+    payload: Payload | None
     _: KW_ONLY
-    key: str = ""
+    key: str | bytes | None = None
     attributes: Mapping[str, str] | None = None
+    headers: Headers | None = None
+    timestamp: datetime | None = None
     ttl: Seconds | None = None
     delay: Seconds | None = None
     deliver_at: datetime | None = None
@@ -55,7 +58,8 @@ class PushResult:
     """The result of a successful push.
 
     `message_id` is None below the ack level "ordered", and for a delayed message. `duplicate` is true if the server
-    has recognized the producer ID and sequence number, which also happens when the client retries.
+    has recognized the producer ID and sequence number, which also happens when the client retries. The `receipt` of
+    a compressed message can have the form RECEIPT.OFFSET, which are the two fields of a GetReceiptRequest.
     """
 
     message_id: int | None
@@ -69,17 +73,20 @@ class _Push:
     def __init__(self, new: NewMessage, trace_context: dict[str, str]) -> None:
         self.message = encode(
             "Message",
-            key=new.key or None,
             attributes=new.attributes,
+            timestamp=new.timestamp,
+            null_payload=new.payload is None,
             ttl=new.ttl,
             delay=new.delay,
             deliver_at=new.deliver_at,
             producer_id=_producer_id(new.producer_id) if new.producer_id else None,
         )
+        set_field(self.message, "binary_key" if isinstance(new.key, bytes) else "key", new.key, "key")
+        _add_headers(self.message, new.headers or ())
         set_field(self.message, "producer_sequence", new.sequence or None, "sequence")
-        if trace_context and not _tracing.context_of(self.message.attributes):
-            _add_if_room(self.message.attributes, trace_context)
-        payload = _bytes(new.payload)
+        if trace_context and not _has_trace_context(self.message):
+            _add_if_room(self.message, trace_context)
+        payload = b"" if new.payload is None else _bytes("payload", new.payload)
         self.large_payload = payload if len(payload) > INLINE_BYTES_MAX else b""
         self.message.payload = b"" if self.large_payload else payload
         self.size = self.message.ByteSize() + len(self.large_payload)
@@ -101,13 +108,26 @@ def _push_error(error: TrunklineError, is_maybe_stored: bool) -> PushError:
     return kind(error.code, error.message, error.reason, error.retry_delay)
 
 
-def _bytes(payload: Payload) -> bytes:
-    if isinstance(payload, str):
-        return payload.encode()
+def _bytes(argument: str, value: Payload) -> bytes:
+    if isinstance(value, str):
+        return value.encode()
     try:
-        return payload if isinstance(payload, bytes) else bytes(memoryview(payload))
+        return value if isinstance(value, bytes) else bytes(memoryview(value))
     except TypeError:
-        raise TypeError(f"payload must be bytes or str, not {type(payload).__name__}") from None
+        raise TypeError(f"{argument} must be bytes or str, not {type(value).__name__}") from None
+
+
+def _add_headers(message: Any, headers: Headers) -> None:
+    for header in headers if isinstance(headers, Iterable) else [headers]:
+        if not (isinstance(header, tuple | list) and len(header) == 2 and isinstance(header[0], str)):
+            raise TypeError("headers must be a list of pairs, (name, value), in which each name is a str")
+        name, value = header
+        message.headers.add(name=name, value=None if value is None else _bytes(f"headers value of {name!r}", value))
+
+
+def _has_trace_context(message: Any) -> bool:
+    names = (*message.attributes, *(header.name for header in message.headers))
+    return bool(_tracing.context_of(dict.fromkeys(names, "")))
 
 
 def _producer_id(value: object) -> bytes:
@@ -124,12 +144,10 @@ def _producer_id(value: object) -> bytes:
     raise ValueError(f"producer_id must be a name of 1 to 16 bytes, a UUID, or exactly 16 bytes, not {value!r}")
 
 
-def _add_if_room(attributes: Any, more: dict[str, str]) -> None:
+def _add_if_room(message: Any, more: dict[str, str]) -> None:
     """Adds attributes unless that would exceed the limits, because tracing must not make a push fail."""
-    merged = {**attributes, **more}
-    size = sum(len(name.encode()) + len(value.encode()) for name, value in merged.items())
-    if len(merged) <= ATTRIBUTES_MAX and size <= ATTRIBUTES_BYTES_MAX:
-        attributes.update(more)
+    if are_headers_allowed([*headers_of(message), *((name, text.encode()) for name, text in more.items())]):
+        message.attributes.update(more)
 
 
 def _requests(pushes: list[_Push]) -> Iterator[list[_Push]]:
@@ -160,16 +178,22 @@ class Producer:
         self._sequences: dict[str, int] = {}
 
     async def push(
-        self, topic: str, messages: Sequence[NewMessage], ack_level: AckLevel | None, require_topic: bool
+        self,
+        topic: str,
+        messages: Sequence[NewMessage],
+        ack_level: AckLevel | None,
+        require_topic: bool,
+        compression: Compression | None,
     ) -> list[PushResult]:
         """Pushes messages in order, and stops at the first request that fails."""
         header = encode("PushRequest", topic=topic, ack_level=ack_level, require_topic=require_topic)
+        compressor = None if compression is None else Compressor.load(compression)
         with _tracing.span("send", topic) as span:
             context = _tracing.current_context()
             pushes = [_Push(message, context) for message in messages]
             try:
                 for part in _requests(pushes):
-                    await self._send_numbered(header, part)
+                    await self._send_numbered(header, part, compressor)
             except TrunklineError as cause:
                 error = _push_error(cause, any(push.result or push.is_maybe_stored for push in pushes))
                 error.results = [push.outcome(cause) for push in pushes]
@@ -181,7 +205,7 @@ class Producer:
                 span.set_message_count(len(results))
             return results
 
-    async def _send_numbered(self, header: Any, pushes: list[_Push]) -> None:
+    async def _send_numbered(self, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
         numbered = [push for push in pushes if not (push.message.producer_id or push.message.producer_sequence)]
         with self._lock:
             if self._failures >= FAILURES_MAX or len(self._sequences) >= TOPICS_MAX:
@@ -190,7 +214,7 @@ class Producer:
                 sequence = self._sequences[header.topic] = self._sequences.get(header.topic, 0) + 1
                 push.message.producer_id, push.message.producer_sequence = self._id, sequence
         try:
-            await self._send(header, pushes)
+            await self._send(header, pushes, compressor)
         except TrunklineError as error:
             failed = [push for push in pushes if not push.result]
             is_rejected = not any(push.is_maybe_stored for push in failed) and set(failed) <= set(numbered)
@@ -201,27 +225,28 @@ class Producer:
                 log.warning("pushing to %s without deduplication: %s", header.topic, error.message)
             for push in failed:
                 push.message.producer_id, push.message.producer_sequence = b"", 0
-            await self._send(header, failed)
+            await self._send(header, failed, compressor)
         finally:
             with self._lock:
                 self._failures += sum(not push.result for push in numbered)
 
-    async def _send(self, header: Any, pushes: list[_Push]) -> None:
+    async def _send(self, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
         """Sends one request, and then repeats those of its messages that have failed."""
 
         async def run(attempt: Attempt) -> None:
             pending = [push for push in pushes if not push.result]
             try:
-                results = await _send_once(attempt, header, pending)
+                results = await _send_once(attempt, header, pending, compressor)
             except TrunklineError as error:
                 for push in pending:
                     push.fail(error)
                 raise
-            for push, result in zip(pending, results, strict=True):
+            singles = [(result, offset) for result in results for offset in range(result.count or 1)]
+            for push, (result, offset) in zip(pending, singles, strict=True):
                 if result.HasField("error"):
                     push.fail(from_status(result.error))
                 else:
-                    push.result = PushResult(result.message_id or None, result.receipt, result.duplicate)
+                    push.result = _result(result, offset)
             if errors := [push.error for push in pending if push.error and not push.result]:
                 # An error that no retry can fix ends the call.
                 raise min(errors, key=lambda error: error.retryable)
@@ -232,11 +257,25 @@ class Producer:
         await self._connection.retry(run, sum(push.size for push in pushes) / SLOW_BYTES_PER_SECOND, may_retry)
 
 
-async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push]) -> Any:
-    """Returns the server's PushResult for each message."""
+def _result(result: Any, offset: int) -> PushResult:
+    """Returns the result of the message at `offset` among those for which the server's PushResult stands."""
+    receipt = f"{result.receipt}.{offset}" if result.receipt and offset else result.receipt
+    return PushResult(result.message_id + offset if result.message_id else None, receipt, result.duplicate)
+
+
+def receipt_fields(receipt: str) -> dict[str, Any]:
+    """Returns the fields of the GetReceiptRequest for a `PushResult.receipt`."""
+    match = re.fullmatch(r"(.+)\.([0-9]{1,9})", receipt) if isinstance(receipt, str) else None
+    return {"receipt": match[1], "offset": int(match[2])} if match else {"receipt": receipt}
+
+
+async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push], compressor: Compressor | None) -> Any:
+    """Returns the server's results. Each stands for one message, unless it has a `count`."""
     fields = {"topic": header.topic, "ack_level": header.ack_level, "require_topic": header.require_topic}
     if not (payload := pushes[0].large_payload):
-        request = message_class("PushRequest")(messages=[push.message for push in pushes], **fields)
+        messages = [push.message for push in pushes]
+        batch = compressor.encode(messages) if compressor else None
+        request = message_class("PushRequest")(messages=messages if batch is None else None, batch=batch, **fields)
         return (await attempt.invoke("Push", request)).results
 
     def requests() -> Iterator[Any]:

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
 
-from ._message import StoredMessage
+from ._message import Header, StoredMessage
 from ._options import SubscriptionOptions, TopicOptions, decode_options
 
 
@@ -76,15 +76,17 @@ class RedriveResult:
 class DelayedMessage:
     """A message that is not due yet. `delay_id` is unrelated to the ID that it will get.
 
-    `payload` is None if it is larger than 1 MiB. Without the consume permission, `payload` is None too, and the key and
-    the attributes are empty.
+    The other fields are those of `StoredMessage`, but `payload` is also None if it is larger than 1 MiB. Without the
+    consume permission, they are all None or empty.
     """
 
     delay_id: int
     due_time: datetime
     payload: bytes | None
-    key: str
+    key: str | bytes | None
     attributes: dict[str, str]
+    headers: list[Header]
+    timestamp: datetime | None
 
 
 @dataclass(frozen=True)

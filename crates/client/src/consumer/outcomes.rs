@@ -1,13 +1,18 @@
 //! The acks, nacks and releases of a consumer that are still to be sent or confirmed.
+//!
+//! Each message has its own token here. Adjacent acks are merged when they are sent, and the server then responds with the
+//! merged token.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use trunkline_api::Status;
 use trunkline_api::v1::{ConsumeNack, ConsumeRequest};
+use trunkline_api::{Status, ack_token};
 use trunkline_types::limits::TOKENS_MAX;
+
+use crate::batch::single_tokens;
 
 /// Reports the result of an ack to the application.
 pub(super) type AckReply = oneshot::Sender<Result<(), Status>>;
@@ -30,6 +35,8 @@ pub(super) struct Outcomes {
     ack_tokens: BTreeMap<u64, Bytes>,
     /// The tokens in `acks` that have not been sent on the current stream.
     unsent_acks: BTreeSet<Bytes>,
+    /// The tokens in `acks` that must not be merged. See [`Self::resend_separately`].
+    separate_acks: BTreeSet<Bytes>,
     /// The time until which all acks are paused, after the server rejected one with a retryable error.
     acks_paused_until: Option<Instant>,
     nacks: Vec<ConsumeNack>,
@@ -88,10 +95,24 @@ impl Outcomes {
         self.complete_ack(token, Err(status))
     }
 
-    /// Queues the ack with `token` again, if there is one, and pauses all acks until `retry_at`.
+    /// If `token` was merged from several acks, queues each of them again and returns true. An error for such a token may
+    /// concern only some of its messages.
+    pub(super) fn resend_separately(&mut self, token: &Bytes) -> bool {
+        let singles = single_tokens(token);
+        if singles.len() == 1 {
+            return false;
+        }
+        for single in singles.into_iter().filter(|single| self.acks.contains_key(single)) {
+            self.unsent_acks.insert(single.clone());
+            self.separate_acks.insert(single);
+        }
+        true
+    }
+
+    /// Queues the acks with `token` again, if there are any, and pauses all acks until `retry_at`.
     pub(super) fn on_retryable_error(&mut self, token: &Bytes, retry_at: Instant) {
-        if self.acks.contains_key(token) {
-            self.unsent_acks.insert(token.clone());
+        for single in single_tokens(token).into_iter().filter(|single| self.acks.contains_key(single)) {
+            self.unsent_acks.insert(single);
             self.acks_paused_until = Some(retry_at);
         }
     }
@@ -119,7 +140,11 @@ impl Outcomes {
     /// Returns a request with as many unsent acks, nacks and releases as one request allows. It may be empty.
     pub(super) fn next_request(&mut self) -> ConsumeRequest {
         let limit = if self.acks_paused_until.is_none() { TOKENS_MAX } else { 0 };
-        let acks = std::iter::from_fn(|| self.unsent_acks.pop_first()).take(limit).collect();
+        // In sorted order, the tokens of consecutive messages are adjacent.
+        let unsent = std::iter::from_fn(|| self.unsent_acks.pop_first()).take(limit);
+        let (mut acks, others): (Vec<_>, Vec<_>) =
+            unsent.partition(|token| self.separate_acks.contains(token));
+        acks.extend(ack_token::merge(&others));
         let count = self.nacks.len().min(TOKENS_MAX);
         let nacks = self.nacks.drain(..count).collect();
         let count = self.releases.len().min(TOKENS_MAX);
@@ -130,6 +155,7 @@ impl Outcomes {
     fn take_ack(&mut self, token: &Bytes) -> Option<PendingAck> {
         let ack = self.acks.remove(token)?;
         self.unsent_acks.remove(token);
+        self.separate_acks.remove(token);
         if let Some(id) = ack.id.filter(|id| self.ack_tokens.get(id) == Some(token)) {
             self.ack_tokens.remove(&id);
         }

@@ -29,6 +29,7 @@ use trunkline_types::limits::{
 };
 
 use super::outcomes::{AckReply, Outcomes, PendingAck};
+use crate::batch::single_tokens;
 use crate::options::ConsumeOptions;
 
 /// The number of renewals per ack deadline period.
@@ -199,8 +200,8 @@ impl Outstanding {
                 self.expired.push_back(range);
             }
         }
-        for token in &response.acked {
-            self.outcomes.complete_ack(token, Ok(()));
+        for token in response.acked.iter().flat_map(single_tokens) {
+            self.outcomes.complete_ack(&token, Ok(()));
         }
         for token in &response.extended {
             self.on_extension_result(token, Renewal::Idle, true);
@@ -238,7 +239,7 @@ impl Outstanding {
         self.remove(id);
         let (terms, message) = (self.terms, received.message.as_ref());
         let is_ordered = terms.keys_ordered && self.options.one_per_key;
-        let key = message.map(|message| message.key.as_bytes()).filter(|key| is_ordered && !key.is_empty());
+        let key = message.and_then(v1::Message::key_bytes).filter(|key| is_ordered && !key.is_empty());
         let (key, bytes) = (key.map(hash64), message.map_or(0, check::size) as u64);
         let [end_ms, time_ms] =
             [received.expire_time, terms.time].map(|time| time.as_ref().and_then(timestamp::to_ms));
@@ -261,7 +262,7 @@ impl Outstanding {
             tracing::debug!(%status, "an operation on a delivery has failed");
             self.on_extension_result(token, Renewal::Idle, false);
             self.outcomes.on_retryable_error(token, now + retry_after(&status).unwrap_or(ACK_RETRY_DELAY));
-        } else {
+        } else if !self.outcomes.resend_separately(token) {
             let has_ended = self.on_extension_result(token, Renewal::Expired, false);
             // The cause, such as a seek, has probably ended the buffered deliveries too.
             if self.outcomes.on_final_error(token, status) || has_ended {

@@ -12,6 +12,7 @@ use trunkline_api::{Status, check};
 use super::outstanding::Outstanding;
 use super::shared::Shared;
 use super::stream::ConsumeStream;
+use crate::batch;
 use crate::client::{Client, IDEMPOTENT};
 use crate::options::ConsumeOptions;
 use crate::retry::{RetryDecision, retry_decision};
@@ -60,6 +61,7 @@ impl Worker {
             consumer: consumer.to_owned(),
             client_id: format!("{:016x}", client.inner.process.random()),
             key_shard: options.key_shard,
+            accept_batches: true,
             ..ConsumeStart::default()
         };
         Self {
@@ -178,7 +180,7 @@ impl Worker {
                 }
                 () = sleep_until_or_forever(acks_paused_until) => self.shared.state().outstanding.outcomes.resume_acks(),
                 () = sleep_until_or_forever(self.close_deadline) => return Ok(()),
-                response = stream.next() => self.handle_response(response?),
+                response = stream.next() => self.handle_response(response?)?,
                 () = self.shared.worker.notified() => {}
             }
         }
@@ -198,7 +200,14 @@ impl Worker {
         request
     }
 
-    fn handle_response(&mut self, response: ConsumeResponse) {
+    /// Fails if a batch cannot be read, for example because a newer server has used another compression. Later streams
+    /// then ask for single messages.
+    fn handle_response(&mut self, mut response: ConsumeResponse) -> Result<(), Status> {
+        response.deliveries = batch::expand_deliveries(response.deliveries).map_err(|error| {
+            tracing::warn!(%error, "a delivered batch cannot be read; continuing with single messages");
+            self.start.accept_batches = false;
+            Status::unavailable(format!("a delivered batch {error}"))
+        })?;
         self.credit.spend(&response);
         let mut state = self.shared.state();
         state.outstanding.receive(response, Instant::now());
@@ -207,6 +216,7 @@ impl Worker {
         }
         drop(state);
         self.shared.application.notify_one();
+        Ok(())
     }
 }
 

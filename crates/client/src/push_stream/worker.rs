@@ -7,15 +7,17 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
-use trunkline_api::Status;
 use trunkline_api::check::size;
 use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason_of, throttle_delay};
 use trunkline_api::v1::{
-    AckLevel, LargeMessage, Message, PushStreamRequest, PushStreamResponse, push_service,
+    AckLevel, Compression, LargeMessage, Message, PushStreamRequest, PushStreamResponse, PushStreamResult,
+    push_service,
 };
+use trunkline_api::{Code, Status};
 use trunkline_rpc::{Receiver, Sender, TrafficClass};
-use trunkline_types::limits::{BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX};
+use trunkline_types::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX};
 
+use crate::batch;
 use crate::client::Client;
 use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
@@ -37,7 +39,8 @@ pub(super) struct QueuedPush {
     /// The payload, if it must be sent in chunks.
     pub(super) large: Option<SharedPayload>,
     pub(super) reply: oneshot::Sender<PushOutcome>,
-    pub(super) permit: OwnedSemaphorePermit,
+    /// `None` for the messages of a batch that exceed the whole window.
+    pub(super) permit: Option<OwnedSemaphorePermit>,
 }
 
 /// A message that has no result yet.
@@ -46,7 +49,11 @@ struct PendingMessage {
     message: Message,
     large: Option<SharedPayload>,
     reply: oneshot::Sender<PushOutcome>,
-    _permit: OwnedSemaphorePermit,
+    _permit: Option<OwnedSemaphorePermit>,
+    /// Identifies the call with which the application sent the message. The messages of a group share a request.
+    group: u64,
+    /// False if the client does not compress the message, or after the server has rejected it as invalid.
+    may_compress: bool,
     /// The time at which the worker received the message.
     queued_at: Instant,
     /// The number of times that the message has been rejected or interrupted and queued again.
@@ -77,7 +84,8 @@ pub(super) struct Worker {
     topic: String,
     options: StreamOptions,
     producer: Producer,
-    queue: mpsc::Receiver<QueuedPush>,
+    queue: mpsc::Receiver<Vec<QueuedPush>>,
+    last_group: u64,
     /// The messages that wait to be sent, oldest first.
     batch: VecDeque<PendingMessage>,
     batch_bytes: usize,
@@ -121,7 +129,7 @@ impl Worker {
         client: Client,
         topic: String,
         options: StreamOptions,
-        queue: mpsc::Receiver<QueuedPush>,
+        queue: mpsc::Receiver<Vec<QueuedPush>>,
     ) -> Self {
         let (batch, now) = (VecDeque::new(), Instant::now());
         Self {
@@ -130,6 +138,7 @@ impl Worker {
             options,
             producer: Producer::default(),
             queue,
+            last_group: 0,
             batch,
             batch_bytes: 0,
             batch_since: now,
@@ -224,7 +233,7 @@ impl Worker {
     }
 
     fn fail(&mut self, pending: PendingMessage, failure: PushError) {
-        if self.producer.is_own(&pending.message) {
+        if self.producer.is_own(&pending.message.producer_id) {
             self.producer.record_failure();
         }
         pending.complete(Err(failure));
@@ -249,29 +258,36 @@ impl Worker {
         !self.batch.is_empty()
     }
 
-    /// Adds a message to the batch, and assigns its deduplication key if that is enabled.
-    fn add_to_batch(&mut self, queued: QueuedPush) {
+    /// Adds a group of messages to the batch, and assigns their deduplication keys if that is enabled.
+    fn add_to_batch(&mut self, group: Vec<QueuedPush>) {
+        let now = Instant::now();
         if self.batch.is_empty() {
-            self.batch_since = Instant::now();
+            self.batch_since = now;
         }
-        let mut message = queued.message;
-        if self.client.assigns_producer_ids {
-            self.producer.assign_keys(
-                &self.client.inner.process,
-                &self.topic,
-                std::slice::from_mut(&mut message),
-            );
+        self.last_group += 1;
+        for QueuedPush { mut message, large, reply, permit } in group {
+            if self.client.assigns_producer_ids {
+                self.producer.assign_keys(
+                    &self.client.inner.process,
+                    &self.topic,
+                    std::slice::from_mut(&mut message),
+                );
+            }
+            self.batch_bytes += size(&message);
+            let may_compress =
+                large.is_none() && self.client.inner.options.compression != Compression::Unspecified;
+            self.batch.push_back(PendingMessage {
+                message,
+                large,
+                reply,
+                _permit: permit,
+                group: self.last_group,
+                may_compress,
+                queued_at: now,
+                retries: 0,
+                maybe_stored: false,
+            });
         }
-        self.batch_bytes += size(&message);
-        self.batch.push_back(PendingMessage {
-            message,
-            large: queued.large,
-            reply: queued.reply,
-            _permit: queued.permit,
-            queued_at: Instant::now(),
-            retries: 0,
-            maybe_stored: false,
-        });
     }
 
     async fn open(&self, endpoint: usize, deadline: Instant) -> Result<OpenStream, Status> {
@@ -370,40 +386,54 @@ impl Worker {
         pending.large.is_some() || since.elapsed() < self.client.inner.options.deadline
     }
 
-    /// Starts sending the front of the batch: either several small messages or one large one.
+    /// Returns the number of waiting messages that form the next request: either whole groups of small messages, or one
+    /// large message. The first group always fits, because the handle has checked it.
+    fn next_request_len(&self) -> usize {
+        let (mut len, mut bytes) = (0, 0);
+        for (index, pending) in self.batch.iter().enumerate() {
+            if pending.large.is_some() {
+                return index.max(1);
+            }
+            bytes += size(&pending.message);
+            if index >= BATCH_MESSAGES_MAX || bytes > BATCH_BYTES_MAX {
+                break;
+            }
+            if self.batch.get(index + 1).is_none_or(|next| next.group != pending.group) {
+                len = index + 1;
+                if bytes >= self.options.batch_bytes {
+                    break;
+                }
+            }
+        }
+        len
+    }
+
+    /// Starts sending the next request.
     fn send(&mut self, stream: &mut OpenStream) {
         let sender = stream.sender.clone();
         let first = stream.next_index == 0;
-        let now = Instant::now();
-        let (mut messages, mut bytes) = (Vec::new(), 0);
-        let (mut large, until) = (None, now + self.result_timeout());
-        while let Some(pending) = self.batch.front() {
-            if let Some(source) = pending.large.clone().filter(|_| messages.is_empty()) {
-                let message = Some(pending.message.clone());
-                large = Some((LargeMessage { message, payload_bytes: source.bytes() }, source));
+        let (now, len) = (Instant::now(), self.next_request_len());
+        let (mut messages, mut compression) = (Vec::new(), self.client.inner.options.compression);
+        let (mut large, mut until) = (None, now + self.result_timeout());
+        for pending in self.batch.drain(..len) {
+            let message = pending.message.clone();
+            self.batch_bytes = self.batch_bytes.saturating_sub(size(&message));
+            if let Some(source) = pending.large.clone() {
+                large =
+                    Some((LargeMessage { message: Some(message), payload_bytes: source.bytes() }, source));
+                (stream.large, until) = (Some(stream.next_index), now + UPLOAD_TIMEOUT);
+            } else {
+                messages.push(message);
             }
-            // A large message is sent in its own request.
-            let next_is_large = large.is_none() && pending.large.is_some();
-            if next_is_large || messages.len() >= BATCH_MESSAGES_MAX || bytes >= self.options.batch_bytes {
-                break;
+            if !pending.may_compress {
+                compression = Compression::Unspecified;
             }
-            bytes += size(&pending.message);
-            if large.is_none() {
-                messages.push(pending.message.clone());
-            }
-            let pending = self.batch.pop_front().expect("the batch is not empty");
-            let index = stream.next_index;
+            stream.in_flight.insert(stream.next_index, (pending, until));
             stream.next_index += 1;
-            let until = if large.is_some() { now + UPLOAD_TIMEOUT } else { until };
-            stream.in_flight.insert(index, (pending, until));
-            if large.is_some() {
-                stream.large = Some(index);
-                break;
-            }
         }
-        self.batch_bytes = self.batch_bytes.saturating_sub(bytes);
         self.batch_since = now;
         let (large, source) = large.unzip();
+        let (messages, batch) = batch::pack(messages, compression, &self.client.inner.process);
         let request = PushStreamRequest {
             topic: if first { self.topic.clone() } else { String::new() },
             messages,
@@ -411,6 +441,7 @@ impl Worker {
             large,
             chunk: None,
             require_topic: self.client.requires_topic,
+            batch,
         };
         let chunk_bytes = self.client.inner.options.chunk_bytes;
         stream.sending = Some(Box::pin(async move {
@@ -429,18 +460,30 @@ impl Worker {
         if response.throttled {
             self.throttled_at = Some(Instant::now());
         }
-        for result in response.results {
-            let Some((mut pending, _)) = stream.in_flight.remove(&result.index) else { continue };
-            if stream.large == Some(result.index) {
+        let expand = |PushStreamResult { index, result }| {
+            (index..).zip(batch::expand_result(result.unwrap_or_default()))
+        };
+        for (index, result) in response.results.into_iter().flat_map(expand) {
+            let Some((mut pending, _)) = stream.in_flight.remove(&index) else { continue };
+            if stream.large == Some(index) {
                 // The message already has its result, so its remaining chunks need not be sent.
                 (stream.large, stream.sending) = (None, None);
             }
-            let outcome = push::to_outcome(result.result.unwrap_or_default());
+            let outcome = push::to_outcome(result);
             if self.clear_keys_on_producer_limit(stream.has_result, &mut pending, &outcome) {
                 retries.push((Duration::ZERO, pending));
                 continue;
             }
             stream.has_result = true;
+            // One message above the topic's size limit fails a whole compressed request. Without compression, only that one
+            // fails.
+            let is_invalid = outcome.as_ref().is_err_and(|failure| {
+                failure.status.code() == Code::InvalidArgument && is_not_stored(&failure.status)
+            });
+            if is_invalid && self.options.reopen && std::mem::take(&mut pending.may_compress) {
+                retries.push((Duration::ZERO, pending));
+                continue;
+            }
             match (self.retry_delay(&pending, &outcome), outcome) {
                 (Some(pause), Err(failure)) => {
                     pending.maybe_stored |= !is_not_stored(&failure.status);
@@ -484,8 +527,9 @@ impl Worker {
     ) -> bool {
         let is_limit = outcome.as_ref().is_err_and(|failure| is_producer_limit(&failure.status));
         // A message that may have been stored under its key must keep the key.
-        let may_clear_key =
-            |candidate: &PendingMessage| self.producer.is_own(&candidate.message) && !candidate.maybe_stored;
+        let may_clear_key = |candidate: &PendingMessage| {
+            self.producer.is_own(&candidate.message.producer_id) && !candidate.maybe_stored
+        };
         if !is_limit || (has_result && !self.options.reopen) || !may_clear_key(pending) {
             return false;
         }

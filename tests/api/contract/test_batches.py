@@ -1,0 +1,140 @@
+"""Consecutive IDs, the fields of a record, encoded batches, compression, and tokens that select several messages."""
+
+import os
+import struct
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from client import MIB, fails, ids, messages, payloads, seconds, tokens, wait_until
+from record_batch import GZIP, LZ4, NONE, ZSTD, decode, encode
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED, Message
+
+PRODUCER = b"p" * 16
+TEXT = b"a line of a log, which compresses well\n" * 25
+HEADERS = [("b", b"1"), ("a", b"\xff"), ("b", b"2"), ("c", None)]
+# Each record, and the message that consumers receive for it.
+RECORDS = [
+    ((1_500, b"k", TEXT, [("a", b"1")]), {"payload": TEXT, "key": "k", "attributes": {"a": "1"}, "timestamp": seconds(1.5)}),
+    ((0, b"", b"", []), {"binary_key": b"", "timestamp": {}}),
+    (
+        (9_000, b"\xff", None, HEADERS),
+        {
+            "null_payload": True,
+            "binary_key": b"\xff",
+            "attributes": {"b": "2"},
+            "headers": [{"name": name, "value": value} for name, value in HEADERS],
+            "timestamp": seconds(9),
+        },
+    ),
+]
+KAFKA_RECORDS, MESSAGES = [record for record, _ in RECORDS], [Message(**fields) for _, fields in RECORDS]
+
+
+def push_batch(client, records, codec=NONE, **fields):
+    return client.Push(batch={"records": encode(records, codec), **fields}, ack_level=ACK_LEVEL_ORDERED).results
+
+
+def expand(results):
+    """The ID of each message, and whether it is a duplicate."""
+    return [(result.message_id + offset, result.duplicate) for result in results for offset in range(result.count)]
+
+
+def select(token, offset, count):
+    return token[:-4] + struct.pack(">HH", offset, count)
+
+
+def whole_batch(client):
+    """The first entry of the topic, for a reader that accepts batches."""
+    return wait_until(lambda: client.Read(from_=1, max_messages=1000, wait=seconds(5), accept_batches=True).messages)[0]
+
+
+def test_concurrent_requests_get_consecutive_ids(shared, topic):
+    def write(datacenter):
+        client = shared.client(datacenter, topic)
+        return [ids(client.Push(messages=messages(*[bytes(3000)] * 1000), ack_level=ACK_LEVEL_ORDERED).results) for _ in range(2)]
+
+    shared.client("nyc", topic).CreateTopic()
+    with ThreadPoolExecutor() as pool:
+        requests = sorted(request for writer in pool.map(write, ["nyc", "mci", "sea"]) for request in writer)
+    assert requests == [list(range(first, first + 1000)) for first in range(1, 6000, 1000)]
+
+
+def test_duplicates_and_delayed_messages_leave_no_gap(nyc):
+    def numbered(sequence):
+        return {"payload": b"%d" % sequence, "producer_id": PRODUCER, "producer_sequence": sequence}
+
+    nyc.Push(messages=[numbered(2)], ack_level=ACK_LEVEL_ORDERED)
+    mixed = [numbered(1), numbered(2), {"delay": seconds(600)}, {"payload": b"plain"}, numbered(3)]
+    assert ids(nyc.Push(messages=mixed, ack_level=ACK_LEVEL_ORDERED).results) == [2, 1, 0, 3, 4]
+    assert payloads(nyc.read(4)) == [b"2", b"1", b"plain", b"3"]
+
+
+def test_messages_arrive_unchanged_and_kafka_reads_their_batch(nyc, sea):
+    nyc.Push(messages=MESSAGES, ack_level=ACK_LEVEL_ORDERED)
+    assert [one.message for one in sea.read(3)] == MESSAGES
+    assert decode(whole_batch(sea).records) == (NONE, KAFKA_RECORDS)
+
+
+@pytest.mark.parametrize("codec", [NONE, LZ4, ZSTD])
+def test_batch_from_kafka_is_stored_as_it_is(nyc, sea, codec):
+    assert expand(push_batch(nyc, KAFKA_RECORDS, codec, ttl=seconds(600))) == [(1, False), (2, False), (3, False)]
+    received = sea.read(3)
+    assert [one.message for one in received] == MESSAGES and all(one.HasField("expire_time") for one in received)
+    assert whole_batch(sea).records == encode(KAFKA_RECORDS, codec)
+    assert ids(sea.Read(from_=2, max_messages=1000, accept_batches=True).messages) == [2, 3], "a part comes as single messages"
+
+
+def test_overlapping_batch_keeps_the_first_ids(nyc, sea):
+    push_batch(nyc, [b"2", b"3"], producer_id=PRODUCER, producer_sequence=2)
+    results = push_batch(sea, [b"1", b"again", b"again", b"4", b"5"], producer_id=PRODUCER, producer_sequence=1)
+    assert expand(results) == [(3, False), (1, True), (2, True), (4, False), (5, False)]
+    assert payloads(nyc.read(5)) == [b"2", b"3", b"1", b"4", b"5"]
+    wait_until(lambda: nyc.GetReceipt(receipt=results[-1].receipt, offset=results[-1].count - 1).message_id == 5)
+
+
+def test_stream_counts_the_messages_of_a_batch(nyc):
+    with nyc.push_stream() as stream:
+        stream.send(topic=nyc.topic, ack_level=ACK_LEVEL_ORDERED, batch={"records": encode([b"a", b"b", b"c"])})
+        stream.send(messages=messages(b"d"))
+        stream.finish()
+    assert {one.index: one.result.message_id for one in stream.unread["results"]} == {0: 1, 3: 4}
+
+
+INVALID = {
+    "damaged": lambda: encode([b"intact"]).replace(b"intact", b"broken"),
+    "truncated": lambda: encode([TEXT])[:-1],
+    "gzip": lambda: encode([TEXT], GZIP),
+    "above-16-mib": lambda: encode([bytes(MIB)] * 17, ZSTD),
+}
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_invalid_batch_is_not_stored(nyc, name):
+    with fails("INVALID_ARGUMENT", "INVALID", field="batch.records", not_stored=True):
+        nyc.Push(batch={"records": INVALID[name]()})
+    assert nyc.push(b"next") == [1]
+
+
+@pytest.mark.parametrize("option, codec", [("COMPRESSION_LZ4", LZ4), ("COMPRESSION_ZSTD", ZSTD)])
+def test_topic_compresses_its_batches(nyc, option, codec):
+    nyc.CreateTopic(options={"compression": option})
+    nyc.push(*[TEXT] * 100)
+    assert payloads(nyc.read(100)) == [TEXT] * 100
+    found, records = decode(whole_batch(nyc).records)
+    assert (found, [record[2] for record in records]) == (codec, [TEXT] * 100)
+    assert wait_until(lambda: nyc.GetTopic().stats.retained_bytes) < 100 * len(TEXT) / 3
+
+
+def test_token_settles_the_selected_part_of_a_batch(nyc):
+    nyc.subscribe()
+    nyc.push(*[os.urandom(8) for _ in range(4)])
+    [whole] = wait_until(lambda: nyc.Pop(max_messages=10, wait=seconds(5), accept_batches=True).deliveries)
+    assert (whole.message.message_id, len(decode(whole.message.records)[1])) == (1, 4)
+    with fails("INVALID_ARGUMENT"):
+        nyc.Ack(tokens=[select(whole.token, 3, 2)])
+    nyc.Ack(tokens=[select(whole.token, 0, 2)])
+    nyc.Nack(tokens=[select(whole.token, 2, 2)], delay=seconds(0))
+    rest = nyc.pop(2, accept_batches=True)
+    assert (ids(rest), [one.attempt for one in rest], nyc.position()) == ([3, 4], [2, 2], 2)
+    nyc.Ack(tokens=tokens(rest))
+    assert nyc.position() == 4
