@@ -20,6 +20,14 @@ TIMEOUT = float(os.environ.get("TRUNKLINE_TEST_TIMEOUT", 30))
 # Seconds that a metadata change may take to reach other datacenters: the documented second, and one for a slow machine.
 PROPAGATION = 2
 MIB = 1 << 20
+# A message with the fields that only a record has, in the form in which consumers receive it.
+RECORD = {
+    "null_payload": True,
+    "binary_key": b"\xff",
+    "headers": [{"name": "h", "value": b"\xfe"}, {"name": "n"}, {"name": "h", "value": b"last"}],
+    "attributes": {"h": "last"},
+    "timestamp": {"seconds": 86_400},
+}
 SERVICES = [
     (pop_pb2, pop_pb2_grpc.PopServiceStub),
     (push_pb2, push_pb2_grpc.PushServiceStub),

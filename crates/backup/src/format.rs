@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use trunkline_api::v1;
 
-/// The version of the manifests, the data objects and the JSON Lines.
-pub(crate) const FORMAT: u32 = 1;
+/// The version of the manifests, the data objects and the JSON Lines. Each version only adds fields to the previous one,
+/// so all earlier ones are readable. Raise it for a new field, because an older release would drop that field silently.
+pub(crate) const FORMAT: u32 = 2;
 
 /// The name and the size of a data object.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]

@@ -116,7 +116,7 @@ pub async fn import(
     let Some(Line::Topic(header)) = lines.next()? else {
         return Err(lines.invalid("expected the header that `trunkline export` writes"));
     };
-    if header.format != FORMAT {
+    if header.format > FORMAT {
         return Err(Error::UnknownFormat(header.format));
     }
     let (options, restore) = header.into_parts().map_err(|problem| lines.invalid(problem))?;

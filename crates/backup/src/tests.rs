@@ -2,6 +2,7 @@
 
 mod cluster;
 mod completeness;
+mod formats;
 mod store;
 
 use std::cell::Cell;
@@ -559,6 +560,7 @@ async fn export_and_import_round_trip() {
         restore: None,
         default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
         retain_within_limits: true,
+        compression: v1::Compression::Zstd.into(),
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;

@@ -5,6 +5,7 @@ use prost::Message as _;
 use serde::Serialize;
 use tokio::time::Instant;
 use trunkline_api::{Code, v1};
+use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -16,6 +17,9 @@ use crate::transfer::{Transfer, pause};
 const BATCH_MESSAGES_MAX: usize = 1_000;
 /// The maximum size of the messages in a request. It leaves room for their framing below the limit of 3 MiB.
 const BATCH_BYTES_MAX: usize = (3 << 20) - (16 << 10);
+/// The maximum number of attributes and headers in a request. It is well below the server's limit, because each header
+/// takes over 500 bytes of the server's memory budget.
+const BATCH_ENTRIES_MAX: usize = REQUEST_ENTRIES_MAX / 5;
 /// The maximum number of sequence ranges in a request.
 const BATCH_RANGES_MAX: usize = 1_000;
 
@@ -69,6 +73,7 @@ pub(crate) struct Writer<'a, C> {
     /// Consecutive messages that have not been sent yet.
     batch: Vec<v1::SavedMessage>,
     batch_bytes: usize,
+    batch_entries: usize,
 }
 
 impl<'a, C: Cluster> Writer<'a, C> {
@@ -98,6 +103,7 @@ impl<'a, C: Cluster> Writer<'a, C> {
             next_id,
             batch: Vec::new(),
             batch_bytes: 0,
+            batch_entries: 0,
         })
     }
 
@@ -167,15 +173,17 @@ impl<'a, C: Cluster> Writer<'a, C> {
         if !self.needs(id_of(&message)) {
             return Ok(());
         }
-        let bytes = message.encoded_len();
+        let (bytes, entries) = (message.encoded_len(), entry_count(&message));
         if payload.is_some()
             || self.batch.len() == BATCH_MESSAGES_MAX
             || self.batch_bytes + bytes > BATCH_BYTES_MAX
+            || self.batch_entries + entries > BATCH_ENTRIES_MAX
         {
             self.flush().await?;
         }
         let Some(payload) = payload else {
             self.batch_bytes += bytes;
+            self.batch_entries += entries;
             self.batch.push(message);
             return Ok(());
         };
@@ -210,7 +218,7 @@ impl<'a, C: Cluster> Writer<'a, C> {
 
     async fn flush(&mut self) -> Result<(), Error> {
         let (mut messages, mut since) = (std::mem::take(&mut self.batch), Instant::now());
-        self.batch_bytes = 0;
+        (self.batch_bytes, self.batch_entries) = (0, 0);
         loop {
             let count = messages.len();
             messages.retain(|message| self.needs(id_of(message)));
@@ -235,4 +243,10 @@ impl<'a, C: Cluster> Writer<'a, C> {
         self.transfer.done(restored, bytes as u64).await;
         if restored == 0 { pause(since, &self.topic.name, self.next_id).await } else { Ok(()) }
     }
+}
+
+/// Returns the number of attributes and headers of `saved`.
+fn entry_count(saved: &v1::SavedMessage) -> usize {
+    let message = saved.received.as_ref().and_then(|received| received.message.as_ref());
+    message.map_or(0, |message| message.attributes.len() + message.headers.len())
 }

@@ -4,10 +4,10 @@ import json
 import os
 import time
 
-from client import MIB, TIMEOUT, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
+from client import MIB, RECORD, TIMEOUT, fails, ids, messages, outcome, payloads, seconds, tokens, wait_until
 from cluster import BINARY, Dev, Processes
 from test_redrive import fail, ids_of, listed, subscribe
-from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED, COMPRESSION_ZSTD, Message
 from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
 from trunkline.v1.push_pb2 import RECEIPT_STATE_TOPIC_DELETED
 
@@ -100,9 +100,10 @@ def test_backup_is_restored_into_new_cluster(tmp_path):
 
 def test_deleted_topic_is_restored(dev, tmp_path):
     client, location = dev.client(), tmp_path / "backups"
+    client.CreateTopic(options={"compression": COMPRESSION_ZSTD})
     client.subscribe()
-    receipt = push(client, b"first").receipt
-    client.push(b"second")
+    receipt = push(client, b"first" * 100).receipt
+    client.push(RECORD)
     originals = client.read(2)
     dev.cli("backup", "create", "--to", location)
     restore = "backup", "restore", "--from", location, "--topic", "t"
@@ -117,7 +118,8 @@ def test_deleted_topic_is_restored(dev, tmp_path):
     assert outcome(client.GetTopic) == "NOT_FOUND"
     assert [(line["backup"], line["last_id"]) for line in run(dev, *restore)] == [(1, 2)]
     assert client.read(2) == originals
-    assert payloads(client.pop(2)) == [b"first", b"second"]
+    assert [one.message.message for one in client.pop(2)] == [Message(payload=b"first" * 100), Message(**RECORD)]
+    assert client.GetTopic().topic.options.compression == COMPRESSION_ZSTD
     assert client.GetReceipt(receipt=receipt).state == RECEIPT_STATE_TOPIC_DELETED
     assert "up to message 2" in dev.cli("topics", "describe", "t").stdout
 
@@ -346,15 +348,16 @@ def test_export_and_import_round_trip(cluster_of_client, client, tmp_path):
     large = os.urandom(MIB + 1)
     client.push(b"", {"payload": b"\xff\n", "key": "k", "attributes": {"a": "b"}})
     client.push_large(large)
+    client.push(RECORD)
     endpoints = "--endpoints", client.address
     cluster.cli("export", client.topic, "--to", file, *endpoints)
     header, *lines = file.read_text().splitlines(keepends=True)
-    assert [json.loads(line)["message_id"] for line in lines] == [1, 2, 3]
+    assert [json.loads(line)["message_id"] for line in lines] == [1, 2, 3, 4]
 
     assert cluster.cli("import", copy.topic, *endpoints, input=header + lines[0], check=False).returncode == 1
     with fails("UNAVAILABLE", "TOPIC_RESTORING"):
         copy.Read(from_=1)
     cluster.cli("import", copy.topic, "--from", file, *endpoints)
-    assert copy.read(3) == client.read(3)
+    assert copy.read(4) == client.read(4)
     assert fetch(copy, 3) == large
     assert cluster.cli("export", copy.topic, *endpoints).stdout.splitlines(keepends=True)[1:] == lines

@@ -53,11 +53,14 @@ struct Options {
     declared_lost_below: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     default_ttl: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compression: Option<String>,
 }
 
 impl Header {
     pub(super) fn new(cluster_id: u64, topic: &v1::Topic, first_id: u64, last_id: u64) -> Self {
         let options = topic.options.clone().unwrap_or_default();
+        let compression = Some(options.compression()).filter(|used| *used != v1::Compression::Unspecified);
         let identity = [cluster_id, topic.topic_id, first_id, last_id].map(u64::to_be_bytes);
         Self {
             format: FORMAT,
@@ -75,6 +78,7 @@ impl Header {
                 retain_within_limits: options.retain_within_limits,
                 declared_lost_below: options.declared_lost_below,
                 default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
+                compression: compression.map(|used| used.as_str_name().to_owned()),
             },
             first_id,
             last_id,
@@ -85,6 +89,9 @@ impl Header {
         let options = self.options;
         let level = options.default_ack_level.map(|name| {
             v1::AckLevel::from_str_name(&name).ok_or(format!("default_ack_level: {name} is not an ack level"))
+        });
+        let compression = options.compression.map(|name| {
+            v1::Compression::from_str_name(&name).ok_or(format!("compression: {name} is not known"))
         });
         let options = v1::TopicOptions {
             default_ack_level: level.transpose()?.unwrap_or_default().into(),
@@ -97,6 +104,7 @@ impl Header {
             declared_lost_below: options.declared_lost_below,
             restore: None,
             default_ttl: parse("default_ttl", options.default_ttl)?,
+            compression: compression.transpose()?.unwrap_or_default().into(),
         };
         let restore = v1::TopicRestore {
             restore_id: self.restore_id,
@@ -125,19 +133,37 @@ pub(super) struct MessageLine {
     expire_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     due_time: Option<String>,
+    /// The producer's timestamp. A year above 9999 starts with a plus sign, as in ISO 8601.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timestamp: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<MessageHeader>,
     /// 32 hexadecimal digits.
     #[serde(skip_serializing_if = "Option::is_none")]
     producer_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     producer_sequence: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    provenance: Option<Provenance>,
+    provenance: Option<Box<Provenance>>,
+    /// Replaces `payload_base64`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    null_payload: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
+}
+
+/// One entry of `Message.headers`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MessageHeader {
+    name: String,
+    value_base64: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -167,6 +193,7 @@ impl MessageLine {
         let received = saved.received.unwrap_or_default();
         let message = received.message.unwrap_or_default();
         let producer_id = <[u8; 16]>::try_from(&message.producer_id[..]).ok().map(u128::from_be_bytes);
+        let has_payload = !saved.lost && !message.null_payload;
         Self {
             message_id: received.message_id,
             lost: saved.lost,
@@ -174,23 +201,16 @@ impl MessageLine {
             commit_time: saved.commit_time.map(|time| time.to_string()),
             expire_time: received.expire_time.map(|time| time.to_string()),
             due_time: received.due_time.map(|time| time.to_string()),
+            timestamp: message.timestamp.map(|time| time.to_string()),
             key: message.key,
+            key_base64: message.binary_key.map(|key| STANDARD.encode(key)),
             attributes: message.attributes,
+            headers: message.headers.into_iter().map(MessageHeader::new).collect(),
             producer_id: producer_id.map(|id| format!("{id:032x}")),
             producer_sequence: producer_id.map(|_| message.producer_sequence.to_string()),
-            provenance: received.provenance.map(|provenance| Provenance {
-                kind: provenance.kind().as_str_name().to_owned(),
-                origin: provenance.origin,
-                topic_id: provenance.topic_id,
-                consumer: provenance.consumer,
-                subscription_instance: provenance.subscription_instance,
-                original_id: provenance.original_id,
-                replaced_attributes: provenance.replaced_attributes,
-                previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
-                previous_expire_time: provenance.previous_expire_time.map(|time| time.to_string()),
-                previous_publish_time: provenance.previous_publish_time.map(|time| time.to_string()),
-            }),
-            payload_base64: (!saved.lost).then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
+            provenance: received.provenance.map(|provenance| Box::new(Provenance::new(*provenance))),
+            null_payload: message.null_payload,
+            payload_base64: has_payload.then(|| STANDARD.encode(large_payload.unwrap_or(&message.payload))),
         }
     }
 
@@ -200,8 +220,12 @@ impl MessageLine {
         if self.lost {
             return Ok((placeholder(self.message_id, commit_time), None));
         }
-        let payload = STANDARD.decode(self.payload_base64.ok_or("payload_base64 is missing")?);
-        let payload = Bytes::from(payload.map_err(|problem| format!("payload_base64: {problem}"))?);
+        let payload = match (decode("payload_base64", self.payload_base64)?, self.null_payload) {
+            (Some(payload), false) => payload,
+            (None, true) => Bytes::new(),
+            (None, false) => return Err("payload_base64 is missing".to_owned()),
+            (Some(_), true) => return Err("null_payload cannot be combined with payload_base64".to_owned()),
+        };
         let (payload, large_payload) = if payload.len() > PAYLOAD_INLINE_BYTES_MAX {
             (Bytes::new(), Some(payload))
         } else {
@@ -211,8 +235,12 @@ impl MessageLine {
         let producer_id = producer_id.map_err(|_| "producer_id must be 32 hexadecimal digits")?;
         let message = v1::Message {
             payload,
+            null_payload: self.null_payload,
             key: self.key,
+            binary_key: decode("key_base64", self.key_base64)?,
             attributes: self.attributes,
+            headers: self.headers.into_iter().map(MessageHeader::into_message).collect::<Result<_, _>>()?,
+            timestamp: parse("timestamp", self.timestamp)?,
             producer_id: producer_id.map(|id| Bytes::copy_from_slice(&id.to_be_bytes())).unwrap_or_default(),
             producer_sequence: parse("producer_sequence", self.producer_sequence)?.unwrap_or(0),
             ..v1::Message::default()
@@ -223,8 +251,13 @@ impl MessageLine {
             push_time: parse("push_time", self.push_time)?,
             due_time: parse("due_time", self.due_time)?,
             large: large_payload.as_deref().map(describe_payload),
-            provenance: self.provenance.map(Provenance::into_message).transpose()?.map(Box::new),
+            provenance: self
+                .provenance
+                .map(|provenance| provenance.into_message())
+                .transpose()?
+                .map(Box::new),
             expire_time: parse("expire_time", self.expire_time)?,
+            records: Bytes::new(),
         };
         Ok((
             v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false },
@@ -233,7 +266,32 @@ impl MessageLine {
     }
 }
 
+impl MessageHeader {
+    fn new(header: v1::Header) -> Self {
+        Self { name: header.name, value_base64: header.value.map(|value| STANDARD.encode(value)) }
+    }
+
+    fn into_message(self) -> Result<v1::Header, String> {
+        Ok(v1::Header { name: self.name, value: decode("headers.value_base64", self.value_base64)? })
+    }
+}
+
 impl Provenance {
+    fn new(provenance: v1::Provenance) -> Self {
+        Self {
+            kind: provenance.kind().as_str_name().to_owned(),
+            origin: provenance.origin,
+            topic_id: provenance.topic_id,
+            consumer: provenance.consumer,
+            subscription_instance: provenance.subscription_instance,
+            original_id: provenance.original_id,
+            replaced_attributes: provenance.replaced_attributes,
+            previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
+            previous_expire_time: provenance.previous_expire_time.map(|time| time.to_string()),
+            previous_publish_time: provenance.previous_publish_time.map(|time| time.to_string()),
+        }
+    }
+
     fn into_message(self) -> Result<v1::Provenance, String> {
         let kind = v1::ProvenanceKind::from_str_name(&self.kind);
         Ok(v1::Provenance {
@@ -253,4 +311,9 @@ impl Provenance {
 
 fn parse<T: FromStr<Err: Display>>(field: &str, text: Option<String>) -> Result<Option<T>, String> {
     text.map(|text| text.parse().map_err(|problem| format!("{field}: {problem}"))).transpose()
+}
+
+fn decode(field: &str, base64: Option<String>) -> Result<Option<Bytes>, String> {
+    let decoded = base64.map(|text| STANDARD.decode(text).map(Bytes::from)).transpose();
+    decoded.map_err(|problem| format!("{field}: {problem}"))
 }

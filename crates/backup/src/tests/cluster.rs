@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use prost::Message as _;
 use trunkline_api::convert::timestamp;
-use trunkline_api::{Status, v1};
+use trunkline_api::{Status, entries, v1};
 use trunkline_types::access::AccessPolicy;
 
 use crate::Cluster;
@@ -361,6 +361,7 @@ impl Cluster for FakeCluster {
         request: v1::RestoreMessagesRequest,
     ) -> Result<v1::RestoreMessagesResponse, Status> {
         assert!(request.messages.len() <= 1_000 && request.encoded_len() <= 3 << 20);
+        entries::check(v1::backup_service::RESTORE_MESSAGES.path(), &request.encode_to_vec())?;
         let mut topic = self.find_incomplete(request.topic.as_ref())?;
         let accepted = request.messages.len().div_ceil(2);
         let next_id =
