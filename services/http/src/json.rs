@@ -7,6 +7,7 @@
 //! - A request must have exactly the names and types of the OpenAPI document.
 //! - A response also has the fields whose values are the defaults.
 //! - A received message is one object, whose payload is text if possible.
+//! - The fields for encoded batches do not exist.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -26,9 +27,17 @@ use trunkline_rest::describe_error;
 use crate::response::http_status;
 
 pub(crate) const RECEIVED_MESSAGE: &str = "trunkline.v1.ReceivedMessage";
+pub(crate) const HEADER: &str = "trunkline.v1.Header";
 pub(crate) const STATUS: &str = "google.rpc.Status";
 /// The fields of `ReceivedMessage.message` that the JSON form has in its place, besides the payload.
-pub(crate) const CONTENT_FIELDS: [&str; 2] = ["key", "attributes"];
+pub(crate) const CONTENT_FIELDS: [&str; 5] = ["key", "binary_key", "attributes", "headers", "timestamp"];
+/// The fields that request or describe encoded batches, which JSON clients could not read.
+const BATCH_FIELDS: [&str; 4] = [
+    "trunkline.v1.PopRequest.accept_batches",
+    "trunkline.v1.ReadRequest.accept_batches",
+    "trunkline.v1.ReceivedMessage.records",
+    "trunkline.v1.PushResult.count",
+];
 
 pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(trunkline_api::DESCRIPTORS).expect("the build script encoded them")
@@ -37,6 +46,15 @@ pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
 /// Returns the descriptor of a message of the public API, by its full name.
 pub(crate) fn descriptor(name: &str) -> MessageDescriptor {
     POOL.get_message_by_name(name).expect("the public API has this message")
+}
+
+/// Returns the fields of `message` that exist in this API.
+pub(crate) fn fields_of(message: &MessageDescriptor) -> impl Iterator<Item = FieldDescriptor> {
+    message.fields().filter(is_visible)
+}
+
+fn is_visible(field: &FieldDescriptor) -> bool {
+    !BATCH_FIELDS.contains(&field.full_name())
 }
 
 /// Returns the comment of the declaration at `path` in a .proto file.
@@ -198,8 +216,8 @@ pub(crate) fn normalize(
     prefix: &str,
 ) -> Result<(), Status> {
     for (name, value) in object {
-        let Some(field) = message.get_field_by_json_name(name) else {
-            let known: Vec<String> = message.fields().map(|field| field.json_name().to_owned()).collect();
+        let Some(field) = message.get_field_by_json_name(name).filter(is_visible) else {
+            let known: Vec<String> = fields_of(message).map(|field| field.json_name().to_owned()).collect();
             return Err(invalid(
                 format!("{prefix}{}", shorten(name)),
                 format!("is not one of the fields {}", known.join(", ")),
@@ -242,13 +260,15 @@ pub(crate) fn write(message: &DynamicMessage) -> Value {
     }
     let is_received = descriptor.full_name() == RECEIVED_MESSAGE;
     let mut object = Map::new();
-    for field in descriptor.fields() {
+    for field in fields_of(&descriptor) {
         if is_received && field.name() == "message" {
             if let Some(content) = message.get_field(&field).as_message() {
                 write_content(&mut object, content, message.has_field_by_name("large"));
             }
         } else if message.has_field(&field) || !field.supports_presence() {
             write_field(&mut object, message, &field);
+        } else if descriptor.full_name() == HEADER {
+            object.insert(field.json_name().to_owned(), Value::Null);
         }
     }
     Value::Object(object)
@@ -257,7 +277,17 @@ pub(crate) fn write(message: &DynamicMessage) -> Value {
 fn write_content(object: &mut Map<String, Value>, content: &DynamicMessage, is_large: bool) {
     let descriptor = content.descriptor();
     for field in descriptor.fields().filter(|field| CONTENT_FIELDS.contains(&field.name())) {
-        write_field(object, content, &field);
+        if content.has_field(&field) || matches!(field.name(), "key" | "attributes") {
+            write_field(object, content, &field);
+        }
+    }
+    // RFC 3339 ends with the year 9999.
+    if object.get("timestamp").is_some_and(Value::is_null) {
+        object.remove("timestamp");
+    }
+    if content.has_field_by_name("null_payload") {
+        object.insert("nullPayload".to_owned(), true.into());
+        return;
     }
     let payload = content.get_field_by_name("payload").filter(|_| !is_large);
     let Some(payload) = payload.as_deref().and_then(Field::as_bytes) else { return };

@@ -7,10 +7,11 @@ use serde_json::{Map, Value, json};
 use trunkline_types::limits::NAME_BYTES_MAX;
 
 use crate::json::{
-    CONTENT_FIELDS, Element, RECEIVED_MESSAGE, STATUS, Scalar, comment, descriptor, short_name,
+    CONTENT_FIELDS, Element, HEADER, RECEIVED_MESSAGE, STATUS, Scalar, comment, descriptor, fields_of,
+    short_name,
 };
 use crate::response::{EVENT_STREAM, JSON, RAW};
-use crate::routes::{ATTRIBUTE, Action, PREFIX, Parameter, ROUTES, Route, variables};
+use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, PREFIX, Parameter, ROUTES, Route, variables};
 
 const INTRODUCTION: &str = "The HTTP API of Trunkline, on the client port of each datacenter. Most descriptions are those of \
     the gRPC API, which writes a field such as `maxMessages` as `max_messages`.";
@@ -119,8 +120,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         Action::Create | Action::Update => content(JSON, schemas.reference(&route.options())),
         Action::Post | Action::Pop => {
             let input = method.input();
-            let fields = input
-                .fields()
+            let fields = fields_of(&input)
                 .filter(|field| !variables(route.template).any(|name| name == field.json_name()));
             content(JSON, object(schemas.properties(fields.collect())))
         }
@@ -145,6 +145,7 @@ fn path_parameter(name: &str) -> Value {
 fn query_parameter(Parameter { name, scalar, description }: &Parameter) -> Value {
     let schema = match scalar {
         _ if name == ATTRIBUTE => json!({"type": "array", "items": {"type": "string", "pattern": "="}}),
+        _ if name == HEADER_PARAMETER => json!({"type": "array", "items": {"type": "string"}}),
         Scalar::Uint64 => json!({"type": "integer", "minimum": 0}),
         _ => scalar.schema(),
     };
@@ -187,6 +188,13 @@ fn ticket_schema() -> Value {
     schema
 }
 
+fn header_properties() -> Value {
+    json!({
+        "name": {"type": "string", "description": "The name, which need not be unique."},
+        "value": {"type": ["string", "null"], "contentEncoding": "base64", "description": "The value, which can be null."},
+    })
+}
+
 fn error_schemas() -> Map<String, Value> {
     let detail = object(json!({
         "@type": {"type": "string"},
@@ -219,7 +227,8 @@ impl Schemas {
         if message.full_name() != STATUS && !self.0.contains_key(message.name()) {
             let properties = match message.full_name() {
                 RECEIVED_MESSAGE => self.received_properties(message),
-                _ => self.properties(message.fields().collect()),
+                HEADER => header_properties(),
+                _ => self.properties(fields_of(message).collect()),
             };
             let mut schema = object(properties);
             schema["description"] = comment(&message.parent_file(), message.path()).into();
@@ -230,13 +239,15 @@ impl Schemas {
 
     fn received_properties(&mut self, received: &MessageDescriptor) -> Value {
         let content = descriptor("trunkline.v1.Message");
-        let own = received.fields().filter(|field| field.name() != "message");
+        let own = fields_of(received).filter(|field| field.name() != "message");
         let fields = own.chain(content.fields().filter(|field| CONTENT_FIELDS.contains(&field.name())));
         let mut properties = self.properties(fields.collect());
         let text = "The payload, if it is UTF-8 without control characters other than tabs and line breaks.";
         properties["payload"] = json!({"type": "string", "description": text});
         properties["payloadBase64"] =
             json!({"type": "string", "contentEncoding": "base64", "description": "Any other payload."});
+        properties["nullPayload"] =
+            json!({"const": true, "description": "Replaces the payload of a message that has none."});
         properties["large"]["description"] =
             "Replaces a payload above 1 MiB. Get it with the operation `download`.".into();
         properties

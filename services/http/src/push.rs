@@ -83,7 +83,7 @@ async fn upload(
     body: Box<dyn HttpRequestBody>,
     native: &Native,
 ) -> Result<PushResult, Status> {
-    let PushRequest { topic, mut messages, ack_level, require_topic } = push;
+    let PushRequest { topic, mut messages, ack_level, require_topic, .. } = push;
     let large = Some(LargeMessage { message: messages.pop(), payload_bytes: bytes });
     let header = PushStreamRequest { topic, ack_level, require_topic, large, ..PushStreamRequest::default() };
     let (sender, receiver) = native.open(push_service::PUSH_STREAM).await?;
@@ -128,6 +128,8 @@ fn rename_field(error: Status) -> Status {
     let Cause::Invalid { field, problem } = Cause::of(&error) else { return error };
     let name = match field.trim_start_matches("messages[0].").trim_start_matches("large.message.") {
         "payload" | "large.payload_bytes" => "body",
+        "binary_key" => "binaryKey",
+        "null_payload" => "nullPayload",
         "deliver_at" => "deliverAt",
         "producer_id" => "producerId",
         "producer_sequence" => "producerSequence",

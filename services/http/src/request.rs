@@ -5,19 +5,19 @@ use std::time::Duration;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use http::request::Parts;
 use percent_encoding::percent_decode_str;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::{self, invalid};
 use trunkline_types::access::TicketScope;
 
 use crate::json::{parse_duration, parse_number, shorten};
-use crate::routes::{ATTRIBUTE, Action, Route, TICKET};
+use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, Route, TICKET};
 
 /// The valid parameters of a request.
 #[derive(Debug)]
 pub(crate) struct Request {
     /// The parameters of the path and the query, in protobuf's JSON mapping. The ticket is not among them. The attributes
-    /// of a message are the object `attributes`.
+    /// of a message are the object `attributes`, and its headers are the array `headers`.
     pub(crate) fields: Map<String, Value>,
     /// See [`body_bytes`].
     pub(crate) body_bytes: Option<u64>,
@@ -102,7 +102,7 @@ impl Request {
 fn parse_query(route: &Route, query: &str) -> Result<Map<String, Value>, Status> {
     // The parser would replace invalid bytes, and so change a key or an attribute.
     percent_decode_str(query).decode_utf8().map_err(|_| invalid("query", "must be percent-encoded UTF-8"))?;
-    let (mut fields, mut attributes) = (Map::new(), Map::new());
+    let (mut fields, mut attributes, mut headers) = (Map::new(), Map::new(), Vec::new());
     for (name, text) in form_urlencoded::parse(query.as_bytes()) {
         let (name, text) = (&*name, &*text);
         let Some(parameter) = route.query.iter().find(|parameter| parameter.name == name) else {
@@ -119,12 +119,20 @@ fn parse_query(route: &Route, query: &str) -> Result<Map<String, Value>, Status>
             if attributes.insert(key.to_owned(), value.into()).is_some() {
                 return Err(invalid(name, format!("names {:?} twice", shorten(key))));
             }
+        } else if name == HEADER_PARAMETER {
+            headers.push(match text.split_once('=') {
+                Some((name, value)) => json!({"name": name, "value": value}),
+                None => json!({"name": text}),
+            });
         } else if fields.insert(name.to_owned(), parameter.scalar.parse(text, name)?).is_some() {
             return Err(invalid(name, "must not be repeated"));
         }
     }
     if !attributes.is_empty() {
         fields.insert("attributes".to_owned(), Value::Object(attributes));
+    }
+    if !headers.is_empty() {
+        fields.insert("headers".to_owned(), Value::Array(headers));
     }
     Ok(fields)
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use prost_reflect::{FieldDescriptor, MessageDescriptor, MethodDescriptor};
 use trunkline_api::v1::{pop_service, push_service, topic_service};
 
-use crate::json::{Element, POOL, Scalar, comment, descriptor};
+use crate::json::{Element, POOL, Scalar, comment, descriptor, fields_of};
 
 /// The way in which a route uses its public method. Unless stated otherwise, the response is that of the method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +75,10 @@ const ROWS: [Row; 27] = [
 pub(crate) const PREFIX: &str = "/v1/";
 /// The query parameter that has a ticket.
 pub(crate) const TICKET: &str = "ticket";
-/// The only query parameter that can be repeated.
+/// The query parameter that has one attribute of a message. It can be repeated.
 pub(crate) const ATTRIBUTE: &str = "attribute";
+/// The query parameter that has one entry of a message's `headers`. It can be repeated.
+pub(crate) const HEADER_PARAMETER: &str = "header";
 
 pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| ROWS.into_iter().map(Route::new).collect());
 
@@ -188,18 +190,30 @@ fn fields(message: &str, names: &[&str]) -> Vec<Parameter> {
 fn query_of(action: Action, request: &MessageDescriptor) -> Vec<Parameter> {
     let (mut query, own): (Vec<Parameter>, Vec<(&str, Scalar, &str)>) = match action {
         Action::Query | Action::Read | Action::Create | Action::Update | Action::Pop => {
-            (request.fields().filter_map(|field| Parameter::of(&field)).collect(), Vec::new())
+            (fields_of(request).filter_map(|field| Parameter::of(&field)).collect(), Vec::new())
         }
         Action::Post => (Vec::new(), Vec::new()),
         Action::Push => {
-            let mut query =
-                fields("trunkline.v1.Message", &["key", "ttl", "delay", "deliver_at", "producer_sequence"]);
+            let names = [
+                "key",
+                "ttl",
+                "delay",
+                "deliver_at",
+                "producer_sequence",
+                "binary_key",
+                "null_payload",
+                "timestamp",
+            ];
+            let mut query = fields("trunkline.v1.Message", &names);
             query.extend(fields("trunkline.v1.PushRequest", &["ack_level", "require_topic"]));
             let producer = "Identifies the producer for deduplication: a name of at most 16 bytes, a UUID, or 32 hexadecimal \
                             digits. Of all pushes to a topic with the same `producerId` and `producerSequence`, only one \
                             becomes a message, so such a push is safe to retry in any datacenter.";
             let attribute = "An attribute of the message, as `NAME=VALUE`. Repeat it for each attribute.";
-            (query, vec![("producerId", Scalar::Text, producer), (ATTRIBUTE, Scalar::Text, attribute)])
+            let header = "An entry of the message's `headers`: `NAME=VALUE` with the value in base64, or `NAME` for a null \
+                          value. Repeat it for each entry, in order.";
+            let own = [("producerId", producer), (ATTRIBUTE, attribute), (HEADER_PARAMETER, header)];
+            (query, own.map(|(name, description)| (name, Scalar::Text, description)).to_vec())
         }
         Action::Download => (fields("trunkline.v1.ReadRequest", &["wait", "topic_id"]), Vec::new()),
         Action::Events => {

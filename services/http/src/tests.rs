@@ -10,11 +10,13 @@ use futures::stream::{BoxStream, StreamExt as _, pending};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
+use trunkline_api::convert::timestamp;
 use trunkline_api::status::reason;
 use trunkline_api::{Message, v1};
 use trunkline_rpc::RawStream;
 use trunkline_rpc::http_api::ResponseBody;
 use trunkline_types::access::TicketScope;
+use trunkline_types::limits::PEER_NUMBER_MAX;
 
 use super::*;
 use crate::json::{RECEIVED_MESSAGE, parse_duration, write_typed};
@@ -128,6 +130,9 @@ fn document_has_every_route_and_schema() {
         let pointer = reference.split('"').next().unwrap();
         assert!(parsed.pointer(pointer).is_some(), "{pointer}");
     }
+    for hidden in ["\"acceptBatches\"", "\"records\""] {
+        assert!(!document().contains(hidden), "{hidden}");
+    }
 }
 
 #[test]
@@ -167,6 +172,14 @@ async fn invalid_requests_name_the_field_and_make_no_call() {
         ("POST /v1/topics/t/messages?key=a&key=b", "", "key must not be repeated"),
         ("POST /v1/topics/t/messages?key=%FF", "", "query must be percent-encoded UTF-8"),
         ("POST /v1/topics/t/messages?attribute=a", "", "attribute must have the form NAME=VALUE"),
+        ("POST /v1/topics/t/messages?binaryKey=*", "", "binaryKey is not valid"),
+        ("POST /v1/topics/t/messages?header=a&header=b=*", "", "headers[1].value is not valid"),
+        ("GET /v1/topics/t/messages?acceptBatches=true", "", "acceptBatches is not a query parameter"),
+        (
+            "POST /v1/topics/t/subscriptions/c/pop",
+            r#"{"acceptBatches": true}"#,
+            "acceptBatches is not one of",
+        ),
         ("POST /v1/topics/t/messages?delay=5", "", "delay must be a duration such as 30s"),
         ("POST /v1/topics/t/messages?ackLevel=all", "", "ackLevel must be one of unspecified, none, local"),
         ("POST /v1/topics/t/messages?deliverAt=noon", "", "deliverAt is not valid"),
@@ -242,6 +255,27 @@ fn payload_is_text_or_base64_or_large() {
         ..received(1, b"")
     });
     assert_eq!((large.get("payload"), &large["large"]["bytes"]), (None, &json!("9")));
+}
+
+#[tokio::test]
+async fn record_fields_are_pushed_and_written() {
+    let script = Arc::new(Script::default());
+    let query =
+        "binaryKey=_w&nullPayload=true&header=b=/g==&header=a&header=b=&timestamp=1970-01-01T00:00:01.5Z";
+    send(&script, &format!("POST /v1/topics/t/messages?{query}"), &[], "").await;
+    let write = |message| write_typed(RECEIVED_MESSAGE, &v1::ReceivedMessage { message, ..received(1, b"") });
+    let expected = json!({
+        "messageId": "1", "key": "", "binaryKey": "/w==", "nullPayload": true, "timestamp": "1970-01-01T00:00:01.500Z",
+        "attributes": {},
+        "headers": [{"name": "b", "value": "/g=="}, {"name": "a", "value": null}, {"name": "b", "value": ""}],
+    });
+    assert_eq!(write(script.request::<v1::PushRequest>().messages.pop()), expected);
+
+    let timestamp = Some(timestamp::from_ms(PEER_NUMBER_MAX));
+    assert_eq!(
+        write(Some(v1::Message { binary_key: Some(Bytes::new()), timestamp, ..v1::Message::default() })),
+        json!({"messageId": "1", "key": "", "binaryKey": "", "attributes": {}, "payload": ""})
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,7 +8,8 @@ import socket
 import subprocess
 
 import pytest
-from client import MIB, payloads, stays, wait_until
+from client import MIB, RECORD, payloads, stays, wait_until
+from trunkline.v1.message_pb2 import Message
 from web import ORIGIN, Web
 
 BINARY = bytes(range(256))
@@ -29,6 +30,29 @@ def test_push_keeps_the_body_and_the_parameters(web, client):
     assert web.push(b"later", delay="1h")["messageId"] == "0"
     [waiting] = web.ok("GET", "delayed")["messages"]
     assert web.ok("POST", "delayed/cancel", {"delayIds": [waiting["delayId"]]})["cancelled"] == "1"
+
+
+def test_record_fields_round_trip(plain, nyc):
+    time = "1970-01-02T00:00:00Z"
+    plain.push(b"", nullPayload="true", binaryKey="/w==", header=["h=/g==", "n", "h=bGFzdA=="], timestamp=time)
+    assert nyc.read(1)[0].message == Message(**RECORD)
+    [read] = plain.ok("GET", "messages")["messages"]
+    with plain.events(lastEventId="0") as events:
+        assert [next(events) for _ in range(2)][1] == ("message", "1", read)
+    headers = [{"name": "h", "value": "/g=="}, {"name": "n", "value": None}, {"name": "h", "value": "bGFzdA=="}]
+    fields = {"nullPayload": True, "key": "", "binaryKey": "/w==", "headers": headers, "attributes": {"h": "last"}, "timestamp": time}
+    assert read.pop("pushTime") and read == {"messageId": "1"} | fields
+    assert plain.call("POST", "messages", b"x", nullPayload="true").json()["error"]["message"].startswith("nullPayload cannot")
+
+
+def test_compressed_batch_is_popped_as_single_messages(plain, nyc):
+    assert plain.ok("PUT", "", {"compression": "zstd"})["topic"]["options"]["compression"] == "zstd"
+    nyc.subscribe()
+    nyc.push(b"a" * 1_000, b"b" * 1_000)
+    deliveries = wait_until(lambda: plain.ok("POST", f"{SUBSCRIPTION}/pop", maxMessages=2, wait="5s")["deliveries"])
+    assert [one["message"]["payload"] for one in deliveries] == ["a" * 1_000, "b" * 1_000]
+    plain.ok("POST", f"{SUBSCRIPTION}/ack", {"tokens": [one["token"] for one in deliveries]})
+    wait_until(lambda: nyc.position() == 2)
 
 
 @pytest.mark.parametrize("size, is_chunked", [(MIB, False), (MIB + 1, True), (15 * MIB + 1, False)])

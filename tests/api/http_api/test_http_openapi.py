@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from client import RECORD
 from cluster import Dev
 
 # A schema cannot express which ack tokens or combinations of options are valid, and the event stream never ends.
@@ -18,7 +19,7 @@ def test_server_conforms_to_its_document(tmp_path):
     with Dev(tmp_path) as cluster:
         client = cluster.launch("none", "--secure").client(topic="orders").using(consumer="billing")
         client.subscribe()
-        client.push(b"text", b"\xff", {"key": "k", "attributes": {"a": "b"}})
+        client.push(b"text", b"\xff", {"key": "k", "attributes": {"a": "b"}}, RECORD)
         url, token = f"https://{cluster.endpoints['nyc']}/openapi.json", cluster.admin().token
         command = [Path(sys.executable).with_name("schemathesis"), "run", url, "--tls-verify", cluster.ca, *EXCLUDED]
         command += ["--header", f"Authorization: Bearer {token}", "--phases", "coverage,fuzzing", "--max-examples", "50"]
