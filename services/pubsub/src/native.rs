@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use trunkline_api::cause::Cause;
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::status::{self, reason};
-use trunkline_api::{Code, Message, Status};
+use trunkline_api::{Code, Message, Status, v1};
 use trunkline_rpc::{Backoff, CallContext, Caller, Process, Receiver, Router};
 use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
@@ -178,6 +180,11 @@ pub(crate) fn mask_paths(mask: Option<prost_types::FieldMask>) -> Result<Vec<Str
 pub(crate) fn not_updatable(path: &str) -> Status {
     let path = &path[..path.floor_char_boundary(100)];
     status::invalid("update_mask", format!("names {path:?}, which is not a field that can be updated"))
+}
+
+/// Returns the key of a received `message` as an `ordering_key`, which must be text. A binary key becomes base64.
+pub(crate) fn ordering_key(message: &v1::Message) -> String {
+    message.binary_key.as_ref().map_or_else(|| message.key.clone(), |key| STANDARD.encode(key))
 }
 
 pub(crate) const fn seconds(seconds: i64) -> prost_types::Duration {

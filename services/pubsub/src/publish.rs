@@ -51,6 +51,7 @@ impl Publisher {
             messages,
             ack_level: level.into(),
             require_topic: true,
+            batch: None,
         };
         let (first, until) = (request(parts.next().unwrap_or_default()), halfway(&context));
         let mut message_ids = loop {
@@ -111,7 +112,7 @@ impl Publisher {
         context: &CallContext,
         request: v1::PushRequest,
     ) -> Result<v1::PushResult, Status> {
-        let v1::PushRequest { topic, mut messages, ack_level, require_topic } = request;
+        let v1::PushRequest { topic, mut messages, ack_level, require_topic, .. } = request;
         let payload = mem::take(&mut messages[0].payload);
         let large = Some(v1::LargeMessage { message: messages.pop(), payload_bytes: payload.len() as u64 });
         let header = v1::PushStreamRequest { topic, ack_level, require_topic, large, ..Default::default() };

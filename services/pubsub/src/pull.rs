@@ -27,7 +27,7 @@ use trunkline_types::limits::{
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
 use crate::names::Names;
-use crate::native::{admitted, is_permanent, seconds, translate, within};
+use crate::native::{admitted, is_permanent, ordering_key, seconds, translate, within};
 use crate::subscriptions::{Binding, Subscriptions, not_found};
 
 /// The longest time for which a `Pull` waits for a message.
@@ -287,7 +287,9 @@ impl Puller {
 
     fn to_received(&self, binding: &Binding, delivery: v1::Delivery) -> pubsub::ReceivedMessage {
         let received = delivery.message.unwrap_or_default();
-        let v1::Message { payload, key, mut attributes, .. } = received.message.unwrap_or_default();
+        let message = received.message.unwrap_or_default();
+        let ordering_key = ordering_key(&message);
+        let v1::Message { payload, mut attributes, .. } = message;
         // A publisher must not be able to claim that a payload was left out.
         attributes.remove(OMITTED_ATTRIBUTE);
         if let Some(large) = received.large {
@@ -307,7 +309,7 @@ impl Puller {
                 attributes,
                 message_id: received.message_id.to_string(),
                 publish_time: received.due_time.or(received.push_time),
-                ordering_key: key,
+                ordering_key,
             }),
             delivery_attempt: attempt.map_or(0, |attempt| attempt.try_into().unwrap_or(i32::MAX)),
         }

@@ -12,6 +12,7 @@ use trunkline_api::{Status, pubsub};
 use trunkline_ports::webhooks::{Framing, Headers, WebhookFramer};
 
 use crate::names::Names;
+use crate::native::ordering_key;
 
 const SERVICE_ACCOUNT_LABEL: &str = "pubsub/push-service-account";
 const VERSION_LABEL: &str = "pubsub/push-version";
@@ -145,7 +146,9 @@ impl WebhookFramer for PushFramer {
         if format == WebhookFormat::PubsubUnwrapped {
             return Framing::default();
         }
-        let v1::Message { key, mut attributes, .. } = received.message.clone().unwrap_or_default();
+        let content =
+            received.message.as_ref().map(|message| (ordering_key(message), message.attributes.clone()));
+        let (key, mut attributes) = content.unwrap_or_default();
         if let Some(source) =
             received.provenance.as_ref().filter(|source| source.kind() == v1::ProvenanceKind::DeadLetter)
         {
@@ -248,6 +251,15 @@ mod tests {
             "deliveryAttempt": 2,
         });
         assert_eq!(serde_json::from_str::<Value>(&format!("{before}aGk={after}")).unwrap(), expected);
+    }
+
+    #[test]
+    fn binary_key_becomes_base64() {
+        let message = Some(v1::Message { binary_key: Some(vec![0xff_u8].into()), ..Default::default() });
+        let received = v1::ReceivedMessage { message, ..Default::default() };
+        let format = WebhookFormat::PubsubUnwrappedWithMetadata;
+        let headers = PushFramer::new("main").frame(format, "@billing", &received, None).headers;
+        assert_eq!(headers["x-goog-pubsub-ordering-key"], "/w==");
     }
 
     #[test]

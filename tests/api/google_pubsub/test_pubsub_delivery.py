@@ -8,7 +8,7 @@ import time
 
 import grpc
 import pytest
-from client import MIB, TIMEOUT, seconds, stays, wait_until
+from client import MIB, RECORD, TIMEOUT, seconds, stays, wait_until
 from google.api_core import exceptions
 from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.exceptions import AcknowledgeError, AcknowledgeStatus
@@ -20,6 +20,14 @@ INVALID = "PERMANENT_FAILURE_INVALID_ACK_ID"
 
 def numbered(count):
     return [b"%d" % number for number in range(count)]
+
+
+def test_record_fields_become_those_of_google(pubsub, nyc):
+    subscription = pubsub.subscription(pubsub.topic(nyc.topic))
+    nyc.push(RECORD)
+    message = pubsub.pull(subscription)[0].message
+    assert (message.data, message.ordering_key, dict(message.attributes)) == (b"", "/w==", {"h": "last"})
+    assert message.publish_time.timestamp() == pytest.approx(nyc.read(1)[0].push_time.ToMilliseconds() / 1_000, abs=0.01)
 
 
 def test_ordering_survives_nacks(pubsub):
