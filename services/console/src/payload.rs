@@ -1,11 +1,11 @@
-//! The display of payloads, which can be binary or large.
+//! The display of payloads, keys and header values, which can be binary or large.
 
 use std::fmt::Write as _;
 use std::str;
 
 use maud::{Markup, html};
 use serde::de::IgnoredAny;
-use trunkline_client::api::ReceivedMessage;
+use trunkline_client::api::{Message, ReceivedMessage};
 
 use crate::format;
 
@@ -14,6 +14,8 @@ const PREVIEW_BYTES: usize = 200;
 /// The parts of a text payload and of a binary payload that a message's page shows.
 const TEXT_BYTES: usize = 64 << 10;
 const BINARY_BYTES: usize = 4 << 10;
+/// The part of a binary key or header value that a message's page shows.
+const BINARY_VALUE_BYTES: usize = 256;
 const BYTES_PER_LINE: usize = 16;
 /// JSON is shown as it is if indenting makes it longer than this, as deep nesting does.
 const INDENTED_BYTES_MAX: usize = 4 * TEXT_BYTES;
@@ -26,21 +28,43 @@ pub(crate) fn size(received: &ReceivedMessage) -> u64 {
 
 /// Returns the table cells for the key, the size and the start of the payload.
 pub(crate) fn cells(received: &ReceivedMessage) -> Markup {
-    let (key, payload) = match &received.message {
-        Some(message) => (message.key.as_str(), &message.payload[..]),
-        None => ("", &[][..]),
-    };
-    let shortened: String = key.chars().take(40).collect();
+    let missing = Message::default();
+    let message = received.message.as_ref().unwrap_or(&missing);
+    let shortened: String = message.key.chars().take(40).collect();
+    let payload = (!message.null_payload).then_some(&message.payload[..]);
     html! {
-        td.name { (format::or_none(&shortened)) @if shortened.len() < key.len() { "…" } }
+        td.name {
+            @if message.binary_key.is_some() {
+                (preview(message.key_bytes(), BYTES_PER_LINE, BYTES_PER_LINE / 2))
+            } @else {
+                (format::or_none(&shortened)) @if shortened.len() < message.key.len() { "…" }
+            }
+        }
         td.number { (format::bytes(size(received))) }
         td.preview {
-            @match text(payload, PREVIEW_BYTES) {
-                _ if received.large.is_some() => { span.muted { "Large payload" } }
-                Some("") => { span.muted { "Empty" } }
-                Some(text) => { span.mono { (text) @if text.len() < payload.len() { "…" } } }
-                None => { span.muted { "Binary " } span.mono { (hex(&payload[..payload.len().min(BYTES_PER_LINE)])) } }
+            @if received.large.is_some() {
+                span.muted { "Large payload" }
+            } @else {
+                (preview(payload, PREVIEW_BYTES, BYTES_PER_LINE))
             }
+        }
+    }
+}
+
+/// Returns a key or the value of a header as a message's page shows it. `None` is null.
+pub(crate) fn value(bytes: Option<&[u8]>) -> Markup {
+    preview(bytes, TEXT_BYTES, BINARY_VALUE_BYTES)
+}
+
+/// Returns the start of `bytes` as text or in hexadecimal, each with its own limit. `None` is null.
+fn preview(bytes: Option<&[u8]>, text_bytes_max: usize, binary_bytes_max: usize) -> Markup {
+    let Some(bytes) = bytes else { return html! { span.muted { "Null" } } };
+    let start = &bytes[..bytes.len().min(binary_bytes_max)];
+    html! {
+        @match text(bytes, text_bytes_max) {
+            Some("") => { span.muted { "Empty" } }
+            Some(text) => { span.mono { (text) @if text.len() < bytes.len() { "…" } } }
+            None => { span.muted { "Binary " } span.mono { (hex(start)) @if start.len() < bytes.len() { "…" } } }
         }
     }
 }

@@ -10,9 +10,10 @@ from datetime import UTC, datetime
 from urllib.parse import urlencode
 
 import pytest
-from client import MIB, TIMEOUT, fails, ids, payloads, seconds, stays, tokens, wait_until
+from client import MIB, RECORD, TIMEOUT, fails, ids, payloads, seconds, stays, tokens, wait_until
 from cluster import Dev, http_get
 from credentials import PLAINTEXT, Credential
+from trunkline.v1.message_pb2 import COMPRESSION_ZSTD
 
 SCRIPT = '"><script>alert(1)</script>'
 
@@ -226,14 +227,21 @@ def test_message_is_formatted_and_downloaded(console, nyc, topic):
     assert "Message 3" in last.text and "Next" not in last.text
 
 
+def test_record_fields_are_shown(console, nyc, topic):
+    nyc.push(RECORD)
+    page = console.wait_for("Headers h Binary fe n Null h last", "/message", topic=topic, id=1)
+    assert all(text in page.text for text in ("Key Binary ff", "timestamp 1970-01-02 00:00:00 UTC", "The message has no payload"))
+    console.wait_for("Binary ff 0 B Null", "/topic", topic=topic)
+
+
 def test_topic_is_created_edited_and_deleted(console, nyc, topic):
     created = console.submit("/topic/new", **console.get("/topic/new").form() | {"topic": topic, "retention_bytes": "2 MiB"})
     assert "Retention age 100 days Retention bytes 2.0 MiB" in created.text
     form = console.get(created.link("Edit")).form()
     nyc.update_topic(labels={"owner": "someone else"})
-    console.submit("/topic/edit", **form | {"default_ttl": "1h", "labels": "team=shop"})
+    console.submit("/topic/edit", **form | {"default_ttl": "1h", "labels": "team=shop", "compression": "zstd"})
     options = nyc.GetTopic().topic.options
-    assert (options.default_ttl.seconds, options.retention_bytes) == (3600, 2 * MIB)
+    assert (options.default_ttl.seconds, options.retention_bytes, options.compression) == (3600, 2 * MIB, COMPRESSION_ZSTD)
     assert dict(options.labels) == {"owner": "someone else", "team": "shop"}
 
     form = console.get("/topic/edit", topic=topic).form()

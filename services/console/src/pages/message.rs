@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
 use trunkline_client::Client;
-use trunkline_client::api::{ProvenanceKind, ReceivedMessage};
+use trunkline_client::api::{Message, ProvenanceKind, ReceivedMessage};
 use trunkline_rpc::budget::counted;
 
 use crate::layout::{Page, Section, empty, heading};
@@ -84,16 +84,12 @@ pub(super) async fn show(
             dt { "Pushed" } dd { (format::time(received.push_time)) " UTC" }
             @if received.expire_time.is_some() { dt { "TTL until" } dd { (format::time(received.expire_time)) " UTC" } }
             @if received.due_time.is_some() { dt { "Delayed until" } dd { (format::time(received.due_time)) " UTC" } }
+            @if message.timestamp.is_some() { dt { "Producer's timestamp" } dd { (format::time(message.timestamp)) " UTC" } }
             dt { "Size" } dd { (format::bytes(size)) }
-            dt { "Key" } dd { (format::or_none(&message.key)) }
+            dt { "Key" } dd { @if message.key_bytes().is_some() { (payload::value(message.key_bytes())) } @else { (format::NONE) } }
             (provenance(&received))
         }
-        @if !message.attributes.is_empty() {
-            section.card {
-                header { h2 { "Attributes" } }
-                dl.facts.mono { @for (name, value) in &message.attributes { dt { (name) } dd { (value) } } }
-            }
-        }
+        (headers(&message))
         section.card {
             header {
                 h2 { "Payload" }
@@ -106,14 +102,32 @@ pub(super) async fn show(
                     a.button href=(urls::download(&topic, id)) { "Download" }
                 }
             }
-            // Browsers drop a line break that directly follows the tag.
-            @if size == 0 { (empty("Empty", "The payload has no bytes.")) } @else { pre id="payload" { "\n" (text) } }
+            @if message.null_payload {
+                (empty("Null", "The message has no payload."))
+            } @else if size == 0 {
+                (empty("Empty", "The payload has no bytes."))
+            } @else {
+                // Browsers drop a line break that directly follows the tag.
+                pre id="payload" { "\n" (text) }
+            }
             @if size > shown as u64 {
                 footer { span { "This is the first " (format::bytes(shown as u64)) ". To get all of it, download it or run " code { (command) } } }
             }
         }
     };
     Ok(Page::new(Section::Topics, format!("{title} of {topic}"), body))
+}
+
+/// Returns the list of headers, which are the attributes unless the message has more than those can express.
+fn headers(message: &Message) -> Markup {
+    html! {
+        @if message.all_headers().next().is_some() {
+            section.card {
+                header { h2 { @if message.headers.is_empty() { "Attributes" } @else { "Headers" } } }
+                dl.facts.mono { @for (name, value) in message.all_headers() { dt { (name) } dd { (payload::value(value)) } } }
+            }
+        }
+    }
 }
 
 fn provenance(received: &ReceivedMessage) -> Markup {
