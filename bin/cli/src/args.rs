@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 pub(crate) use trunkline_client::StartAt;
-use trunkline_client::api::AckLevel;
+use trunkline_client::api::{AckLevel, Compression};
 use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
 use trunkline_types::ProducerId;
 
@@ -219,6 +219,27 @@ pub struct AckArgs {
 impl AckArgs {
     pub(crate) fn level(self) -> AckLevel {
         self.ack.map_or(AckLevel::Unspecified, AckLevel::from)
+    }
+}
+
+/// The algorithm with which batches of messages are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum CompressionArg {
+    /// No compression
+    None,
+    /// Uses less CPU
+    Lz4,
+    /// Compresses better
+    Zstd,
+}
+
+impl From<CompressionArg> for Compression {
+    fn from(algorithm: CompressionArg) -> Self {
+        match algorithm {
+            CompressionArg::None => Self::Unspecified,
+            CompressionArg::Lz4 => Self::Lz4,
+            CompressionArg::Zstd => Self::Zstd,
+        }
     }
 }
 

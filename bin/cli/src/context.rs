@@ -10,7 +10,7 @@ use trunkline_channel::GrpcTransport;
 use trunkline_client::{Client, Options, TraceContext};
 use trunkline_rpc::{Network, Process};
 
-use crate::args::{Connection, CredentialArgs};
+use crate::args::{CompressionArg, Connection, CredentialArgs};
 use crate::failure::{CUT_OFF, Failure};
 use crate::printer::Printer;
 
@@ -66,7 +66,26 @@ impl Context {
 
     /// Like [`Self::client`], for a command that makes other calls over the same `network`.
     pub(crate) fn client_over(&self, network: Network, connection: &Connection) -> Result<Client, Failure> {
-        let options = Options { fail_without_server: !connection.wait_for_server, ..Options::default() };
+        self.build_client(network, connection, Options::default())
+    }
+
+    /// Like [`Self::client`], but the client compresses its pushes.
+    pub(crate) fn compressing_client(
+        &self,
+        connection: &Connection,
+        algorithm: CompressionArg,
+    ) -> Result<Client, Failure> {
+        let options = Options { compression: algorithm.into(), ..Options::default() };
+        self.build_client(self.network_for(&connection.credentials)?, connection, options)
+    }
+
+    fn build_client(
+        &self,
+        network: Network,
+        connection: &Connection,
+        options: Options,
+    ) -> Result<Client, Failure> {
+        let options = Options { fail_without_server: !connection.wait_for_server, ..options };
         // The other datacenters must not keep the client retrying. For an unknown name, `only` returns the error.
         let endpoints = connection.selected_endpoints().unwrap_or_else(|_| connection.endpoints.clone());
         let client = Client::with_network(network, self.process.clone(), &endpoints, options);

@@ -116,7 +116,7 @@ impl ListLine<'_> {
             cause(self.reason, self.error),
             self.message.push_time.clone(),
             self.state.to_owned(),
-            preview(&output::escape(self.message.key)),
+            preview(&self.message.key()),
             preview(&self.message.payload()),
         ]
     }

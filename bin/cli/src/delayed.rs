@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::failure::Failure;
 use crate::output::{count, preview};
 use crate::printer::Listing;
-use crate::{losses, messages, output};
+use crate::{losses, messages};
 
 const LIST_EXAMPLES: &str = "Examples:
   trunkline delayed list reminders
@@ -79,7 +79,7 @@ impl ListLine<'_> {
             delay_id.to_string(),
             message.due_time.clone().unwrap_or_default(),
             message.push_time.clone(),
-            preview(&output::escape(message.key)),
+            preview(&message.key()),
             payload.unwrap_or_else(|| preview(&message.payload())),
         ]
     }

@@ -57,7 +57,7 @@ mod topics;
 use clap::{ArgMatches, Subcommand};
 
 pub use admin::call_first as call_admin;
-pub use args::{AckArgs, AckLevelArg, Admin, Connection, CredentialArgs, duration};
+pub use args::{AckArgs, AckLevelArg, Admin, CompressionArg, Connection, CredentialArgs, duration};
 pub use cluster::{ClusterCommand, run_cluster};
 pub use context::Context;
 pub use failure::{ErrorLine, Exit, Failure};

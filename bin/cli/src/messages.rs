@@ -10,13 +10,13 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use trunkline_client::api::{ExpiredRange, Message, Provenance, ProvenanceKind, ReceivedMessage};
+use trunkline_client::api::{ExpiredRange, Header, Message, Provenance, ProvenanceKind, ReceivedMessage};
 use trunkline_client::{Fetch, Status};
 
 use crate::context::Context;
 use crate::output;
 
-/// The JSON form of a message. It has `payload` if the payload is UTF-8, and `payload_base64` otherwise.
+/// The JSON form of a message. It has exactly one of `payload` (UTF-8), `payload_base64`, `null_payload` and `large`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Line<'a> {
     topic: &'a str,
@@ -25,11 +25,22 @@ pub(crate) struct Line<'a> {
     payload: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_base64: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    null_payload: bool,
     /// Replaces the payload if it must be downloaded with `trunkline fetch`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) large: Option<Large>,
-    pub(crate) key: &'a str,
+    key: &'a str,
+    /// A key that is empty or not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
     attributes: &'a BTreeMap<String, String>,
+    /// All headers, if `attributes` cannot express them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    headers: Vec<HeaderLine<'a>>,
+    /// The producer's timestamp, unless it is after the year 9999.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    timestamp: Option<String>,
     pub(crate) push_time: String,
     /// The end of the message's TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -54,14 +65,18 @@ impl<'a> Line<'a> {
         Self {
             topic,
             message_id: received.message_id,
-            payload: text.filter(|_| received.large.is_none()),
+            payload: text.filter(|_| received.large.is_none() && !message.null_payload),
             payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
+            null_payload: message.null_payload,
             large: received
                 .large
                 .as_ref()
                 .map(|large| Large { bytes: large.bytes, checksum: format!("{:016x}", large.checksum) }),
             key: &message.key,
+            key_base64: message.binary_key.as_ref().map(|key| STANDARD.encode(key)),
             attributes: &message.attributes,
+            headers: message.headers.iter().map(HeaderLine::new).collect(),
+            timestamp: message.timestamp.and_then(rfc_3339),
             push_time: time(received.push_time.as_ref()),
             expire_time: received.expire_time.map(|at| time(Some(&at))),
             due_time: received.due_time.map(|due| time(Some(&due))),
@@ -76,17 +91,40 @@ impl<'a> Line<'a> {
         match (&self.large, &self.payload_base64) {
             (Some(large), _) => format!("<{} bytes; use trunkline fetch>", large.bytes).into(),
             (None, Some(base64)) => format!("<{} bytes>", base64.trim_end_matches('=').len() * 3 / 4).into(),
+            (None, None) if self.null_payload => "<null>".into(),
             (None, None) => output::escape(self.payload.unwrap_or_default()),
+        }
+    }
+
+    /// Returns the key as escaped text, or as `base64:…`. The result is empty if the message has no key.
+    pub(crate) fn key(&self) -> Cow<'_, str> {
+        match &self.key_base64 {
+            Some(base64) => format!("base64:{base64}").into(),
+            None => output::escape(self.key),
         }
     }
 
     fn write(&self, out: &mut dyn Write, payload: &str) -> io::Result<()> {
         write!(out, "{:>8}  {}  {payload}", self.message_id, self.push_time)?;
-        if !self.key.is_empty() {
-            write!(out, "  key={}", output::escape(self.key))?;
+        let key = self.key();
+        if !key.is_empty() {
+            write!(out, "  key={key}")?;
         }
-        for (name, value) in self.attributes {
-            write!(out, "  {}={}", output::escape(name), output::escape(value))?;
+        if self.headers.is_empty() {
+            for (name, value) in self.attributes {
+                write!(out, "  {}={}", output::escape(name), output::escape(value))?;
+            }
+        }
+        for HeaderLine { name, value } in &self.headers {
+            write!(out, "  {}", output::escape(name))?;
+            match value {
+                HeaderValue::Text(None) => {}
+                HeaderValue::Text(Some(text)) => write!(out, "={}", output::escape(text))?,
+                HeaderValue::Binary(base64) => write!(out, "=base64:{base64}")?,
+            }
+        }
+        if let Some(at) = &self.timestamp {
+            write!(out, "  (timestamp {at})")?;
         }
         if let Some(due) = &self.due_time {
             write!(out, "  (due {due})")?;
@@ -101,6 +139,34 @@ impl<'a> Line<'a> {
             write!(out, "  (message {id} redriven to {consumer})")?;
         }
         writeln!(out)
+    }
+}
+
+/// The JSON form of a header.
+#[derive(Debug, Serialize)]
+struct HeaderLine<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    value: HeaderValue<'a>,
+}
+
+#[derive(Debug, Serialize)]
+enum HeaderValue<'a> {
+    /// UTF-8, or null.
+    #[serde(rename = "value")]
+    Text(Option<&'a str>),
+    #[serde(rename = "value_base64")]
+    Binary(String),
+}
+
+impl<'a> HeaderLine<'a> {
+    fn new(header: &'a Header) -> Self {
+        let value = match header.value.as_deref().map(|bytes| (str::from_utf8(bytes), bytes)) {
+            None => HeaderValue::Text(None),
+            Some((Ok(text), _)) => HeaderValue::Text(Some(text)),
+            Some((Err(_), bytes)) => HeaderValue::Binary(STANDARD.encode(bytes)),
+        };
+        Self { name: &header.name, value }
     }
 }
 
@@ -190,11 +256,13 @@ pub(crate) fn print_expired(context: &mut Context, topic: &str, range: &ExpiredR
 
 /// Formats a timestamp as RFC 3339 in UTC, with millisecond precision.
 pub(crate) fn time(at: Option<&prost_types::Timestamp>) -> String {
-    let at = at.copied().unwrap_or_default();
+    rfc_3339(at.copied().unwrap_or_default()).unwrap_or_default()
+}
+
+/// Like [`time()`], but returns `None` after the year 9999, where RFC 3339 ends.
+fn rfc_3339(at: prost_types::Timestamp) -> Option<String> {
     let millis = i128::from(at.seconds) * 1_000 + i128::from(at.nanos) / 1_000_000;
-    let time =
-        OffsetDateTime::from_unix_timestamp_nanos(millis * 1_000_000).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    time.format(&Rfc3339).unwrap_or_default()
+    OffsetDateTime::from_unix_timestamp_nanos(millis * 1_000_000).ok()?.format(&Rfc3339).ok()
 }
 
 #[cfg(test)]
@@ -237,6 +305,36 @@ mod tests {
                 "       7  2027-01-15T08:00:00.25Z  <2 bytes>  key=order-1  k=v  (attempt 2)\n"
             ]
         );
+    }
+
+    #[tokio::test]
+    async fn record_fields_are_printed() {
+        let header =
+            |value: Option<&'static [u8]>| Header { name: "h".to_owned(), value: value.map(Into::into) };
+        let mut message = Message {
+            null_payload: true,
+            binary_key: Some(vec![0xff_u8].into()),
+            attributes: [("h".to_owned(), "a\n".to_owned())].into(),
+            headers: vec![header(None), header(Some(b"\xfe")), header(Some(b"a\n"))],
+            timestamp: Some(prost_types::Timestamp { seconds: 60, nanos: 0 }),
+            ..Message::default()
+        };
+        let print = |message: &Message| {
+            printed(&ReceivedMessage { message: Some(message.clone()), ..received(b"") }, None)
+        };
+        let [json, text] = print(&message);
+        let expected = serde_json::json!({
+            "topic": "orders", "message_id": 7, "null_payload": true, "key": "", "key_base64": "/w==",
+            "attributes": {"h": "a\n"},
+            "headers": [{"name": "h", "value": null}, {"name": "h", "value_base64": "/g=="}, {"name": "h", "value": "a\n"}],
+            "timestamp": "1970-01-01T00:01:00Z", "push_time": "2027-01-15T08:00:00.25Z",
+        });
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&json).expect("one object"), expected);
+        let end = "Z  <null>  key=base64:/w==  h  h=base64:/g==  h=a\\n  (timestamp 1970-01-01T00:01:00Z)\n";
+        assert!(text.ends_with(end), "{text}");
+
+        message.timestamp = Some(prost_types::Timestamp { seconds: 1 << 38, nanos: 0 });
+        assert!(!print(&message).concat().contains("timestamp"), "the year is above 9999");
     }
 
     #[tokio::test]

@@ -5,17 +5,20 @@ use std::io::{self, Read as _, Write};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use clap::ArgGroup;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use trunkline_api::status::is_not_stored;
-use trunkline_client::api::Message;
+use trunkline_client::api::{Header, Message};
 use trunkline_client::{Client, Code, PendingPush, PushError, PushOutcome, Pushed, StreamOptions};
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
 
-use crate::args::{AckArgs, Connection, StartAt, api_duration, duration, pair, producer};
+use crate::args::{AckArgs, CompressionArg, Connection, StartAt, api_duration, duration, pair, producer};
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
 use crate::files::FileSource;
@@ -26,8 +29,10 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders --file order.json --key c7 --attribute kind=order
   trunkline push orders 'hello' --dc sea --ack ordered --json
   trunkline push prices '41.20' --ttl 30s
+  trunkline push prices --null --key-base64 AAE= --header hop=a --header hop=b
   echo hello | trunkline push orders
   seq 1000 | trunkline push numbers --lines
+  trunkline push logs --lines --compression zstd < access.log
   trunkline push reminders 'call back' --delay 10m
   trunkline push reminders 'renew' --at 2027-01-15T08:00:00-05:00
   # up to 100,000,000 bytes
@@ -42,8 +47,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The arguments of `trunkline push`.
 #[derive(Clone, Debug, clap::Args)]
-#[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file FILE | --lines] [OPTIONS]")]
-#[command(group = ArgGroup::new("what").args(["message", "file", "lines"]))]
+#[command(override_usage = "trunkline push <TOPIC> [MESSAGE] [--file FILE | --lines | --null] [OPTIONS]")]
+#[command(group = ArgGroup::new("what").args(["message", "file", "lines", "null"]))]
 pub struct Args {
     /// The topic, [A-Za-z0-9._-]{1,255}
     topic: String,
@@ -56,12 +61,25 @@ pub struct Args {
     /// Push each line of standard input, in order, over one stream. Line endings (LF or CRLF) are removed
     #[arg(long)]
     lines: bool,
+    /// Push a message without a payload, which is not the same as an empty one
+    #[arg(long)]
+    null: bool,
     /// The message key. Messages with the same key are delivered in order, to one client at a time
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
+    /// Like --key, but takes any bytes, in base64
+    #[arg(long, value_name = "BASE64", conflicts_with = "key", value_parser = base64_bytes)]
+    key_base64: Option<Bytes>,
     /// Add an attribute; can be repeated
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
+    /// Add a header; can be repeated. Unlike attributes, headers keep their order, and their names can repeat. A header
+    /// without a value is null
+    #[arg(long = "header", value_name = "NAME[=VALUE]")]
+    headers: Vec<String>,
+    /// The producer's timestamp, in the form of --at. Order, retention and seeks do not depend on it
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    timestamp: Option<SystemTime>,
     /// The time to live: subscriptions skip the message once this time has passed [default: the topic's default TTL]
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     ttl: Option<prost_types::Duration>,
@@ -80,8 +98,11 @@ pub struct Args {
     delay: Option<Duration>,
     /// Like --delay, but takes an RFC 3339 time such as 2027-01-15T08:00:00+01:00, or a date. Without an offset, it
     /// is UTC. A past time means now
-    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = time)]
+    #[arg(long, value_name = "TIME", conflicts_with = "delay", value_parser = due_time)]
     at: Option<SystemTime>,
+    /// Compress the messages before they are sent. Delayed messages and payloads above 1 MiB are sent uncompressed
+    #[arg(long, value_enum, value_name = "ALGORITHM", default_value_t = CompressionArg::None)]
+    compression: CompressionArg,
     #[command(flatten)]
     acks: AckArgs,
     #[command(flatten)]
@@ -126,7 +147,7 @@ impl<'a> Line<'a> {
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let client = context.client(&args.connection)?;
+    let client = context.compressing_client(&args.connection, args.compression)?;
     if args.lines {
         return lines(&args, &client, context).await;
     }
@@ -139,6 +160,7 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 None => (std::fs::read(file).map_err(read_error)?, None),
             }
         }
+        (None, None) if args.null => (Vec::new(), None),
         (None, None) => (read_payload(context)?, None),
     };
     let message = args.build_message(payload, 0);
@@ -195,10 +217,22 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
 fn time(text: &str) -> Result<SystemTime, &'static str> {
     match text.parse() {
         Ok(StartAt::Time(ms)) => Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)),
-        _ => Err(
-            "expected a time like 2027-01-15T08:00:00Z or 2027-01-15T09:00:00+01:00, or a date; for a duration, use --delay",
-        ),
+        _ => Err("expected a time like 2027-01-15T08:00:00Z or 2027-01-15T09:00:00+01:00, or a date"),
     }
+}
+
+fn due_time(text: &str) -> Result<SystemTime, String> {
+    time(text).map_err(|problem| format!("{problem}; for a duration, use --delay"))
+}
+
+fn base64_bytes(text: &str) -> Result<Bytes, String> {
+    STANDARD.decode(text).map(Bytes::from).map_err(|problem| format!("expected base64: {problem}"))
+}
+
+/// Parses `NAME=VALUE`, or `NAME` for a null value.
+fn header(text: &str) -> Header {
+    let (name, value) = text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
+    Header { name: name.to_owned(), value: value.map(|value| value.to_owned().into()) }
 }
 
 impl Args {
@@ -207,8 +241,12 @@ impl Args {
         let attributes: BTreeMap<_, _> = self.attributes.iter().cloned().collect();
         let message = Message {
             payload: payload.into(),
+            null_payload: self.null,
             key: self.key.clone(),
+            binary_key: self.key_base64.clone(),
             attributes,
+            headers: self.headers.iter().map(|text| header(text)).collect(),
+            timestamp: self.timestamp.map(Into::into),
             ttl: self.ttl,
             ..Message::default()
         };

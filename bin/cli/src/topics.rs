@@ -5,10 +5,12 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use serde::Serialize;
-use trunkline_client::api::{AckLevel, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats};
+use trunkline_client::api::{
+    AckLevel, Compression, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats,
+};
 use trunkline_types::ByteSize;
 
-use crate::args::{AckArgs, Connection, duration, pair, size};
+use crate::args::{AckArgs, CompressionArg, Connection, duration, pair, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -34,7 +36,7 @@ pub enum Command {
     },
     /// Create a topic. Succeeds if it already exists, unless a flag that you give has another value there
     #[command(
-        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing",
+        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing\n  trunkline topics create logs --compression zstd",
         mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local]"))
     )]
     Create {
@@ -45,6 +47,9 @@ pub enum Command {
         /// Maximum payload size, in bytes or with a unit [default: 100000000]
         #[arg(long, value_name = "SIZE", value_parser = size, default_value_t = 0, hide_default_value = true)]
         message_bytes_max: u64,
+        /// Compress the messages that producers have not compressed, before they are replicated and stored
+        #[arg(long, value_enum, value_name = "ALGORITHM", default_value_t = CompressionArg::None)]
+        compression: CompressionArg,
         /// Add a label; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
@@ -67,6 +72,9 @@ pub enum Command {
         /// Maximum payload size, in bytes or with a unit; 0 selects the system maximum
         #[arg(long, value_name = "SIZE", value_parser = size)]
         message_bytes_max: Option<u64>,
+        /// Compress the messages that are pushed from now on, unless their producers have compressed them
+        #[arg(long, value_enum, value_name = "ALGORITHM")]
+        compression: Option<CompressionArg>,
         /// Let readers skip messages below this ID that are corrupt on every replica. Readers are notified of
         /// the gap; 0 turns this off
         #[arg(long, value_name = "ID")]
@@ -158,6 +166,8 @@ struct Line<'a> {
     retain_until_acknowledged_seconds: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     default_ttl_seconds: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compression: Option<&'static str>,
     labels: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     declared_lost_below: Option<u64>,
@@ -229,10 +239,11 @@ struct Deleted<'a> {
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { prefix, probes, connection } => list(prefix, probes, &connection, context).await,
-        Command::Create { topic, acks, message_bytes_max, labels, retention, connection } => {
+        Command::Create { topic, acks, message_bytes_max, compression, labels, retention, connection } => {
             let mut options = TopicOptions {
                 default_ack_level: acks.level().into(),
                 message_bytes_max,
+                compression: Compression::from(compression).into(),
                 labels: labels.into_iter().collect(),
                 ..TopicOptions::default()
             };
@@ -244,6 +255,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             topic,
             acks,
             message_bytes_max,
+            compression,
             declare_lost_below,
             labels,
             retention,
@@ -258,6 +270,10 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             if let Some(bytes) = message_bytes_max {
                 options.message_bytes_max = bytes;
                 paths.push("message_bytes_max");
+            }
+            if let Some(algorithm) = compression {
+                options.compression = Compression::from(algorithm).into();
+                paths.push("compression");
             }
             if let Some(id) = declare_lost_below {
                 options.declared_lost_below = id;
@@ -370,6 +386,9 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     if let Some(seconds) = line.default_ttl_seconds {
         rows.push(("default TTL", output::age(seconds)));
     }
+    if let Some(algorithm) = line.compression {
+        rows.push(("compression", algorithm.to_owned()));
+    }
     if let Some(id) = line.declared_lost_below {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
@@ -421,6 +440,11 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
         default_ttl_seconds: options.default_ttl.map(|ttl| seconds(Some(ttl))),
+        compression: match options.compression() {
+            Compression::Unspecified => None,
+            Compression::Lz4 => Some("lz4"),
+            Compression::Zstd => Some("zstd"),
+        },
         labels: &options.labels,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: state.map(|state| state.earliest),

@@ -10,7 +10,7 @@ import time
 from datetime import datetime, timezone
 
 import pytest
-from client import MIB, TIMEOUT, ids, seconds, stays, wait_until
+from client import MIB, RECORD, TIMEOUT, ids, payloads, seconds, stays, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
@@ -52,6 +52,26 @@ def test_messages_are_printed_as_json(run, topic, tmp_path):
     run(f"push T --file {tmp_path / 'binary'} --ack everywhere")
     _, binary = run("tail T --from earliest --max 2")
     assert binary["payload_base64"] == "/wD+" and "payload" not in binary
+
+
+def test_record_fields_are_pushed_and_printed(run, nyc):
+    nyc.push(RECORD)
+    run("push T --null --key-base64 /w== --header h=first --header n --header h=last --timestamp 1970-01-02 --ack ordered")
+    for line, first in zip(run("tail T --from earliest --max 2"), [{"value_base64": "/g=="}, {"value": "first"}], strict=True):
+        assert (line["null_payload"], line["key_base64"], line["timestamp"]) == (True, "/w==", "1970-01-02T00:00:00Z")
+        assert line["headers"] == [{"name": "h"} | first, {"name": "n", "value": None}, {"name": "h", "value": "last"}]
+
+
+def test_topic_or_producer_compresses(run, nyc):
+    text = "x" * 50_000
+    assert run("topics create T --compression lz4")[0]["compression"] == "lz4"
+    run(f"push T {text} --ack ordered")
+    assert "compression" not in run("topics update T --compression none --yes")[0]
+    other = nyc.using(topic=f"{nyc.topic}-other")
+    run(f"push {other.topic} {text} --compression zstd --ack ordered")
+    for client in (nyc, other):
+        assert payloads(client.read(1)) == [text.encode()]
+        assert wait_until(lambda client=client: client.GetTopic().stats.retained_bytes) < 5_000
 
 
 def test_raw_output_has_only_payloads(shared, nyc, run, tmp_path):

@@ -27,6 +27,18 @@ async fn push_prints_id_and_receipt() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn push_sends_the_record_fields() {
+    let fixture = Fixture::new();
+    let flags = "--null --key-base64 /w== --header b=1=2 --header a --header b= --timestamp 1970-01-02";
+    assert_eq!(fixture.run(&format!("push orders {flags}")).await.0, Exit::Done);
+    let pushed = fixture.server.messages()[0].clone();
+    assert_eq!((pushed.null_payload, pushed.key_bytes()), (true, Some(&b"\xff"[..])));
+    let headers = [("b", Some(&b"1=2"[..])), ("a", None), ("b", Some(&b""[..]))];
+    assert_eq!(Vec::from_iter(pushed.all_headers()), headers);
+    assert_eq!(pushed.timestamp.map(|at| at.seconds), Some(86_400));
+}
+
+#[tokio::test(start_paused = true)]
 async fn push_reports_that_it_created_the_topic() {
     let fixture = Fixture::new();
     let missing = || not_stored(&not_found("there is no topic ordrs"));
