@@ -27,10 +27,8 @@ VARINT_2_POW_40 = b"\x80" * 5 + b"\x20"
 def test_forged_expiry_token_is_rejected(nyc):
     nyc.subscribe()
     nyc.push(b"first")
-    # A delivery token has seven varints and a signature. The first is its kind, and the next three name the subscription.
-    token = nyc.pop()[0].token
-    fields = split_varints(token)[:7]
-    signature = token.removeprefix(b"".join(fields))
+    # A delivery token has varints and a selection of four bytes. The first varint is its kind, and the next three name the subscription.
+    *fields, signature = split_varints(nyc.pop()[0].token[:-4])
     forged = b"".join([b"\x02", *fields[1:4], b"\x01", VARINT_2_POW_40, signature])
     with fails("FAILED_PRECONDITION", "DELIVERY_EXPIRED"):
         nyc.Ack(tokens=[forged])
