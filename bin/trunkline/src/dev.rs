@@ -31,6 +31,7 @@ use self::welcome::Welcome;
 use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
 use crate::cluster_init::Bootstrapper;
+use crate::cpu_load::CpuLoad;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::node_credentials::node_network;
@@ -247,6 +248,7 @@ impl Cluster {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            cpu_load: CpuLoad::start(),
             retirements: Arc::default(),
             wan: Some(Arc::new(layout.wan())),
             in_process: InProcessTransport::default(),

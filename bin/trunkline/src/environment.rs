@@ -14,6 +14,7 @@ use trunkline_transport::{
 };
 use trunkline_types::{ClusterMap, DatacenterName, Role};
 
+use crate::cpu_load::CpuLoad;
 use crate::events::Events;
 use crate::map_cache::RoundTrips;
 use crate::metrics::Metrics;
@@ -47,6 +48,7 @@ pub(crate) struct Environment {
     pub(crate) memory: SharedMemory,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) events: Arc<Events>,
+    pub(crate) cpu_load: Arc<CpuLoad>,
     /// Notified when a node has stopped because it was retired. Its owner then releases its files.
     pub(crate) retirements: Arc<Notify>,
     pub(crate) wan: Option<Arc<Wan>>,

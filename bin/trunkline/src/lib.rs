@@ -8,6 +8,7 @@
 //! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
 //!   `environment` has the settings from which it starts.
+//! - `cpu_load`: the load of the machine, which the batching of all nodes follows.
 //! - `events`: the log lines about lost peers, waits, leader changes and disks.
 //! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
 //! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
@@ -27,6 +28,7 @@ mod certs;
 mod client_listener;
 pub mod cluster_init;
 pub mod command;
+mod cpu_load;
 pub mod dev;
 mod environment;
 mod events;

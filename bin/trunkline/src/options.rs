@@ -1,6 +1,5 @@
 //! Tuning options, grouped by section of the configuration file.
 
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -94,21 +93,16 @@ impl Timeouts {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Batching {
-    /// The load above which a node batches its network traffic and disk writes, in messages per second. Below it,
-    /// the node handles each message at once. Raise it if the machine has idle cores. Default: 300.
-    pub threshold: NonZeroU32,
-    /// How often a node flushes while it is batching. A message waits for up to this long at each of several steps
-    /// on its way to a consumer. From 1 ms to 32 ms. Default: 16 ms.
+    /// The longest interval at which a node flushes its network traffic and disk writes. The interval grows with the CPU
+    /// load of the machine, up to this value or half of a round trip to another datacenter. A message waits for up to
+    /// one interval at each of several steps on its way to a consumer. From 1 ms to 32 ms. Default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
 }
 
 impl Default for Batching {
     fn default() -> Self {
-        Self {
-            threshold: trunkline_ports::Batching::DEFAULT_THRESHOLD,
-            interval: trunkline_ports::Batching::DEFAULT_INTERVAL,
-        }
+        Self { interval: trunkline_ports::Batching::DEFAULT_INTERVAL_MAX }
     }
 }
 
@@ -122,7 +116,7 @@ impl Batching {
 
     /// Creates the policy of one node.
     pub(crate) fn policy(&self) -> trunkline_ports::Batching {
-        trunkline_ports::Batching::new(self.threshold, self.interval)
+        trunkline_ports::Batching::new(self.interval)
     }
 }
 

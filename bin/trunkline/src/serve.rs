@@ -23,6 +23,7 @@ pub(crate) use self::inspect::Inspect;
 use self::reload::Reloader;
 use crate::admin::{AdminListener, AdminSpec};
 use crate::client_listener::ClientListener;
+use crate::cpu_load::CpuLoad;
 use crate::environment::Environment;
 use crate::metrics::Metrics;
 use crate::node::{Node, skip_retired, stop_all};
@@ -147,6 +148,7 @@ impl Server {
             options: Arc::new(options),
             metrics: Arc::new(Metrics::default()),
             events: Arc::default(),
+            cpu_load: CpuLoad::start(),
             retirements: Arc::default(),
             wan: None,
             in_process: InProcessTransport::default(),

@@ -103,6 +103,7 @@ pub(super) fn node_context(
     let network = env.node_network(&process, &spec.datacenter, spec.role);
     let traces = env.tracer.traces(&spec.name);
     let batching = env.options.batching.policy();
+    env.cpu_load.register(&spec.name, batching.clone());
     NodeContext { identity: Arc::new(identity), process, network, traces, batching, map: cache.watch() }
 }
 

@@ -69,10 +69,17 @@ pub(super) async fn run(
                     contact.send_if_modified(Contact::record);
                     guard.record(peer, incarnation, writes);
                 };
+                let is_remote =
+                    ctx.map().member(peer).is_some_and(|node| node.datacenter != ctx.identity.datacenter);
+                let on_round_trip = |duration| {
+                    if is_remote {
+                        ctx.batching.record_round_trip(duration);
+                    }
+                };
                 // A blocked write never delays reading.
                 let Err(error) = tokio::select! {
                     biased;
-                    ended = read(inbound, &pending, on_message) => ended,
+                    ended = read(inbound, &pending, on_message, on_round_trip) => ended,
                     ended = write(outbound, &mut queue, contact.subscribe(), &pending, &ctx.batching, &guard) => ended,
                     () = probe_timeout(contact.subscribe()) => Err(StreamError::Unresponsive),
                 };
@@ -116,11 +123,13 @@ async fn probe_timeout(mut contact: watch::Receiver<Contact>) {
 }
 
 /// Dispatches responses to their requests until the stream ends or times out. Calls `on_message` with the peer's
-/// number of log writes.
+/// number of log writes, and `on_round_trip` for each response. Keepalives count too, because a follower may send nothing
+/// else.
 async fn read(
     mut inbound: Inbound<RaftFrames>,
     pending: &PendingRequests,
     on_message: impl Fn(u64),
+    on_round_trip: impl Fn(Duration),
 ) -> Result<Infallible, StreamError> {
     let deadline = |silent_since: Instant| match pending.busy_since() {
         Some(busy_since) => silent_since.max(busy_since) + failure_timeout(),
@@ -129,7 +138,12 @@ async fn read(
     loop {
         let message = inbound.next_until(deadline).await?;
         on_message(message.writes);
-        message.frames.into_iter().for_each(|frame| pending.complete(frame));
+        if message.frames.is_empty()
+            && let Some(duration) = pending.complete_keepalive()
+        {
+            on_round_trip(duration);
+        }
+        message.frames.into_iter().filter_map(|frame| pending.complete(frame)).for_each(&on_round_trip);
     }
 }
 
@@ -172,6 +186,9 @@ async fn write(
                 RaftFrames::default()
             }
         };
+        if message.frames.is_empty() {
+            pending.register_keepalive();
+        }
         outbound.ready().await?;
         outbound.send(&message).await?;
         sent_at = Instant::now();

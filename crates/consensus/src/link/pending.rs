@@ -1,7 +1,8 @@
 //! Tracks the requests that are in flight on one connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -18,7 +19,10 @@ pub(crate) struct PendingRequests(Mutex<Inner>);
 struct Inner {
     /// The most recently assigned frame ID.
     last_id: u64,
-    waiting: BTreeMap<u64, oneshot::Sender<LinkResult>>,
+    /// When each request was sent, and the channel for its result.
+    waiting: BTreeMap<u64, (Instant, oneshot::Sender<LinkResult>)>,
+    /// When the unanswered keepalives were sent. The peer answers each of them, in order.
+    keepalives: VecDeque<Instant>,
     /// The frame ID at which cancelled requests were last removed.
     swept_at: u64,
     busy_since: Option<Instant>,
@@ -39,11 +43,22 @@ impl PendingRequests {
         let id = inner.last_id;
         if id - inner.swept_at >= SWEEP_EVERY {
             inner.swept_at = id;
-            inner.waiting.retain(|_, reply| !reply.is_closed());
+            inner.waiting.retain(|_, (_, reply)| !reply.is_closed());
         }
-        inner.waiting.insert(id, reply);
-        inner.busy_since.get_or_insert_with(Instant::now);
+        let now = Instant::now();
+        inner.waiting.insert(id, (now, reply));
+        inner.busy_since.get_or_insert(now);
         id
+    }
+
+    /// Registers a keepalive that is about to be sent.
+    pub(crate) fn register_keepalive(&self) {
+        self.inner().keepalives.push_back(Instant::now());
+    }
+
+    /// Returns the round-trip time of the oldest unanswered keepalive, whose response has just arrived.
+    pub(crate) fn complete_keepalive(&self) -> Option<Duration> {
+        self.inner().keepalives.pop_front().map(|sent_at| sent_at.elapsed())
     }
 
     /// Returns the time since which responses have been outstanding without interruption, or `None` if none
@@ -52,23 +67,24 @@ impl PendingRequests {
         self.inner().busy_since
     }
 
-    /// Passes a response to its request. Ignores a frame with an unknown ID.
-    pub(crate) fn complete(&self, frame: RaftFrame) {
-        let waiting = {
+    /// Passes a response to its request, and returns the round-trip time. Ignores a frame with an unknown ID.
+    pub(crate) fn complete(&self, frame: RaftFrame) -> Option<Duration> {
+        let (sent_at, reply) = {
             let mut inner = self.inner();
             let waiting = inner.waiting.remove(&frame.id);
             inner.busy_since = inner.busy_since.filter(|_| !inner.waiting.is_empty());
-            waiting
+            waiting?
         };
-        if let (Some(waiting), Some(body)) = (waiting, frame.body) {
-            drop(waiting.send(Ok(body)));
+        if let Some(body) = frame.body {
+            drop(reply.send(Ok(body)));
         }
+        Some(sent_at.elapsed())
     }
 
     /// Fails all in-flight requests with `Lost`. Called when the connection has ended.
     pub(crate) fn fail_all(&self) {
         let waiting = std::mem::take(&mut self.inner().waiting);
-        for reply in waiting.into_values() {
+        for (_, reply) in waiting.into_values() {
             drop(reply.send(Err(LinkError::Lost)));
         }
     }
@@ -76,8 +92,6 @@ impl PendingRequests {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use trunkline_wire::internal::RaftRefused;
     use trunkline_wire::internal::raft_frame::Body;
 

@@ -142,7 +142,6 @@ fn batching_is_read_and_bounded() {
         let error = config.validate(&[Role::Pop]).expect_err("refused");
         assert_eq!(error.to_string(), "[batching] interval: must be from 1ms to 32ms");
     }
-    assert!(config("threshold = 0").is_err_and(|error| error.to_string().contains("batching.threshold")));
 }
 
 #[test]
