@@ -94,8 +94,9 @@ pub(crate) struct Trunkline {
     pub(crate) topics_per_group_max: Term,
     pub(crate) subscriptions_per_group_max: Term,
     pub(crate) event_history: Term,
-    pub(crate) batch_threshold: Term,
     pub(crate) tick: Term,
+    pub(crate) batch_overhead: Term,
+    pub(crate) messages_per_batch: Term,
     pub(crate) cache: Term,
     pub(crate) failover: Term,
     pub(crate) late_expiry: Term,
@@ -257,11 +258,6 @@ impl Reference {
 }
 
 impl Trunkline {
-    /// Returns whether a node that handles `rate` messages per second waits for the batch interval.
-    pub(crate) fn is_batching(&self, rate: &Term) -> bool {
-        rate.value > self.batch_threshold.value
-    }
-
     fn take(document: &mut Document) -> Self {
         let mut quantity = |key: &str, unit| document.quantity(&format!("trunkline.{key}"), unit);
         Self {
@@ -277,8 +273,9 @@ impl Trunkline {
             topics_per_group_max: quantity("topics-per-group-max", Unit::Count),
             subscriptions_per_group_max: quantity("subscriptions-per-group-max", Unit::Count),
             event_history: quantity("event-history", Unit::Count),
-            batch_threshold: quantity("batch-threshold", Unit::PerSecond),
             tick: quantity("batch-interval", Unit::Time),
+            batch_overhead: quantity("batch-overhead", Unit::Bytes),
+            messages_per_batch: quantity("messages-per-batch", Unit::Factor),
             cache: quantity("cache", Unit::Bytes),
             failover: quantity("failover", Unit::Time),
             late_expiry: quantity("late-expiry", Unit::Share),

@@ -150,7 +150,7 @@ mod tests {
         assert_eq!((rate, topics, subscribers), (98, 677, 1_354));
     }
 
-    /// The predictions: 98 /s × 10.2 ms; × 5 kB × 2.12; × (5 kB × 1.1 + 80 B) × 6 copies; × (10.1 + 10 × 100) B.
+    /// The predictions: 98 /s × 10.2 ms; × 5 kB × 2.12; × (5 kB × 1.1 + 10 B + 70 B) × 6 copies; × (10.1 + 10 × 100) B.
     #[test]
     fn prediction_comes_from_the_plan() {
         let plan = sample(2).prediction;
@@ -162,6 +162,6 @@ mod tests {
         ];
         assert_eq!(shown, ["1", "8.31 Mb/s", "3.28 MB/s", "99 kB/s"]);
         let times = [plan.push_time, plan.pop_time, plan.visible_time].map(|time| Unit::Time.show(time));
-        assert_eq!(times, ["55 ms", "27 ms", "206 ms"]);
+        assert_eq!(times, ["55 ms", "27 ms", "238 ms"]);
     }
 }

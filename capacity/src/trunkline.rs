@@ -72,7 +72,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
     let wan = wan_price(inputs, traffic, &mut sheet);
     let frontends_price = &frontends.count * &inputs.datacenters.count * &inputs.ssd.price;
     sheet.line("price", Unit::PerMonth, &stores.price + frontends_price + wan);
-    latency::compute(inputs, measured, &demand, &stores, &mut sheet);
+    latency::compute(inputs, measured, &stores, &mut sheet);
     let (losses, refill) = resilience::compute(inputs, measured, &demand, &stores, &frontends, &mut sheet);
     let (ssd, design) = (&inputs.ssd, &inputs.trunkline);
     let fleet = Fleet {

@@ -31,11 +31,9 @@ pub(super) fn compute(
     let [ordering, position] = counts(inputs, demand, &commits, sheet);
 
     let ticks = Term::number(1.0) / &design.tick;
-    let assignments = &demand.pushed_peak / &ordering;
-    let assignments =
-        if design.is_batching(&demand.pushed_peak) { assignments.min(ticks.clone()) } else { assignments };
+    let assignments = (&demand.pushed_peak / &ordering).min(ticks.clone());
     let assignments = sheet.line("ordering entries per group", Unit::PerSecond, assignments);
-    sheet.note("one per message, or one per batch interval above the batch threshold");
+    sheet.note("one per message, or one per batch interval on a busy machine");
     sheet.line("position entries per group", Unit::PerSecond, &commits / &position);
     let unbatched = &demand.popped_peak / &position;
     let throughput = &design.position_group_throughput;

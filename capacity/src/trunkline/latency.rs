@@ -1,8 +1,7 @@
 //! Computes 99th-percentile latencies as the sum of the latency measured under load, the delay of slower
-//! disks, and the WAN delay. Nodes below the batch threshold save the wait for a batch.
+//! disks, and the WAN delay.
 
 use super::stores::Stores;
-use crate::demand::Demand;
 use crate::inputs::Inputs;
 use crate::measured::Measured;
 use crate::sheet::{BETTER, Worksheet};
@@ -10,17 +9,11 @@ use crate::term::Term;
 use crate::unit::Unit;
 use crate::wan::{OrderingDelay, WAN_IN_ORDERED_TIME, WAN_IN_VISIBLE_TIME, Wan};
 
-/// The seconds that `ordered-time` and `visible-time` include for batching. They are measured above the batch
-/// threshold, where the store and the ordering leader each wait up to 16 ms.
+/// The seconds that `ordered-time` and `visible-time` include for batching. They are measured on a busy
+/// machine, where the store and the ordering leader each wait up to 16 ms.
 const BATCHING_IN_MEASUREMENTS: f64 = 0.032;
 
-pub(super) fn compute(
-    inputs: &Inputs,
-    measured: &Measured,
-    demand: &Demand,
-    stores: &Stores<'_>,
-    sheet: &mut Worksheet,
-) {
+pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>, sheet: &mut Worksheet) {
     sheet.select_section(BETTER);
     let (latency, freshness) = (&inputs.objectives.latency, &inputs.objectives.freshness);
     // A write waits for the group commit in flight and then for its own. Stores write in parallel, and index
@@ -33,7 +26,8 @@ pub(super) fn compute(
     sheet.at_most("pop from disk", Unit::Time, cold, latency);
     sheet.note("for an old message, in the dispatcher's datacenter");
     let upload = upload(inputs, stores, sheet);
-    let batching = batching_delay(inputs, demand, stores, sheet);
+    let batching = sheet.step("batching delay", Unit::Time, Term::number(2.0) * &inputs.trunkline.tick);
+    sheet.note("in a store and at the ordering leader, if their machines are busy");
     // Subtract the delays that the measurements include.
     let batching_measured = time("batching delay of the measurement", BATCHING_IN_MEASUREMENTS);
     let ordering = &measured.ordered_time
@@ -80,16 +74,6 @@ pub(super) fn compute(
             "few chunks are in flight at a time; the SLO holds if at most 1 % of messages are this large";
         at_most("largest message visible", largest, freshness, note);
     }
-}
-
-/// Returns how long a message waits for batches on the way to its ID: first in its store, then at the ordering leader.
-fn batching_delay(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &mut Worksheet) -> Term {
-    let design = &inputs.trunkline;
-    let delay = |rate| if design.is_batching(rate) { design.tick.clone() } else { Term::number(0.0) };
-    // Every voter applies the entries of all groups, so its load is the whole push rate.
-    let delay = sheet.step("batching delay", Unit::Time, delay(&stores.records) + delay(&demand.pushed_peak));
-    sheet.note("in a store and at the ordering leader; a node below the batch threshold does not wait");
-    delay
 }
 
 fn time(name: &str, seconds: f64) -> Term {

@@ -40,7 +40,9 @@ impl<'a> Space<'a> {
         sheet: &mut Worksheet,
     ) -> Self {
         let (load, design, one) = (&inputs.load, &inputs.trunkline, Term::number(1.0));
-        let live = &load.message_size * &measured.disk_per_payload + &measured.index_per_message;
+        let live = &load.message_size * &measured.disk_per_payload
+            + &measured.index_per_message
+            + &design.batch_overhead / &design.messages_per_batch;
         let live = sheet.step("live bytes per message", Unit::Bytes, live);
         let messages = &demand.pushed * &load.retention * &inputs.datacenters.copies;
         sheet.line("storage per datacenter", Unit::Bytes, &messages * &live);

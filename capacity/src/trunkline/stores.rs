@@ -26,8 +26,6 @@ pub(super) struct Stores<'a> {
     pub(super) cache: Term,
     /// The reads of old messages per second and disk while a datacenter and a store are down.
     pub(super) reads: Term,
-    /// The records per second that one store writes.
-    pub(super) records: Term,
     /// The interval between group commits under continuous load.
     pub(super) commit_interval: Term,
     /// The payload bytes per second that an otherwise idle store can write.
@@ -91,7 +89,6 @@ pub(super) fn compute<'a>(
         memory,
         cache,
         reads,
-        records,
         commit_interval,
         write_rate,
         replay_rate,

@@ -75,7 +75,7 @@ fn trunkline_model_checks_additional_limits() {
         ("store outage without an index copy", "30.2 min"),
         // 0.2 + 723 /s × (5 ms + 7 × 786 µs)
         ("cores used in total", "7.8"),
-        // 10,000,000,000 copies × (5 kB × 1.1 + 80 B) × 1.031 × 1.08
+        // 10,000,000,000 copies × (5 kB × 1.1 + 10 B + 70 B) × 1.031 × 1.08
         ("disk space per datacenter", "62.1 TB"),
         // 62.1 TB ÷ 22 × 1.2
         ("fullest store", "3.39 TB ≤ 3.4 TB"),
@@ -143,12 +143,13 @@ fn tightest_limit_decides_group_count() {
 }
 
 #[test]
-fn only_busy_nodes_wait_for_batches() {
-    for (threshold, seconds) in [(1_000, 0.0), (300, 0.016), (10, 0.032)] {
-        let sheet = plan(&[format!("batch-threshold={threshold}/s")]).trunkline;
-        let delay = sheet.get("batching delay").expect("a line").value;
-        assert!((delay - seconds).abs() < 1e-9, "{threshold}: {delay}");
-    }
+fn messages_of_a_batch_share_its_overhead() {
+    let bytes = |messages: u32| {
+        let sheet = plan(&["size=100B".to_owned(), format!("messages-per-batch={messages}")]).trunkline;
+        sheet.get("live bytes per message").expect("a line").value.round()
+    };
+    // 100 B × 1.1 + 10 B + 70 B ÷ messages
+    assert_eq!([1, 10].map(bytes), [190.0, 127.0]);
 }
 
 /// Cross-checks the simulated message loss against the formulas.
@@ -173,16 +174,16 @@ fn simulated_loss_matches_formulas() {
 }
 
 /// Each latency is a measurement at these round trips or slower ones, plus 43.3 ms for two commits on an HDD
-/// instead of an SSD. The wait for an ID is 16 ms shorter, because the stores are below the batch threshold.
+/// instead of an SSD.
 #[test]
 fn planned_latency_covers_measurements() {
     let plan = plan(&[]);
     for (name, expected) in [
         ("push, measured round trips", "98.3 ms ≤ 500 ms"),
-        ("visible everywhere, measured round trips", "265 ms ≤ 1 s"),
+        ("visible everywhere, measured round trips", "281 ms ≤ 1 s"),
         // 480 ms were measured.
-        ("visible everywhere, exercise round trips", "535 ms ≤ 1 s"),
-        ("push ORDERED, exercise round trips", "420 ms ≤ 500 ms"),
+        ("visible everywhere, exercise round trips", "551 ms ≤ 1 s"),
+        ("push ORDERED, exercise round trips", "436 ms ≤ 500 ms"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
@@ -195,7 +196,7 @@ fn largest_message_exceeds_freshness_target() {
     for (name, expected) in [
         ("upload of the largest message", "5 s"),
         ("largest message visible, measured round trips", "11.6 s > 1 s"),
-        ("largest message visible, exercise round trips", "15.6 s > 1 s"),
+        ("largest message visible, exercise round trips", "15.7 s > 1 s"),
     ] {
         assert_eq!(shown(&plan.trunkline, name), expected, "{name}");
     }
