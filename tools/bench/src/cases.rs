@@ -49,8 +49,16 @@ pub(crate) enum Scenario {
     },
     /// Applies the capacity plan's load, scaled to this machine, and compares the usage with the plan.
     Plan,
-    /// Applies these loads in order to three Trunkline servers, and to three servers of each peer.
-    Comparison(&'static [NeutralLoad], &'static [Peer]),
+    /// Applies `loads` in order to three Trunkline servers for each of `variants`, and to three servers of each peer.
+    Comparison {
+        loads: &'static [NeutralLoad],
+        variants: &'static [Variant],
+        peers: &'static [Peer],
+    },
+    /// Pushes `bytes` of a JSON log to a topic without compression, and to one with Zstandard.
+    Compression {
+        bytes: u64,
+    },
     /// Measures the processes that deploy/ ships: idle, and under [`DEPLOYED_LOAD`].
     Deployed,
     /// Runs this script of tools/bench/python.
@@ -61,6 +69,18 @@ pub(crate) enum Scenario {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Peer {
     Nats,
+    Kafka,
+}
+
+/// One way in which the generator in tools/compare uses a system.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Variant {
+    /// Empty for the only variant, or for a peer's defaults.
+    pub(crate) name: &'static str,
+    /// The generator's arguments that select the system and the variant.
+    pub(crate) arguments: &'static [&'static str],
+    /// A name that the server's API must have. A baseline without it is measured without this variant.
+    pub(crate) needs: Option<&'static str>,
 }
 
 /// A load of `trunkline bench` on `trunkline dev`.
@@ -83,6 +103,13 @@ pub(crate) struct NeutralLoad {
     pub(crate) pace: Pace,
     /// The values that are kept.
     pub(crate) metrics: &'static [&'static str],
+}
+
+impl NeutralLoad {
+    /// Returns the name that `metric` of this load has in the results.
+    pub(crate) fn name_of(&self, metric: &str) -> String {
+        format!("{self}: {metric}")
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -130,15 +157,55 @@ const fn neutral(payload_bytes: u32, pace: Pace, metrics: &'static [&'static str
     NeutralLoad { payload_bytes, pace, metrics }
 }
 
+pub(crate) const SMALL_LIGHT: NeutralLoad =
+    neutral(100, Pace::PerSecond(100), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99]);
+pub(crate) const LARGE_AT_PEAK: NeutralLoad =
+    neutral(5_000, Pace::PerSecond(723), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE]);
+pub(crate) const LARGE_SATURATED: NeutralLoad = neutral(5_000, Pace::InFlight(1_024), THROUGHPUT);
+pub(crate) const SMALL_SATURATED: NeutralLoad = neutral(100, Pace::InFlight(4_096), THROUGHPUT);
+const THROUGHPUT: &[&str] = &[RECEIVED_RATE, CPU_PER_MESSAGE];
+
 /// The light loads come first, because the heavy ones leave compactions behind.
-const COMPARED: &[NeutralLoad] = &[
-    neutral(100, Pace::PerSecond(100), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99]),
+const NATS_LOADS: &[NeutralLoad] = &[
+    SMALL_LIGHT,
     neutral(100, Pace::PerSecond(200), &[ACK_P50, RECEIVE_P50]),
     neutral(100, Pace::PerSecond(400), &[ACK_P50, RECEIVE_P50]),
-    neutral(5_000, Pace::PerSecond(723), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE]),
-    neutral(5_000, Pace::InFlight(1_024), &[RECEIVED_RATE, CPU_PER_MESSAGE]),
-    neutral(100, Pace::InFlight(4_096), &[RECEIVED_RATE, CPU_PER_MESSAGE]),
+    LARGE_AT_PEAK,
+    LARGE_SATURATED,
+    SMALL_SATURATED,
 ];
+const KAFKA_LOADS: &[NeutralLoad] = &[
+    SMALL_LIGHT,
+    LARGE_AT_PEAK,
+    LARGE_SATURATED,
+    SMALL_SATURATED,
+    neutral(100, Pace::InFlight(32_768), THROUGHPUT),
+];
+/// Many small requests, which make the JVM compile a broker's code.
+pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
+
+// The names of variants.
+pub(crate) const MESSAGES: &str = "messages";
+pub(crate) const BATCHES: &str = "batches";
+pub(crate) const WITH_FSYNC: &str = "with fsync";
+pub(crate) const UNCOMPRESSED: &str = "uncompressed";
+pub(crate) const ZSTD: &str = "zstd";
+
+/// A name in the API of every server that stores batches.
+pub(crate) const BATCH_API: &str = "EncodedBatch";
+
+const fn variant(name: &'static str, arguments: &'static [&'static str]) -> Variant {
+    Variant { name, arguments, needs: None }
+}
+
+pub(crate) const ONLY_MESSAGES: Variant = Variant { name: "", ..WITH_MESSAGES };
+const WITH_MESSAGES: Variant = variant(MESSAGES, &["trunkline"]);
+const WITH_BATCHES: Variant =
+    Variant { needs: Some(BATCH_API), ..variant(BATCHES, &["trunkline", "--batches"]) };
+pub(crate) const NATS_VARIANTS: &[Variant] = &[variant("", &["nats"])];
+pub(crate) const KAFKA_VARIANTS: &[Variant] =
+    &[variant("", &["kafka"]), variant(WITH_FSYNC, &["kafka", "--fsync"])];
+
 /// The messages per second of [`DEPLOYED_LOAD`].
 pub(crate) const DEPLOYED_RATE: u32 = 200;
 pub(crate) const DEPLOYED_LOAD: NeutralLoad = neutral(5_000, Pace::PerSecond(DEPLOYED_RATE), &[SERVER_CORES]);
@@ -239,7 +306,31 @@ static CASES: &[Case] = &[
     Case::new("deployed", "27 processes, nine voters per Raft group, no WAN delay", Scenario::Deployed, 5)
         .repeated(),
     Case::new("plan", "the plan's load, scaled to half of the machine, real WAN", Scenario::Plan, 300),
-    Case::new("nats", "one topic, no WAN delay", Scenario::Comparison(COMPARED, &[Peer::Nats]), 5).repeated(),
+    Case::new(
+        "nats",
+        "one topic, no WAN delay",
+        Scenario::Comparison { loads: NATS_LOADS, variants: &[ONLY_MESSAGES], peers: &[Peer::Nats] },
+        5,
+    )
+    .repeated(),
+    Case::new(
+        "kafka",
+        "one partition, no WAN delay",
+        Scenario::Comparison {
+            loads: KAFKA_LOADS,
+            variants: &[WITH_MESSAGES, WITH_BATCHES],
+            peers: &[Peer::Kafka],
+        },
+        5,
+    )
+    .repeated(),
+    Case::new(
+        "compression",
+        "50 MB of a JSON log, in pushes of 100 lines",
+        Scenario::Compression { bytes: 50_000_000 },
+        0,
+    )
+    .repeated(),
     Case::new(
         "large",
         "200 pushes/s of 5 kB during four concurrent pushes of 100 MB, real WAN",

@@ -28,7 +28,7 @@ const CONSTANTS: [Constant; 19] = [
     ("idle-cores", "", "Cores that the deployed cluster uses without any load", &["deployed"], Metric(IDLE_CORES)),
     ("cpu-per-message", "µs", "CPU time of the deployed cluster per message with three subscribers, above idle", &["deployed"],
         Derived(|cases| {
-            let cores = cases[0].median(&format!("{DEPLOYED_LOAD}: {SERVER_CORES}"))? - cases[0].median(IDLE_CORES)?;
+            let cores = cases[0].median(&DEPLOYED_LOAD.name_of(SERVER_CORES))? - cases[0].median(IDLE_CORES)?;
             Some(cores * 1e6 / f64::from(DEPLOYED_RATE))
         })),
     ("cpu-per-push", "µs", "CPU time of `trunkline dev` per message without subscribers", &["light-unpopped"], Metric(CPU_PER_MESSAGE)),

@@ -1,7 +1,7 @@
 //! The benchmark runner behind `make bench`. docs/benchmarks/README.md describes the method. It runs in the root of the
 //! repository.
 //!
-//! - `cases` lists what is measured, and `metric` names the measured values.
+//! - `cases` lists what is measured, `metric` names the measured values, and `targets` has their limits.
 //! - `runner` repeats a case with each system in turn, and `scenario` takes one measurement on a new cluster. `run`
 //!   holds the parameters of that measurement, and applies the load generator of `trunkline bench`.
 //! - `results` is the results file. `pages` generates the published figures from it, with the tables of `table` and the
@@ -17,6 +17,7 @@ mod run;
 mod runner;
 mod scenario;
 mod table;
+mod targets;
 
 use std::future::pending;
 use std::io::{self, IsTerminal as _};

@@ -20,6 +20,9 @@ pub(crate) struct Options {
     /// The binary of tools/compare [default: build it]
     #[arg(long, value_name = "FILE")]
     pub(crate) generator: Option<PathBuf>,
+    /// The JSON lines for the case `compression` [default: the audit log of a cluster under load]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json_log: Option<PathBuf>,
     /// The directory for the clusters' temporary data; it must be on a disk
     #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
     pub(crate) data: PathBuf,
@@ -36,7 +39,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "PERCENT", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(crate) scale: u32,
     /// Update the results file, and all figures that are generated from it
-    #[arg(long, conflicts_with_all = ["baseline", "runs", "duration", "rate", "scale"])]
+    #[arg(long, conflicts_with_all = ["baseline", "runs", "duration", "rate", "scale", "json_log"])]
     pub(crate) save: bool,
     /// Only generate the figures again from the results file
     #[arg(long, exclusive = true)]

@@ -1,7 +1,8 @@
 //! The parameters of one measurement, and the load generator of `trunkline bench`.
 
+use std::env;
 use std::future::{pending, ready};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ const FILL_TIMEOUT: Duration = Duration::from_secs(900);
 pub(crate) struct Run<'a> {
     pub(crate) options: &'a Options,
     pub(crate) context: &'a mut Context,
-    /// The server to measure: `trunkline`, or the binary of a peer.
+    /// The server to measure: `trunkline`, or the binary or the jars of a peer.
     pub(crate) binary: &'a Path,
     /// The duration of each load.
     pub(crate) duration: Duration,
@@ -34,6 +35,15 @@ impl Run<'_> {
     /// Applies `--scale` to an amount.
     pub(crate) fn scaled(&self, amount: u64) -> u64 {
         amount * u64::from(self.options.scale) / 100
+    }
+
+    /// Returns whether the server's API has `name`, which an older baseline may lack. The binary contains the descriptors
+    /// of its protos, for reflection.
+    pub(crate) fn supports(&self, name: &str) -> Result<bool> {
+        let status =
+            Command::new("grep").args(["--quiet", "--fixed-strings", name]).arg(self.binary).status()?;
+        ensure!(matches!(status.code(), Some(0 | 1)), "cannot search {}", self.binary.display());
+        Ok(status.success())
     }
 
     /// Returns `trunkline dev` with the WAN of `workload` and additional `flags`. It is not started.
@@ -118,6 +128,14 @@ impl Run<'_> {
         );
         Ok(report)
     }
+}
+
+/// Returns the directory in which the peer `name` is installed. It need not exist.
+pub(crate) fn cache_directory(name: &str) -> Result<PathBuf> {
+    let home_cache = || Some(env::home_dir()?.join(".cache"));
+    let cache =
+        env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home_cache).context("HOME is not set")?;
+    Ok(cache.join("trunkline").join(name))
 }
 
 /// Runs `command` to its end, and returns its trimmed standard output. Its standard error goes to the terminal.

@@ -13,9 +13,9 @@ use trunkline_launcher::host;
 
 use crate::cases::{Case, Peer, Scenario};
 use crate::options::Options;
-use crate::results::CaseResult;
+use crate::results::{BASELINE, CaseResult, TRUNKLINE};
 use crate::run::{Run, output};
-use crate::scenario;
+use crate::scenario::{self, Fixtures};
 
 /// The time that a measurement may take in addition to its duration.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20 * 60);
@@ -51,7 +51,7 @@ impl<'a> Runner<'a> {
         );
         let commit = commit_of(&options.binary)?;
         let mut systems =
-            vec![System { name: "Trunkline".to_owned(), binary: options.binary.clone(), peer: None }];
+            vec![System { name: TRUNKLINE.to_owned(), binary: options.binary.clone(), peer: None }];
         if let Some(baseline) = &options.baseline {
             let is_file = Path::new(baseline).is_file();
             let binary = if is_file {
@@ -59,7 +59,7 @@ impl<'a> Runner<'a> {
             } else {
                 output(Command::new("tools/build-commit").arg(baseline))?
             };
-            let name = format!("baseline {:.8}", commit_of(binary.as_ref())?);
+            let name = format!("{BASELINE} {:.8}", commit_of(binary.as_ref())?);
             systems.push(System { name, binary: binary.into(), peer: None });
         }
         for &peer in cases.iter().flat_map(|case| peers(case)) {
@@ -70,7 +70,7 @@ impl<'a> Runner<'a> {
         }
         let target = env::current_dir()?.join("target/compare");
         let needs_generator =
-            |case: &&Case| matches!(case.scenario, Scenario::Comparison(..) | Scenario::Deployed);
+            |case: &&Case| matches!(case.scenario, Scenario::Comparison { .. } | Scenario::Deployed);
         if options.generator.is_none() && cases.iter().any(needs_generator) {
             let mut cargo = Command::new("cargo");
             cargo.args(["build", "--release", "--locked", "--manifest-path", "tools/compare/Cargo.toml"]);
@@ -98,10 +98,15 @@ impl<'a> Runner<'a> {
         let takes_part = |system: &&System| system.peer.is_none_or(|peer| peers(case).contains(&peer));
         let mut systems: Vec<&System> = self.systems.iter().filter(takes_part).collect();
         let runs = options.runs.unwrap_or(if options.baseline.is_some() { BASELINE_RUNS } else { case.runs });
+        let mut fixtures = Fixtures::new(&self.generator);
+        for System { name, binary, peer } in &systems {
+            let mut run = Run { options, context, binary, duration, is_reversed: false };
+            fixtures.prepare(case.scenario, *peer, &mut run).await.with_context(|| name.clone())?;
+        }
         for number in 0..runs {
             for System { name, binary, peer } in &systems {
                 let mut run = Run { options, context, binary, duration, is_reversed: number % 2 == 1 };
-                let measuring = scenario::measure(case.scenario, *peer, &self.generator, &mut run);
+                let measuring = scenario::measure(case.scenario, *peer, &mut fixtures, &mut run);
                 let variants = timeout(duration + MEASUREMENT_TIMEOUT, measuring).await.context("timed out");
                 for (variant, values) in variants.flatten().with_context(|| name.clone())? {
                     let column = match (variant.is_empty(), systems.len()) {
@@ -119,7 +124,7 @@ impl<'a> Runner<'a> {
 }
 
 fn peers(case: &Case) -> &'static [Peer] {
-    if let Scenario::Comparison(_, peers) = case.scenario { peers } else { &[] }
+    if let Scenario::Comparison { peers, .. } = case.scenario { peers } else { &[] }
 }
 
 /// Returns the commit of a `trunkline` binary, which its `--version` prints in parentheses.

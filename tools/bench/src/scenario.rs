@@ -1,8 +1,10 @@
-//! Takes one measurement on a new cluster, which is deleted afterwards.
+//! Takes one measurement on a new cluster, which is deleted afterwards. Only Kafka's brokers serve all runs of a case.
 
 mod comparison;
+mod compression;
 mod filter;
 mod interference;
+mod kafka;
 mod load;
 mod nats;
 mod plan;
@@ -12,29 +14,69 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use tempfile::TempDir;
+use trunkline_launcher::Cluster;
 
-use crate::cases::{Peer, Scenario};
+use crate::cases::{KAFKA_VARIANTS, NATS_VARIANTS, Peer, Scenario};
 use crate::metric::Values;
 use crate::run::{Run, output};
 
 /// The values of each variant that a scenario compares. The only variant of other scenarios has an empty name.
 type Variants = Vec<(String, Values)>;
 
+/// The things that all runs of a case share.
+pub(crate) struct Fixtures<'a> {
+    /// The binary of tools/compare.
+    generator: &'a Path,
+    /// Kafka's brokers, which are fast only after minutes of load. They are idle while another system is measured.
+    kafka: Option<Cluster>,
+    /// The lines of the JSON log.
+    log: Vec<Bytes>,
+}
+
+impl<'a> Fixtures<'a> {
+    pub(crate) fn new(generator: &'a Path) -> Self {
+        Self { generator, kafka: None, log: Vec::new() }
+    }
+
+    /// Adds the fixtures that Trunkline, or `peer` if there is one, needs for `scenario`.
+    pub(crate) async fn prepare(
+        &mut self,
+        scenario: Scenario,
+        peer: Option<Peer>,
+        run: &mut Run<'_>,
+    ) -> Result<()> {
+        match (scenario, peer) {
+            (Scenario::Comparison { loads, .. }, Some(Peer::Kafka)) => {
+                let brokers = self.kafka.insert(kafka::start(run).await?);
+                comparison::warm_up(run, self.generator, brokers, loads, KAFKA_VARIANTS).await?;
+            }
+            (Scenario::Compression { .. }, _) if self.log.is_empty() => {
+                self.log = compression::log_lines(run).await?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
 /// Installs `peer` if necessary. Returns its name with its version, and its binary.
 pub(crate) fn install(peer: Peer) -> Result<(String, PathBuf)> {
     match peer {
         Peer::Nats => nats::install(),
+        Peer::Kafka => kafka::install(),
     }
 }
 
-/// Measures Trunkline, or `peer` if there is one. `generator` is the binary of tools/compare.
+/// Measures Trunkline, or `peer` if there is one.
 pub(crate) async fn measure(
     scenario: Scenario,
     peer: Option<Peer>,
-    generator: &Path,
+    fixtures: &mut Fixtures<'_>,
     run: &mut Run<'_>,
 ) -> Result<Variants> {
+    let generator = fixtures.generator;
     let values = match scenario {
         Scenario::Load(workload) => load::steady(run, workload).await,
         Scenario::Outage(workload) => load::outage(run, workload).await,
@@ -42,7 +84,20 @@ pub(crate) async fn measure(
         Scenario::Replay { bytes, fresh } => interference::replay(run, bytes, fresh).await,
         Scenario::Filter { messages } => filter::measure(run, messages).await,
         Scenario::Restart { bytes } => restart::measure(run, bytes).await,
-        Scenario::Comparison(loads, _) => comparison::three_servers(run, generator, peer, loads).await,
+        Scenario::Comparison { loads, variants, .. } => {
+            return match peer {
+                None => comparison::trunkline(run, generator, loads, variants).await,
+                Some(Peer::Nats) => {
+                    let mut servers = nats::start(run).await?;
+                    comparison::peer(run, generator, &mut servers, loads, NATS_VARIANTS).await
+                }
+                Some(Peer::Kafka) => {
+                    let brokers = fixtures.kafka.as_mut().context("the brokers are not started")?;
+                    comparison::peer(run, generator, brokers, loads, KAFKA_VARIANTS).await
+                }
+            };
+        }
+        Scenario::Compression { bytes } => return compression::measure(run, &fixtures.log, bytes).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
         Scenario::Plan => return plan::measure(run).await,

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use trunkline_launcher::host::{CpuTimes, CpuUsage};
 
-use crate::broker::{Broker, Payloads};
+use crate::broker::{Broker, Stamp, Stamps};
 
 /// The measured values, by names that include their units.
 type Measurement = BTreeMap<&'static str, f64>;
@@ -34,6 +34,17 @@ pub enum Load {
     Closed { in_flight: usize },
 }
 
+impl Load {
+    /// Returns how long a client that encodes batches waits to fill one: not at all if the latency matters, and
+    /// otherwise the default of Kafka's clients.
+    pub fn linger(self) -> Duration {
+        match self {
+            Self::Open { .. } => Duration::ZERO,
+            Self::Closed { .. } => Duration::from_millis(5),
+        }
+    }
+}
+
 /// Applies `load` for `duration` with payloads of `size` bytes, and then deletes the broker's log. `servers` are the
 /// processes whose CPU time counts.
 ///
@@ -49,8 +60,8 @@ pub async fn measure<B: Broker>(
     let generator = Arc::new(Generator::new(broker, size));
     let mut subscribers = JoinSet::new();
     for subscriber in 0..SUBSCRIBERS {
-        let payloads = generator.broker.subscribe(subscriber).await?;
-        subscribers.spawn(generator.clone().receive(subscriber, payloads));
+        let stamps = generator.broker.subscribe(subscriber).await?;
+        subscribers.spawn(generator.clone().receive(subscriber, stamps));
     }
     generator.warm_up().await?;
 
@@ -165,11 +176,11 @@ impl<B: Broker> Generator<B> {
     }
 
     /// Receives messages until the task is aborted, and subscribes again if the server ends the stream.
-    async fn receive(self: Arc<Self>, subscriber: usize, mut payloads: Payloads) {
+    async fn receive(self: Arc<Self>, subscriber: usize, mut stamps: Stamps) {
         loop {
-            let reason = match payloads.next().await {
-                Some(Ok(payload)) => {
-                    self.received[subscriber].lock().unwrap().record(payload, self.epoch.elapsed());
+            let reason = match stamps.next().await {
+                Some(Ok(stamp)) => {
+                    self.received[subscriber].lock().unwrap().record(stamp, self.epoch.elapsed());
                     continue;
                 }
                 Some(Err(error)) => format!("{error:#}"),
@@ -177,9 +188,9 @@ impl<B: Broker> Generator<B> {
             };
             eprintln!("subscriber {subscriber} was disconnected: {reason}");
             self.received[subscriber].lock().unwrap().resubscriptions += 1;
-            payloads = loop {
+            stamps = loop {
                 match self.broker.subscribe(subscriber).await {
-                    Ok(payloads) => break payloads,
+                    Ok(stamps) => break stamps,
                     Err(error) => eprintln!("subscriber {subscriber} cannot subscribe: {error:#}"),
                 }
                 sleep(RESUBSCRIBE_DELAY).await;
@@ -237,9 +248,10 @@ impl Received {
         Self { latency: histogram(), deliveries: Vec::new(), distinct: 0, resubscriptions: 0 }
     }
 
-    fn record(&mut self, mut payload: Bytes, now: Duration) {
-        let sequence = payload.get_u64() as usize;
-        let due = Duration::from_nanos(payload.get_u64());
+    fn record(&mut self, stamp: Stamp, now: Duration) {
+        let mut fields = &stamp[..];
+        let sequence = fields.get_u64() as usize;
+        let due = Duration::from_nanos(fields.get_u64());
         if self.deliveries.len() <= sequence {
             self.deliveries.resize(sequence + 1, 0);
         }
@@ -319,7 +331,8 @@ mod tests {
     fn duplicates_do_not_hide_a_lost_message() {
         let (payloads, mut received) = (PayloadSource::new(100), Received::new());
         for sequence in [0, 2, 2, 2] {
-            received.record(payloads.make(sequence, Duration::ZERO), Duration::from_millis(1));
+            let stamp = *payloads.make(sequence, Duration::ZERO).first_chunk().unwrap();
+            received.record(stamp, Duration::from_millis(1));
         }
         assert_eq!(received.distinct, 2);
         assert_eq!(received.missing(&[0, 1, 2, 3]), 2);

@@ -12,8 +12,9 @@ use anyhow::{Context as _, Result, bail};
 use clap::Parser;
 use tokio::time::timeout;
 
+use crate::broker::kafka::Kafka;
 use crate::broker::nats::Nats;
-use crate::broker::trunkline::Trunkline;
+use crate::broker::trunkline::{Batches, Trunkline};
 use crate::load::Load;
 
 /// The time that a measurement may take in addition to its duration.
@@ -44,17 +45,25 @@ struct Arguments {
     /// Publish whenever fewer messages than this are unacknowledged
     #[arg(long)]
     in_flight: Option<usize>,
+    /// Trunkline: push and receive encoded batches
+    #[arg(long)]
+    batches: bool,
+    /// Kafka: fsync before each acknowledgement
+    #[arg(long)]
+    fsync: bool,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum System {
     Trunkline,
     Nats,
+    Kafka,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { system, servers, pids, topic, size, seconds, rate, in_flight } = Arguments::parse();
+    let Arguments { system, servers, pids, topic, size, seconds, rate, in_flight, batches, fsync } =
+        Arguments::parse();
     let load = match (rate, in_flight) {
         (Some(rate), None) => Load::Open { rate },
         (None, Some(in_flight)) => Load::Closed { in_flight },
@@ -64,10 +73,16 @@ async fn main() -> Result<()> {
     let measuring = async {
         match system {
             System::Trunkline => {
-                load::measure(Trunkline::connect(&servers, &topic).await?, load, size, duration, &pids).await
+                let batches = batches.then(|| Batches::new(size, load.linger()));
+                let broker = Trunkline::connect(&servers, &topic, batches).await?;
+                load::measure(broker, load, size, duration, &pids).await
             }
             System::Nats => {
                 load::measure(Nats::connect(&servers, &topic).await?, load, size, duration, &pids).await
+            }
+            System::Kafka => {
+                let broker = Kafka::connect(&servers, &topic, load.linger(), fsync).await?;
+                load::measure(broker, load, size, duration, &pids).await
             }
         }
     };

@@ -11,8 +11,7 @@ use toml::{Table, Value};
 use trunkline_launcher::host::{CpuTimes, CpuUsage};
 use trunkline_launcher::{ALL_ROLES, Cluster, DATACENTERS, REAL_ROUND_TRIPS_MS};
 
-use super::nats;
-use crate::cases::{DEPLOYED_LOAD, NeutralLoad, Pace, Peer};
+use crate::cases::{DEPLOYED_LOAD, JVM_WARM_UP, NeutralLoad, ONLY_MESSAGES, Pace, Variant};
 use crate::metric::{IDLE_CORES, Values};
 use crate::run::{Run, output};
 
@@ -22,26 +21,73 @@ const DEPLOYED_MAP: &str = "deploy/compose/config/map-full.toml";
 /// The machine counts as quiet if it uses less than `QUIET_CORES` during `QUIET_WINDOW`.
 const QUIET_CORES: f64 = 0.5;
 const QUIET_WINDOW: Duration = Duration::from_millis(300);
+/// In its first minute, a Kafka broker carries only a fraction of its later load.
+const JVM_WARM_UP_SECONDS: u64 = 150;
 
-/// Applies `loads` in order to three servers of Trunkline, or of `peer` if there is one.
-pub(super) async fn three_servers(
+/// Applies `loads` to three new servers for each variant that the binary supports.
+pub(super) async fn trunkline(
     run: &Run<'_>,
     generator: &Path,
-    peer: Option<Peer>,
     loads: &[NeutralLoad],
-) -> Result<Values> {
-    let (broker, mut cluster) = match peer {
-        None => (
-            "trunkline",
-            start(run, &DATACENTERS.map(|name| (name, ALL_ROLES)), THREE_SERVERS, [1; 3]).await?,
-        ),
-        Some(Peer::Nats) => ("nats", nats::start(run).await?),
-    };
+    variants: &[Variant],
+) -> Result<Vec<(String, Values)>> {
+    let mut measured = Vec::new();
+    for variant in in_turn(run, variants) {
+        if variant.needs.map_or(Ok(true), |name| run.supports(name))? {
+            let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
+            let mut cluster = start(run, &servers, THREE_SERVERS, [1; 3]).await?;
+            measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
+        }
+    }
+    Ok(measured)
+}
+
+/// Applies `loads` to the running servers of a peer, for each variant.
+pub(super) async fn peer(
+    run: &Run<'_>,
+    generator: &Path,
+    cluster: &mut Cluster,
+    loads: &[NeutralLoad],
+    variants: &[Variant],
+) -> Result<Vec<(String, Values)>> {
+    let mut measured = Vec::new();
+    for variant in in_turn(run, variants) {
+        measured.push(apply_all(run, generator, variant, cluster, loads).await?);
+    }
+    Ok(measured)
+}
+
+/// Brings servers on a JVM to their full speed: with many small requests, and then with a run that does not count.
+pub(super) async fn warm_up(
+    run: &Run<'_>,
+    generator: &Path,
+    cluster: &mut Cluster,
+    loads: &[NeutralLoad],
+    variants: &[Variant],
+) -> Result<()> {
+    let duration = Duration::from_secs(run.scaled(JVM_WARM_UP_SECONDS));
+    apply(generator, &variants[0], cluster, &JVM_WARM_UP, duration).await?;
+    peer(run, generator, cluster, loads, variants).await.map(drop)
+}
+
+/// Returns `variants` in the order of this run.
+fn in_turn<'a>(run: &Run<'_>, variants: &'a [Variant]) -> Vec<&'a Variant> {
+    if run.is_reversed { variants.iter().rev().collect() } else { variants.iter().collect() }
+}
+
+/// Applies `loads` in order. Returns the name of the variant, and the values of all loads.
+async fn apply_all(
+    run: &Run<'_>,
+    generator: &Path,
+    variant: &Variant,
+    cluster: &mut Cluster,
+    loads: &[NeutralLoad],
+) -> Result<(String, Values)> {
     let mut values = Values::new();
     for load in loads {
-        values.extend(apply(run, generator, broker, &mut cluster, load).await?);
+        values.extend(apply(generator, variant, cluster, load, run.duration).await?);
     }
-    Ok(values)
+    Ok((variant.name.to_owned(), values))
 }
 
 /// Measures a process for each node of the shipped map, and a push and pop process per datacenter.
@@ -56,7 +102,7 @@ pub(super) async fn deployed(run: &Run<'_>, generator: &Path) -> Result<Values> 
     servers.extend(DATACENTERS.map(|name| (name, "push,pop")));
     let mut cluster = start(run, &servers, &map.to_string(), REAL_ROUND_TRIPS_MS).await?;
     let idle = idle_cores(&pids(&cluster), run.duration).await?;
-    let mut values = apply(run, generator, "trunkline", &mut cluster, &DEPLOYED_LOAD).await?;
+    let mut values = apply(generator, &ONLY_MESSAGES, &mut cluster, &DEPLOYED_LOAD, run.duration).await?;
     values.insert(IDLE_CORES.to_owned(), idle);
     Ok(values)
 }
@@ -76,22 +122,20 @@ async fn start(
 
 /// Applies one load to a new topic. The names of the returned values begin with that of the load.
 async fn apply(
-    run: &Run<'_>,
     generator: &Path,
-    broker: &str,
+    variant: &Variant,
     cluster: &mut Cluster,
     load: &NeutralLoad,
+    duration: Duration,
 ) -> Result<Values> {
-    wait_until_quiet(run.duration).await?;
+    wait_until_quiet(duration).await?;
     let mut command = Command::new(generator);
+    command.args(variant.arguments);
     // The name selects the topic's stores and Raft groups, so it is the same for every binary and run.
-    command.args([broker, "--topic", &load.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-")]);
+    command.args(["--topic", &load.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-")]);
     command.args(cluster.addresses("push", "clients").iter().map(|address| format!("--server={address}")));
     command.args(pids(cluster).iter().map(|pid| format!("--pid={pid}")));
-    command.args([
-        format!("--size={}", load.payload_bytes),
-        format!("--seconds={}", run.duration.as_secs_f64()),
-    ]);
+    command.args([format!("--size={}", load.payload_bytes), format!("--seconds={}", duration.as_secs_f64())]);
     command.arg(match load.pace {
         Pace::PerSecond(rate) => format!("--rate={rate}"),
         Pace::InFlight(count) => format!("--in-flight={count}"),
@@ -100,10 +144,7 @@ async fn apply(
     cluster.check_running()?;
     let all: Values = serde_json::from_str(&printed.with_context(|| load.to_string())?)?;
     let kept = |metric: &&str| {
-        Ok((
-            format!("{load}: {metric}"),
-            *all.get(*metric).with_context(|| format!("{metric:?} was not measured"))?,
-        ))
+        Ok((load.name_of(metric), *all.get(*metric).with_context(|| format!("{metric:?} was not measured"))?))
     };
     load.metrics.iter().map(kept).collect()
 }

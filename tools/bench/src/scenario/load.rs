@@ -7,7 +7,7 @@ use trunkline_cli::call_admin;
 use trunkline_launcher::{Cluster, DEV};
 use trunkline_wire::internal::{NodeStatus, StartNodeRequest, StatusRequest, StopNodeRequest, admin_service};
 
-use crate::cases::Workload;
+use crate::cases::{BATCH_API, Workload};
 use crate::metric::*;
 use crate::run::Run;
 
@@ -73,7 +73,10 @@ async fn start(run: &Run<'_>, workload: Workload, flags: &[&str]) -> Result<Clus
     if let (Subscribers::Polling { every, .. }, Some(rate)) = (workload.subscribers, workload.rate) {
         let bytes_per_second = run.options.rate.unwrap_or(rate) * workload.sizes.mean() as u64;
         // Production caches ten minutes. Here the cache covers 1.5 times the polling interval.
-        let cache = format!("--record-cache-bytes={}", bytes_per_second * every.as_secs() * 3 / 2);
+        let cached_bytes = bytes_per_second * every.as_secs() * 3 / 2;
+        // The two stores of a datacenter divide the messages between their caches. Older stores each cache all of them.
+        let stores = if run.supports(BATCH_API)? { 2 } else { 1 };
+        let cache = format!("--record-cache-bytes={}", cached_bytes / stores);
         // Six stores share one flush thread, and this rate keeps it busy a third of the time.
         let flushes = format!("--flush-rate-limit={}", bytes_per_second.max(1 << 20) * 6 * 3);
         cluster.command_of(DEV).args([cache, flushes]).envs(HUGE_PAGES);

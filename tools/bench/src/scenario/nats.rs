@@ -1,15 +1,15 @@
 //! Installs NATS, and starts three servers with JetStream.
 
+use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::Command;
-use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 use trunkline_launcher::{Cluster, DATACENTERS};
 
-use crate::run::{Run, output};
+use crate::run::{Run, cache_directory, output};
 
 /// The pinned version and hash, in pip's format.
 const REQUIREMENTS: &str = include_str!("../../nats-requirements.txt");
@@ -19,10 +19,7 @@ const NOBODY: u32 = 65_534;
 /// Returns the name and the path of the pinned server, and installs it on first use. Debian's version cannot fsync
 /// every write.
 pub(super) fn install() -> Result<(String, PathBuf)> {
-    let home_cache = || Some(env::home_dir()?.join(".cache"));
-    let cache =
-        env::var_os("XDG_CACHE_HOME").map(PathBuf::from).or_else(home_cache).context("HOME is not set")?;
-    let directory = cache.join("trunkline/nats");
+    let directory = cache_directory("nats")?;
     let (installed, pending) = (directory.join("requirements.txt"), directory.join("installing.txt"));
     if fs::read_to_string(&installed).ok().as_deref() != Some(REQUIREMENTS) {
         eprintln!("Installing NATS into {}", directory.display());

@@ -15,7 +15,7 @@ use crate::metric::*;
 use crate::run::Run;
 
 /// The number of stores of `trunkline dev`. Each holds all messages.
-const STORES: f64 = 6.0;
+pub(super) const STORES: f64 = 6.0;
 /// The load with which the index is measured. Consecutive messages have different topics, so each needs its own rows.
 const SCATTERED: Workload =
     Workload { rate: Some(1_500), sizes: PayloadSizes::Fixed(100), topics: 5_000, ..FILL };

@@ -9,15 +9,11 @@ use async_nats::jetstream::stream::{Config, StorageType};
 use async_nats::jetstream::{AckKind, Context};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use tokio::time::{sleep, timeout};
 
-use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
+use super::{ACK_EVERY, Broker, PUBLISHERS, Stamps, retry, stamp};
 
 /// The number of subjects in the stream.
 const SUBJECTS: usize = 100;
-/// Limits for the requests that create streams and consumers. These requests are not measured.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
-const SETUP_ATTEMPTS: usize = 50;
 
 pub struct Nats {
     servers: Vec<String>,
@@ -53,7 +49,7 @@ impl Broker for Nats {
         Ok(())
     }
 
-    async fn subscribe(&self, subscriber: usize) -> Result<Payloads> {
+    async fn subscribe(&self, subscriber: usize) -> Result<Stamps> {
         let context = open(&self.servers[subscriber % self.servers.len()]).await?;
         let config = pull::Config {
             durable_name: Some(format!("sub{subscriber}")),
@@ -67,32 +63,20 @@ impl Broker for Nats {
             || async { Ok(context.get_stream(&self.stream).await?.create_consumer(config.clone()).await?) };
         let consumer: PullConsumer = retry(create).await.context("cannot create the consumer")?;
         let messages = consumer.stream().max_messages_per_batch(2_000).messages().await?;
-        let payloads = messages.enumerate().then(|(index, message)| async move {
+        let stamps = messages.enumerate().then(|(index, message)| async move {
             let message = message?;
             if (index + 1) % ACK_EVERY == 0 {
                 message.ack_with(AckKind::Ack).await.map_err(|error| anyhow!(error))?;
             }
-            Ok(message.message.payload)
+            stamp(&message.message.payload)
         });
-        Ok(payloads.boxed())
+        Ok(stamps.boxed())
     }
 
     async fn delete(&self) -> Result<()> {
         self.publishers[0].delete_stream(&self.stream).await.context("cannot delete the stream")?;
         Ok(())
     }
-}
-
-/// Repeats an idempotent setup request, because JetStream may not answer while it elects a leader, and rejects a
-/// stream with three replicas until the leader is connected to both other servers.
-async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
-    for _ in 1..SETUP_ATTEMPTS {
-        match timeout(SETUP_TIMEOUT, request()).await {
-            Ok(Ok(response)) => return Ok(response),
-            _ => sleep(Duration::from_millis(200)).await,
-        }
-    }
-    request().await
 }
 
 async fn open(server: &str) -> Result<Context> {

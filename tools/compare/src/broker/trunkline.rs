@@ -1,22 +1,27 @@
 //! Trunkline through a stock tonic client: one topic, a `PushStream` per publisher, a `Consume` stream per subscriber.
+//!
+//! The client pushes and receives either single messages, as any gRPC client can, or encoded [`Batches`], as librdkafka
+//! does for Kafka.
 
 use std::collections::HashMap;
 use std::mem;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
+use trunkline_api::batch::RecordBatch;
 
 use self::api::pop_service_client::PopServiceClient;
 use self::api::push_service_client::PushServiceClient;
 use self::api::topic_service_client::TopicServiceClient;
 use self::generated::trunkline::v1 as api;
-use super::{ACK_EVERY, Broker, PUBLISHERS, Payloads};
+use super::{ACK_EVERY, Broker, PUBLISHERS, Stamp, Stamps, stamp};
 
 #[allow(dead_code, clippy::all, reason = "generated code")]
 mod generated {
@@ -29,28 +34,48 @@ const PUSH_BATCH: usize = 64;
 /// The initial credit of a `Consume` stream.
 const CREDIT_MESSAGES: u32 = 2_000;
 const CREDIT_BYTES: u64 = 256 << 20;
+/// The limits of an encoded batch. By default, librdkafka allows as many bytes, and 10,000 messages.
+const BATCH_MESSAGES: usize = 1_000;
+const BATCH_PAYLOAD_BYTES: usize = 1_000_000;
+/// The initial credit of a stream that accepts batches. By default, librdkafka prefetches 100,000 messages.
+const BATCH_CREDIT_MESSAGES: u32 = 20_000;
 
-type Reply = oneshot::Sender<api::PushResult>;
+type Reply = oneshot::Sender<Result<()>>;
 type Publisher = mpsc::UnboundedSender<(Bytes, Reply)>;
+
+/// The settings of a publisher that encodes batches.
+#[derive(Clone, Copy)]
+pub struct Batches {
+    messages_max: usize,
+    linger: Duration,
+}
+
+impl Batches {
+    /// A publisher waits up to `linger` to fill a batch with payloads of `payload_bytes`.
+    pub fn new(payload_bytes: usize, linger: Duration) -> Self {
+        Self { messages_max: (BATCH_PAYLOAD_BYTES / payload_bytes).clamp(1, BATCH_MESSAGES), linger }
+    }
+}
 
 pub struct Trunkline {
     servers: Vec<String>,
     topic: String,
+    accepts_batches: bool,
     publishers: Vec<Publisher>,
 }
 
 impl Trunkline {
-    /// Connects the publishers and creates `topic`.
-    pub async fn connect(servers: &[String], topic: &str) -> Result<Self> {
+    /// Connects the publishers and creates `topic`. Without `batches`, all clients use single messages.
+    pub async fn connect(servers: &[String], topic: &str, batches: Option<Batches>) -> Result<Self> {
         let topic = topic.to_owned();
         let mut publishers = Vec::new();
         for server in servers.iter().cycle().take(PUBLISHERS) {
             let channel = open(server).await?;
             let create = api::CreateTopicRequest { topic: topic.clone(), ..Default::default() };
             TopicServiceClient::new(channel.clone()).create_topic(create).await?;
-            publishers.push(start_publisher(channel, topic.clone()));
+            publishers.push(start_publisher(channel, topic.clone(), batches));
         }
-        Ok(Self { servers: servers.to_vec(), topic, publishers })
+        Ok(Self { servers: servers.to_vec(), topic, accepts_batches: batches.is_some(), publishers })
     }
 }
 
@@ -61,39 +86,38 @@ impl Broker for Trunkline {
             .send((payload, reply))
             .ok()
             .context("the push stream has ended")?;
-        match result.await.context("the push stream has ended")?.error {
-            Some(status) => bail!("status {}: {}", status.code, status.message),
-            None => Ok(()),
-        }
+        result.await.context("the push stream has ended")?
     }
 
-    async fn subscribe(&self, subscriber: usize) -> Result<Payloads> {
+    async fn subscribe(&self, subscriber: usize) -> Result<Stamps> {
         let server = &self.servers[subscriber % self.servers.len()];
-        let (requests, responses) = consume(server, &self.topic, format!("sub{subscriber}")).await?;
-        let (mut acks, mut bytes) = (Vec::new(), 0);
-        let payloads = responses.flat_map(move |response| {
+        let (requests, responses) =
+            consume(server, &self.topic, format!("sub{subscriber}"), self.accepts_batches).await?;
+        let (mut acks, mut messages, mut bytes) = (Vec::new(), 0_usize, 0_usize);
+        let stamps = responses.flat_map(move |response| {
             let deliveries = match response {
                 Ok(response) => response.deliveries,
                 Err(status) => return stream::iter(vec![Err(status.into())]),
             };
-            let payloads = deliveries.into_iter().map(|delivery| {
-                let payload = delivery.message.unwrap_or_default().message.unwrap_or_default().payload;
-                bytes += payload.len() as u64;
+            let mut stamps = Vec::with_capacity(deliveries.len());
+            for delivery in deliveries {
+                let before = stamps.len();
+                bytes += unpack(delivery.message.unwrap_or_default(), &mut stamps);
+                messages += stamps.len() - before;
                 acks.push(delivery.token);
-                if acks.len() == ACK_EVERY {
+                if messages >= ACK_EVERY {
                     // If the stream has ended, the responses report the reason.
                     let _ = requests.send(api::ConsumeRequest {
                         acks: mem::take(&mut acks),
-                        credit_messages: ACK_EVERY as u32,
-                        credit_bytes: mem::take(&mut bytes),
+                        credit_messages: mem::take(&mut messages) as u32,
+                        credit_bytes: mem::take(&mut bytes) as u64,
                         ..Default::default()
                     });
                 }
-                Ok(payload)
-            });
-            stream::iter(payloads.collect::<Vec<_>>())
+            }
+            stream::iter(stamps)
         });
-        Ok(payloads.boxed())
+        Ok(stamps.boxed())
     }
 
     async fn delete(&self) -> Result<()> {
@@ -108,6 +132,7 @@ async fn consume(
     server: &str,
     topic: &str,
     consumer: String,
+    accept_batches: bool,
 ) -> Result<(mpsc::UnboundedSender<api::ConsumeRequest>, Streaming<api::ConsumeResponse>)> {
     let mut client = PopServiceClient::new(open(server).await?).max_decoding_message_size(64 << 20);
     let options = api::SubscriptionOptions {
@@ -129,9 +154,10 @@ async fn consume(
             topic: topic.into(),
             consumer,
             client_id: "compare".into(),
+            accept_batches,
             ..Default::default()
         }),
-        credit_messages: CREDIT_MESSAGES,
+        credit_messages: if accept_batches { BATCH_CREDIT_MESSAGES } else { CREDIT_MESSAGES },
         credit_bytes: CREDIT_BYTES,
         ..Default::default()
     })?;
@@ -139,23 +165,28 @@ async fn consume(
 }
 
 /// Opens a `PushStream` at the ack level LOCAL. The stream ends when the returned sender is dropped.
-fn start_publisher(channel: Channel, topic: String) -> Publisher {
+fn start_publisher(channel: Channel, topic: String, batches: Option<Batches>) -> Publisher {
     let (publisher, messages) = mpsc::unbounded_channel::<(Bytes, Reply)>();
     let in_flight = Arc::new(Mutex::new(HashMap::<u64, Reply>::new()));
     let (replies, mut index) = (in_flight.clone(), 0);
-    let requests = UnboundedReceiverStream::new(messages).ready_chunks(PUSH_BATCH).map(move |batch| {
+    let requests = group(messages, batches).map(move |group| {
+        let mut payloads = Vec::with_capacity(group.len());
         let mut replies = replies.lock().unwrap();
-        let messages = batch.into_iter().map(|(payload, reply)| {
+        for (payload, reply) in group {
             replies.insert(index, reply);
             index += 1;
-            api::Message { payload, ..Default::default() }
-        });
-        api::PushStreamRequest {
-            topic: topic.clone(),
-            messages: messages.collect(),
-            ack_level: api::AckLevel::Local.into(),
-            ..Default::default()
+            payloads.push(payload);
         }
+        drop(replies);
+        let (topic, ack_level) = (topic.clone(), api::AckLevel::Local.into());
+        let mut request = api::PushStreamRequest { topic, ack_level, ..Default::default() };
+        if batches.is_some() {
+            request.batch = Some(encode(payloads));
+        } else {
+            let message = |payload| api::Message { payload, ..Default::default() };
+            request.messages = payloads.into_iter().map(message).collect();
+        }
+        request
     });
     tokio::spawn(async move {
         let forward_results = async {
@@ -163,7 +194,14 @@ fn start_publisher(channel: Channel, topic: String) -> Publisher {
             while let Some(response) = responses.message().await? {
                 let mut in_flight = in_flight.lock().unwrap();
                 for api::PushStreamResult { index, result } in response.results {
-                    in_flight.remove(&index).map(|reply| reply.send(result.unwrap_or_default()));
+                    let api::PushResult { error, count, .. } = result.unwrap_or_default();
+                    for index in index..index + u64::from(count.max(1)) {
+                        let outcome = match &error {
+                            Some(status) => Err(anyhow!("status {}: {}", status.code, status.message)),
+                            None => Ok(()),
+                        };
+                        in_flight.remove(&index).map(|reply| reply.send(outcome));
+                    }
                 }
             }
             anyhow::Ok(())
@@ -177,6 +215,43 @@ fn start_publisher(channel: Channel, topic: String) -> Publisher {
     publisher
 }
 
+/// Groups `messages` into requests.
+fn group<T: Send + 'static>(
+    messages: mpsc::UnboundedReceiver<T>,
+    batches: Option<Batches>,
+) -> impl Stream<Item = Vec<T>> + Send + 'static {
+    let messages = UnboundedReceiverStream::new(messages);
+    let Batches { messages_max, linger } =
+        batches.unwrap_or(Batches { messages_max: PUSH_BATCH, linger: Duration::ZERO });
+    if linger.is_zero() {
+        messages.ready_chunks(messages_max).left_stream()
+    } else {
+        tokio_stream::StreamExt::chunks_timeout(messages, messages_max, linger).right_stream()
+    }
+}
+
+fn encode(payloads: Vec<Bytes>) -> api::EncodedBatch {
+    let message = |payload| trunkline_api::v1::Message { payload, ..Default::default() };
+    let messages: Vec<_> = payloads.into_iter().map(message).collect();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let records = RecordBatch::encode(&messages, now.as_millis() as u64).into_bytes();
+    api::EncodedBatch { records, ..Default::default() }
+}
+
+/// Appends the stamps of an entry, which is one message or a batch. Returns the bytes of credit that it has used.
+fn unpack(entry: api::ReceivedMessage, stamps: &mut Vec<Result<Stamp>>) -> usize {
+    if let Some(message) = entry.message {
+        stamps.push(stamp(&message.payload));
+        return message.payload.len();
+    }
+    let bytes = entry.records.len();
+    match RecordBatch::parse(entry.records).and_then(|batch| batch.open()) {
+        Ok(records) => stamps.extend(records.iter().map(|record| stamp(record.value.unwrap_or_default()))),
+        Err(error) => stamps.push(Err(anyhow!("a batch {error}"))),
+    }
+    bytes
+}
+
 async fn open(server: &str) -> Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{server}"))?
         .tcp_nodelay(true)
@@ -184,4 +259,17 @@ async fn open(server: &str) -> Result<Channel> {
         .initial_connection_window_size(64 << 20)
         .max_frame_size(1 << 20);
     Ok(endpoint.connect().await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batch_yields_the_stamp_of_each_message() {
+        let records = encode(vec![vec![1; 100].into(), vec![2; 100].into()]).records;
+        let mut stamps = Vec::new();
+        unpack(api::ReceivedMessage { records, ..Default::default() }, &mut stamps);
+        assert_eq!(stamps.into_iter().collect::<Result<Vec<_>>>().unwrap(), [[1; 16], [2; 16]]);
+    }
 }
