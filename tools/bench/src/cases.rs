@@ -181,12 +181,17 @@ const KAFKA_LOADS: &[NeutralLoad] = &[
     SMALL_SATURATED,
     neutral(100, Pace::InFlight(32_768), THROUGHPUT),
 ];
+/// The first load leaves nearly all partitions idle.
+const PARTITION_LOADS: &[NeutralLoad] =
+    &[neutral(100, Pace::PerSecond(1), &[SERVER_CORES]), LARGE_SATURATED, SMALL_SATURATED];
 /// Many small requests, which make the JVM compile a broker's code.
 pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
 
 // The names of variants.
 pub(crate) const MESSAGES: &str = "messages";
 pub(crate) const BATCHES: &str = "batches";
+pub(crate) const PARTITIONED_MESSAGES: &str = "messages, 256 partitions";
+pub(crate) const PARTITIONED_BATCHES: &str = "batches, 256 partitions";
 pub(crate) const WITH_FSYNC: &str = "with fsync";
 pub(crate) const UNCOMPRESSED: &str = "uncompressed";
 pub(crate) const ZSTD: &str = "zstd";
@@ -198,10 +203,23 @@ const fn variant(name: &'static str, arguments: &'static [&'static str]) -> Vari
     Variant { name, arguments, needs: None }
 }
 
+/// A variant for servers that have partitions.
+const fn partitioned(name: &'static str, arguments: &'static [&'static str]) -> Variant {
+    Variant { name, arguments, needs: Some("PartitionStatus") }
+}
+
 pub(crate) const ONLY_MESSAGES: Variant = Variant { name: "", ..WITH_MESSAGES };
 const WITH_MESSAGES: Variant = variant(MESSAGES, &["trunkline"]);
 const WITH_BATCHES: Variant =
     Variant { needs: Some(BATCH_API), ..variant(BATCHES, &["trunkline", "--batches"]) };
+const PARTITION_VARIANTS: &[Variant] = &[
+    WITH_MESSAGES,
+    partitioned(PARTITIONED_MESSAGES, &["trunkline", "--partitions=256"]),
+    WITH_BATCHES,
+    partitioned(PARTITIONED_BATCHES, &["trunkline", "--batches", "--partitions=256"]),
+    variant("keys", &["trunkline", "--keys"]),
+    partitioned("keys, 256 partitions", &["trunkline", "--keys", "--partitions=256"]),
+];
 pub(crate) const NATS_VARIANTS: &[Variant] = &[variant("", &["nats"])];
 pub(crate) const KAFKA_VARIANTS: &[Variant] =
     &[variant("", &["kafka"]), variant(WITH_FSYNC, &["kafka", "--fsync"])];
@@ -321,6 +339,13 @@ static CASES: &[Case] = &[
             variants: &[WITH_MESSAGES, WITH_BATCHES],
             peers: &[Peer::Kafka],
         },
+        5,
+    )
+    .repeated(),
+    Case::new(
+        "partitions",
+        "one topic with 1 or 256 partitions, no WAN delay",
+        Scenario::Comparison { loads: PARTITION_LOADS, variants: PARTITION_VARIANTS, peers: &[] },
         5,
     )
     .repeated(),

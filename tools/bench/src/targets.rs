@@ -1,8 +1,8 @@
-//! The performance targets: limits on a measured value, or on its ratio to that of another system.
+//! The performance targets: limits on a measured value, or on its ratio to that of another system or variant.
 
 use crate::cases::{
-    BATCHES, Case, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED,
-    WITH_FSYNC, ZSTD,
+    BATCHES, Case, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, PARTITIONED_BATCHES, PARTITIONED_MESSAGES,
+    SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED, WITH_FSYNC, ZSTD,
 };
 use crate::metric::*;
 use crate::results::{CaseResult, TRUNKLINE};
@@ -75,6 +75,14 @@ pub(crate) fn of(case: &Case) -> Vec<Target> {
             [MESSAGES, BATCHES].map(|variant| target(&load.name_of(metric), variant, Some(reference), limit))
         })
         .collect(),
+        "partitions" => [SMALL_SATURATED, LARGE_SATURATED]
+            .into_iter()
+            .flat_map(|load| {
+                [(PARTITIONED_MESSAGES, MESSAGES), (PARTITIONED_BATCHES, BATCHES)].map(|(many, one)| {
+                    target(&load.name_of(RECEIVED_RATE), many, Some((TRUNKLINE, one)), AtLeast(0.7))
+                })
+            })
+            .collect(),
         "compression" => [WAN_PER_PAYLOAD, DISK_PER_PAYLOAD]
             .into_iter()
             .flat_map(|metric| {

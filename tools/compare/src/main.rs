@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::broker::kafka::Kafka;
 use crate::broker::nats::Nats;
-use crate::broker::trunkline::{Batches, Trunkline};
+use crate::broker::trunkline::{Batches, Settings, Trunkline};
 use crate::load::Load;
 
 /// The time that a measurement may take in addition to its duration.
@@ -48,6 +48,12 @@ struct Arguments {
     /// Trunkline: push and receive encoded batches
     #[arg(long)]
     batches: bool,
+    /// Trunkline: the topic's partitions
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    partitions: u32,
+    /// Trunkline: give each message a key of its own
+    #[arg(long, conflicts_with = "batches")]
+    keys: bool,
     /// Kafka: fsync before each acknowledgement
     #[arg(long)]
     fsync: bool,
@@ -62,8 +68,20 @@ enum System {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { system, servers, pids, topic, size, seconds, rate, in_flight, batches, fsync } =
-        Arguments::parse();
+    let Arguments {
+        system,
+        servers,
+        pids,
+        topic,
+        size,
+        seconds,
+        rate,
+        in_flight,
+        batches,
+        partitions,
+        keys,
+        fsync,
+    } = Arguments::parse();
     let load = match (rate, in_flight) {
         (Some(rate), None) => Load::Open { rate },
         (None, Some(in_flight)) => Load::Closed { in_flight },
@@ -74,7 +92,8 @@ async fn main() -> Result<()> {
         match system {
             System::Trunkline => {
                 let batches = batches.then(|| Batches::new(size, load.linger()));
-                let broker = Trunkline::connect(&servers, &topic, batches).await?;
+                let settings = Settings { batches, partitions, has_keys: keys };
+                let broker = Trunkline::connect(&servers, &topic, settings).await?;
                 load::measure(broker, load, size, duration, &pids).await
             }
             System::Nats => {

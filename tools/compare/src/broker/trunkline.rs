@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, Result, anyhow};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::{Stream, StreamExt as _, stream};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -43,6 +43,17 @@ const BATCH_CREDIT_MESSAGES: u32 = 20_000;
 type Reply = oneshot::Sender<Result<()>>;
 type Publisher = mpsc::UnboundedSender<(Bytes, Reply)>;
 
+/// The way in which the clients use the topic.
+#[derive(Clone, Copy)]
+pub struct Settings {
+    /// Without batches, all clients use single messages.
+    pub batches: Option<Batches>,
+    /// A publisher sends each batch to the next partition. For single messages, the server chooses.
+    pub partitions: u32,
+    /// Whether each single message has a key of its own.
+    pub has_keys: bool,
+}
+
 /// The settings of a publisher that encodes batches.
 #[derive(Clone, Copy)]
 pub struct Batches {
@@ -65,17 +76,18 @@ pub struct Trunkline {
 }
 
 impl Trunkline {
-    /// Connects the publishers and creates `topic`. Without `batches`, all clients use single messages.
-    pub async fn connect(servers: &[String], topic: &str, batches: Option<Batches>) -> Result<Self> {
+    /// Connects the publishers and creates `topic`.
+    pub async fn connect(servers: &[String], topic: &str, settings: Settings) -> Result<Self> {
         let topic = topic.to_owned();
         let mut publishers = Vec::new();
-        for server in servers.iter().cycle().take(PUBLISHERS) {
+        for (server, number) in servers.iter().cycle().take(PUBLISHERS).zip(0..) {
             let channel = open(server).await?;
-            let create = api::CreateTopicRequest { topic: topic.clone(), ..Default::default() };
+            let options = api::TopicOptions { partitions: settings.partitions, ..Default::default() };
+            let create = api::CreateTopicRequest { topic: topic.clone(), options: Some(options) };
             TopicServiceClient::new(channel.clone()).create_topic(create).await?;
-            publishers.push(start_publisher(channel, topic.clone(), batches));
+            publishers.push(start_publisher(channel, topic.clone(), settings, number));
         }
-        Ok(Self { servers: servers.to_vec(), topic, accepts_batches: batches.is_some(), publishers })
+        Ok(Self { servers: servers.to_vec(), topic, accepts_batches: settings.batches.is_some(), publishers })
     }
 }
 
@@ -164,8 +176,10 @@ async fn consume(
     Ok((requests, client.consume(UnboundedReceiverStream::new(receiver)).await?.into_inner()))
 }
 
-/// Opens a `PushStream` at the ack level LOCAL. The stream ends when the returned sender is dropped.
-fn start_publisher(channel: Channel, topic: String, batches: Option<Batches>) -> Publisher {
+/// Opens a `PushStream` at the ack level LOCAL. The stream ends when the returned sender is dropped. Its batches go
+/// to the partitions after `partition`, in turn.
+fn start_publisher(channel: Channel, topic: String, settings: Settings, mut partition: u32) -> Publisher {
+    let Settings { batches, partitions, has_keys } = settings;
     let (publisher, messages) = mpsc::unbounded_channel::<(Bytes, Reply)>();
     let in_flight = Arc::new(Mutex::new(HashMap::<u64, Reply>::new()));
     let (replies, mut index) = (in_flight.clone(), 0);
@@ -181,9 +195,14 @@ fn start_publisher(channel: Channel, topic: String, batches: Option<Batches>) ->
         let (topic, ack_level) = (topic.clone(), api::AckLevel::Local.into());
         let mut request = api::PushStreamRequest { topic, ack_level, ..Default::default() };
         if batches.is_some() {
-            request.batch = Some(encode(payloads));
+            partition = (partition + 1) % partitions;
+            request.batch = Some(api::EncodedBatch { partition: Some(partition), ..encode(payloads) });
         } else {
-            let message = |payload| api::Message { payload, ..Default::default() };
+            let message = |payload: Bytes| {
+                // A payload begins with its sequence number.
+                let key = if has_keys { (&payload[..]).get_u64().to_string() } else { String::new() };
+                api::Message { payload, key, ..Default::default() }
+            };
             request.messages = payloads.into_iter().map(message).collect();
         }
         request
