@@ -12,8 +12,9 @@ use anyhow::{Context as _, Result, bail};
 use clap::Parser;
 use tokio::time::timeout;
 
+use crate::broker::kafka::Kafka;
 use crate::broker::nats::Nats;
-use crate::broker::trunkline::Trunkline;
+use crate::broker::trunkline::{Batches, Settings, Trunkline};
 use crate::load::Load;
 
 /// The time that a measurement may take in addition to its duration.
@@ -44,17 +45,43 @@ struct Arguments {
     /// Publish whenever fewer messages than this are unacknowledged
     #[arg(long)]
     in_flight: Option<usize>,
+    /// Trunkline: push and receive encoded batches
+    #[arg(long)]
+    batches: bool,
+    /// Trunkline: the topic's partitions
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    partitions: u32,
+    /// Trunkline: give each message a key of its own
+    #[arg(long, conflicts_with = "batches")]
+    keys: bool,
+    /// Kafka: fsync before each acknowledgement
+    #[arg(long)]
+    fsync: bool,
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum System {
     Trunkline,
     Nats,
+    Kafka,
 }
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    let Arguments { system, servers, pids, topic, size, seconds, rate, in_flight } = Arguments::parse();
+    let Arguments {
+        system,
+        servers,
+        pids,
+        topic,
+        size,
+        seconds,
+        rate,
+        in_flight,
+        batches,
+        partitions,
+        keys,
+        fsync,
+    } = Arguments::parse();
     let load = match (rate, in_flight) {
         (Some(rate), None) => Load::Open { rate },
         (None, Some(in_flight)) => Load::Closed { in_flight },
@@ -64,10 +91,17 @@ async fn main() -> Result<()> {
     let measuring = async {
         match system {
             System::Trunkline => {
-                load::measure(Trunkline::connect(&servers, &topic).await?, load, size, duration, &pids).await
+                let batches = batches.then(|| Batches::new(size, load.linger()));
+                let settings = Settings { batches, partitions, has_keys: keys };
+                let broker = Trunkline::connect(&servers, &topic, settings).await?;
+                load::measure(broker, load, size, duration, &pids).await
             }
             System::Nats => {
                 load::measure(Nats::connect(&servers, &topic).await?, load, size, duration, &pids).await
+            }
+            System::Kafka => {
+                let broker = Kafka::connect(&servers, &topic, load.linger(), fsync).await?;
+                load::measure(broker, load, size, duration, &pids).await
             }
         }
     };
