@@ -2,6 +2,7 @@
 
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
+use trunkline_types::PartitionCount;
 
 use crate::status::reason;
 
@@ -26,6 +27,8 @@ pub enum Cause {
     ProcessingTimeExceeded(Vec<usize>),
     /// The topic or subscription exists with other options.
     OptionsDiffer,
+    /// The request names no partition, or one that does not exist. The topic has this many.
+    WrongPartition(PartitionCount),
     /// The call relied on outdated state.
     Stale,
     /// The server is shutting down.
@@ -57,6 +60,10 @@ impl Cause {
                 Self::ProcessingTimeExceeded(expired.unwrap_or_default())
             }
             (reason::OPTIONS_DIFFER, _) => Self::OptionsDiffer,
+            (reason::WRONG_PARTITION, _) => {
+                let count = info.metadata.get("partitions").and_then(|count| count.parse().ok());
+                count.and_then(PartitionCount::new).map_or(Self::Other, Self::WrongPartition)
+            }
             (reason::STALE, _) => Self::Stale,
             (reason::DRAINING, _) => Self::Draining,
             (reason::CUT_OFF, _) => Self::CutOff,

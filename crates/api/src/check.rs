@@ -211,6 +211,7 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
     if let Some(ttl) = options.default_ttl {
         within("options.default_ttl", ttl, TTL_MIN, TTL_MAX)?;
     }
+    crate::partitions::check_options(options)?;
     retention(options)
 }
 

@@ -8,6 +8,7 @@
 //! - [`cause`]: those details as a type.
 //! - [`retry`]: the classes of errors that decide about retries.
 //! - [`check`]: validation of pushed messages and topic options.
+//! - [`partitions`]: the partition that a request names, and the options of each partition.
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`webhook`]: the same for the option `webhook`, and the parts of its URL.
 //! - [`condition`]: the state of a subscription, by severity.
@@ -24,6 +25,7 @@ mod descriptors;
 pub mod entries;
 mod labels;
 pub mod method;
+pub mod partitions;
 pub mod pubsub;
 mod restore;
 pub mod retry;

@@ -39,6 +39,9 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: `Fetch` was called for a message that is not large. Its payload is part of the
     /// message that `Pop`, `Consume` and `Read` return.
     pub const NOT_LARGE: &str = "NOT_LARGE";
+    /// `FAILED_PRECONDITION`: The request names a partition that does not exist, or names none although it must. The entry
+    /// `partitions` in `ErrorInfo.metadata` is the number of the topic's partitions.
+    pub const WRONG_PARTITION: &str = "WRONG_PARTITION";
     /// `FAILED_PRECONDITION`: A newer `Pop` with the same client ID replaced this one. A client can have only
     /// one `Pop` in flight.
     pub const REPLACED: &str = "REPLACED";

@@ -47,7 +47,7 @@ number! {
     Sequence(u64)
 }
 number! {
-    /// A message's position in its topic. IDs start at 1, have no gaps and are never reused.
+    /// A message's position in its partition. IDs start at 1, have no gaps and are never reused.
     MessageId(u64)
 }
 number! {
@@ -207,10 +207,17 @@ impl fmt::Display for Incarnation {
     }
 }
 
-/// Identifies a topic. IDs are never reused, and 0 means no topic.
+/// Identifies a topic, or one partition of it. IDs are never reused, and 0 means no topic.
 ///
-/// The upper 48 bits hold a counter that the topic's ordering group increments for each new topic. The lower 16
-/// bits hold the topic's bucket. The highest bit is set only in the ID of a [delay log](Self::delay_log).
+/// Stores and ordering groups treat each partition as a topic. Partition 0 has the ID of the topic itself, and
+/// [`PartitionLayout`](crate::PartitionLayout) derives the others.
+///
+/// | bits | contents |
+/// |---|---|
+/// | 0 to 15 | the bucket |
+/// | 16 to 52 | a counter that the ordering group increments for each new topic |
+/// | 53 to 62 | the partition |
+/// | 63 | set only in the ID of a [delay log](Self::delay_log) |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct TopicId(pub u64);
@@ -218,8 +225,9 @@ pub struct TopicId(pub u64);
 impl TopicId {
     /// Stands for any topic in the key of a subscription that is found by its global consumer name. No topic has this ID.
     pub const ANY: Self = Self(0);
-    /// The highest counter of a topic. Higher values belong to delay logs.
-    pub const COUNTER_MAX: u64 = (1 << 47) - 1;
+    /// The highest counter of a topic. Higher values belong to further partitions and to delay logs.
+    pub const COUNTER_MAX: u64 = (1 << (Self::PARTITION_SHIFT - 16)) - 1;
+    pub(crate) const PARTITION_SHIFT: u32 = 53;
     const DELAY_LOG: u64 = 1 << 63;
 
     /// Returns the ID of the topic's *delay log*, the hidden topic in which its delayed messages wait. The IDs of all
@@ -246,7 +254,8 @@ impl TopicId {
         Self((counter << 16) | u64::from(bucket.0))
     }
 
-    /// Returns the serial number that the ordering group gave this topic when it was created.
+    /// Returns the serial number that the ordering group gave this topic when it was created. For a further partition or a
+    /// delay log, it includes their bits, so that [`Self::new`] restores the ID.
     pub fn counter(self) -> u64 {
         self.0 >> 16
     }
@@ -467,7 +476,7 @@ impl fmt::Debug for ProducerId {
 }
 
 /// A message's deduplication key: a producer ID and a sequence number. A later message with the same key in the
-/// same topic is a duplicate.
+/// same partition is a duplicate.
 ///
 /// A batch of consecutively numbered messages is described by the key of its first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 //!
 //! - [`ids`]: identifiers of nodes, topics, logs, messages, producers and Raft groups.
 //! - [`names`]: validated topic and consumer names.
+//! - [`partitions`]: the partitions of a topic, their IDs, and the choice of one for a message.
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
 //! - [`clock`]: bounds on the true time.
 //! - [`receipt`]: the opaque token that a push returns.
@@ -22,6 +23,7 @@ pub mod invariants;
 pub mod limits;
 pub mod map;
 pub mod names;
+pub mod partitions;
 mod rate_limiter;
 pub mod receipt;
 pub mod releases;
@@ -38,6 +40,7 @@ pub use map::{
     Placement, PlacementRef, Replaced, Role,
 };
 pub use names::{ConsumerName, InvalidName, TopicName};
+pub use partitions::{Partition, PartitionCount, PartitionLayout, PartitionedId, Partitioner};
 pub use rate_limiter::RateLimiter;
 pub use receipt::Receipt;
 

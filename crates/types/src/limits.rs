@@ -12,6 +12,10 @@ const MIB: usize = 1 << 20;
 
 /// Maximum length of a topic or consumer name.
 pub const NAME_BYTES_MAX: usize = 255;
+/// Maximum number of partitions of a topic. A power of two, because IDs hold the partition in their upper bits.
+pub const PARTITIONS_MAX: u32 = 1_024;
+/// How long messages without a key go to the same partition, so that they share batches.
+pub const KEYLESS_PARTITION_PERIOD_MS: u64 = 16;
 /// Maximum length of a client ID.
 pub const CLIENT_ID_BYTES_MAX: usize = 255;
 /// Maximum size of a payload that is sent inside its message. A larger payload is sent separately, in chunks.
@@ -208,7 +212,7 @@ pub const DELAY_LINE_BYTES_MAX: usize = 64 * MIB;
 pub const ORDERING_GROUPS_DEFAULT: u16 = 2;
 /// The number of position groups of a new cluster, unless its map file sets one. It is a result of the capacity plan.
 pub const POSITION_GROUPS_DEFAULT: u16 = 2;
-/// Maximum number of topics in one ordering group.
+/// Maximum number of topics in one ordering group. Each partition counts as one.
 pub const TOPICS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: u32 = 1 << 16;

@@ -345,6 +345,11 @@ impl ClusterMap {
         GroupId::ordering(bucket.0 % self.ordering_groups)
     }
 
+    /// Returns the rule that places the partitions of topics.
+    pub fn partition_layout(&self) -> crate::PartitionLayout {
+        crate::PartitionLayout { buckets: self.buckets, groups: self.ordering_groups }
+    }
+
     /// Returns the group that stores the position of the subscription (`topic`, `consumer`).
     ///
     /// The group of a global consumer name does not depend on the topic, so one group can keep that name unique.

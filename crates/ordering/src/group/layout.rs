@@ -1,7 +1,7 @@
 //! The division of buckets among ordering groups.
 
 use serde::{Deserialize, Serialize};
-use trunkline_types::Bucket;
+use trunkline_types::{Bucket, PartitionLayout};
 
 /// The share of the topics for which one Raft group assigns message IDs.
 ///
@@ -18,6 +18,11 @@ pub struct GroupLayout {
 }
 
 impl GroupLayout {
+    /// Returns the rule that places the partitions of topics. All partitions of a topic belong to one group.
+    pub fn partitions(&self) -> PartitionLayout {
+        PartitionLayout { buckets: self.buckets, groups: self.groups }
+    }
+
     /// Returns `true` if this Raft group assigns the message IDs of the topics in `bucket`.
     pub fn owns(&self, bucket: Bucket) -> bool {
         bucket.0 % self.groups == self.group && u32::from(bucket.0) < self.buckets
