@@ -2,7 +2,7 @@
 
 use trunkline_types::MessageId;
 
-use crate::v1::{Topic, TopicOptions, TopicRestore};
+use crate::v1::{RestoredPartition, Topic, TopicOptions, TopicRestore};
 
 impl TopicOptions {
     /// Returns whether the topic's restore is incomplete, so that clients must not use it yet.
@@ -13,6 +13,12 @@ impl TopicOptions {
     /// Returns the ID with which the topic started. It is 1 unless the topic was restored.
     pub fn first_id(&self) -> MessageId {
         MessageId(self.restore.map_or(1, |restore| restore.first_id))
+    }
+
+    /// Returns the restored IDs of each partition, in order. Omits the partitions that were not restored.
+    pub fn restored_ranges(&self) -> Vec<RestoredPartition> {
+        let Some(TopicRestore { first_id, last_id, .. }) = self.restore else { return Vec::new() };
+        [&[RestoredPartition { first_id, last_id }][..], &self.restored_partitions[..]].concat()
     }
 }
 

@@ -623,6 +623,9 @@ const _: () = assert!(
         + ENTRY_EVENT_RUNS_MAX * 80
         < FRAME_BYTES_MAX
 );
+// An entry that creates, changes or deletes all partitions of a topic has fewer and smaller events than that.
+const _: () = assert!(2 * PARTITIONS_MAX as usize <= ENTRY_EVENT_RUNS_MAX);
+const _: () = assert!(PARTITIONS_MAX as usize * (NAME_BYTES_MAX + KIB) <= ASSIGNMENT_RUNS_MAX * 192);
 // I11: `ASSIGNMENT_RUNS_MAX` event runs suffice for any batch, even if six coordinators have each accepted the most
 // ranges of one producer. A range splits a run twice, and each earlier run of the batch can add a range.
 const _: () = assert!(2 * 6 * PRODUCER_RANGES_MAX + 3 * BATCH_MESSAGES_MAX < ASSIGNMENT_RUNS_MAX);

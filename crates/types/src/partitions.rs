@@ -149,6 +149,15 @@ impl PartitionLayout {
         id.moved(partition, Bucket(u16::try_from(bucket).expect("a cluster has at most 2^16 buckets")))
     }
 
+    /// Returns the topic IDs of the first `count` partitions of `topic`, in order.
+    pub fn partition_ids(
+        self,
+        topic: TopicId,
+        count: PartitionCount,
+    ) -> impl Iterator<Item = TopicId> + Clone {
+        count.partitions().map(move |partition| self.partition_id(topic, partition))
+    }
+
     /// Returns the ID of the topic to which a partition, or its delay log, belongs.
     pub fn topic_of(self, id: TopicId) -> TopicId {
         self.partition_id(id.base(), Partition::FIRST)

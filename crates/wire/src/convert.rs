@@ -9,6 +9,7 @@ mod dead_letter_keys;
 mod envelope;
 mod log_id;
 mod malformed;
+mod metadata_change;
 mod producer_seq;
 mod relative_times;
 mod releases;

@@ -174,7 +174,15 @@ pub(crate) fn options_bytes(options: &v1::TopicOptions) -> Vec<u8> {
     if options.default_ack_level == i32::from(v1::AckLevel::Unspecified) {
         options.default_ack_level = v1::AckLevel::Local.into();
     }
+    if options.partitions == 1 {
+        options.partitions = 0;
+    }
     options.encode_to_vec()
+}
+
+/// Returns the [`options_bytes`] of each partition. `options` must have been validated.
+pub(crate) fn partition_options_bytes(options: &v1::TopicOptions) -> Vec<Vec<u8>> {
+    options.per_partition().iter().map(options_bytes).collect()
 }
 
 /// Extracts the retention policy, which the state machine must interpret. `options` must have been validated.

@@ -8,7 +8,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{ConsensusError, ProposeError};
 use trunkline_types::limits::{CANCELLED_MESSAGES_MAX, OVERLOAD_RETRY};
-use trunkline_types::{ChangeError, ClusterId, GroupId, MessageId, NodeId, Role};
+use trunkline_types::{ChangeError, ClusterId, GroupId, NodeId, PartitionedId, Role};
 use trunkline_wire::convert::Malformed;
 
 /// The delay after which a client may retry a creation that exceeded the topic limit.
@@ -93,7 +93,7 @@ pub(crate) enum TopicError {
     NotFound(String),
     #[error("topic {0:?} exists with other options")]
     ExistsWithOtherOptions(String),
-    #[error("the maximum number of topics is reached")]
+    #[error("the maximum number of topics is reached, which counts each partition")]
     TooManyTopics,
     #[error(
         "a topic can have at most {CANCELLED_MESSAGES_MAX} cancelled messages that are not due yet; retry when some \
@@ -111,7 +111,7 @@ pub(crate) enum TopicError {
     #[error(
         "the next ID of topic {name} is {next_id}, but the restore ends at ID {last_id}; repeat the restore"
     )]
-    MessagesMissing { name: String, next_id: MessageId, last_id: u64 },
+    MessagesMissing { name: String, next_id: PartitionedId, last_id: PartitionedId },
 }
 
 impl From<TopicError> for Status {

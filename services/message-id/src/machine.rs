@@ -170,29 +170,16 @@ impl StateMachine for OrderingMachine {
 
 /// Returns the change that makes cached copies of a topic stale, if the applied entry caused one.
 fn topic_change(index: u64, entry: &Entry, result: &ApplyResult) -> Option<MetadataChange> {
-    let change = MetadataChange { index, ..MetadataChange::default() };
     match (entry, result) {
-        (Entry::DeleteTopic { topic }, ApplyResult::Deleted(true)) => {
-            Some(MetadataChange { topic_id: topic.0, topic_deleted: true, ..change })
-        }
+        (Entry::DeleteTopic { topic }, ApplyResult::Deleted(true)) => Some(MetadataChange {
+            index,
+            topic_id: topic.0,
+            topic_deleted: true,
+            ..MetadataChange::default()
+        }),
         (_, ApplyResult::Configured { id, options, accepted: true }) => {
-            let v1::TopicOptions {
-                default_ack_level,
-                message_bytes_max,
-                default_ttl,
-                retention_age,
-                compression,
-                ..
-            } = v1::TopicOptions::decode(&options[..]).unwrap_or_default();
-            Some(MetadataChange {
-                topic_id: id.0,
-                default_ack_level,
-                message_bytes_max,
-                default_ttl,
-                retention_age,
-                compression,
-                ..change
-            })
+            let options = v1::TopicOptions::decode(&options[..]).unwrap_or_default();
+            Some(MetadataChange::of_options(index, *id, &options))
         }
         _ => None,
     }

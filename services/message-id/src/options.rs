@@ -7,8 +7,8 @@ use trunkline_types::limits::{EVENT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", default, deny_unknown_fields)]
 pub struct Options {
-    /// Maximum number of topics per ordering group. Further creations are rejected. From 1 to 1,048,576.
-    /// Default: 1,048,576.
+    /// Maximum number of topics per ordering group, counting each partition. Further ones are rejected. From 1 to
+    /// 1,048,576. Default: 1,048,576.
     pub topics_per_group_max: usize,
     /// Maximum size of the history of order events that an ordering group keeps, so that a store can catch up
     /// after a disconnection. The unit is a run: consecutive records of one topic in one origin log. A store

@@ -34,7 +34,9 @@ pub(crate) fn register_gauges(registry: &mut Registry, members: &Arc<Members>, r
     register("groups_led", "Ordering groups that this node leads", |members| {
         members.iter().filter(|member| member.leadership().is_leader).count() as u64
     });
-    register("topics", "Topics in this node's groups", |members| sum(members, |state| state.topics().len()));
+    register("topics", "Topics in this node's groups, counting each partition", |members| {
+        sum(members, |state| state.topics().len())
+    });
     register("logs_open", "Origin logs whose end is not final yet, in this node's groups", |members| {
         sum(members, |state| state.logs().open_count())
     });

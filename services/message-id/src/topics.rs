@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trunkline_api::{Message as _, v1};
-use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic};
+use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic, TopicTable};
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use trunkline_types::{ProducerId, TopicId, TopicName};
+use trunkline_types::{PartitionCount, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, Range,
+    OrderUpdateTopicRequest, OrderUpdateTopicResponse, PartitionRange, Range,
 };
 
 use crate::clocks::Clocks;
-use crate::convert::{options_bytes, retention, topic, topic_message};
+use crate::convert::{options_bytes, partition_options_bytes, retention, topic, topic_message};
 use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::{Member, Members};
 
@@ -59,25 +59,28 @@ impl Topics {
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
-        let options = v1::TopicOptions { restore: None, ..request.options.unwrap_or_default() };
+        let options = without_restore(request.options.unwrap_or_default());
         check_options(&options)?;
-        let (retention, options) = (retention(&options), options_bytes(&options));
-        let entry = Entry::CreateTopic { name: request.name.clone(), options: options.clone(), retention };
-        let (response, existing) = self.find_or_commit(member, &request.name, &entry, deadline).await?;
-        if !request.automatic && without_restore(existing) != options {
+        let (name, retention) = (request.name.clone(), retention(&options));
+        let entry = Entry::CreateTopic { name, options: partition_options_bytes(&options), retention };
+        let response =
+            self.find_or_commit(member, &request.name, &entry, options.partition_count(), deadline).await?;
+        let existing = response.topic.as_ref().and_then(|topic| topic.options.clone()).unwrap_or_default();
+        if !request.automatic && options_bytes(&without_restore(existing)) != options_bytes(&options) {
             return Err(TopicError::ExistsWithOtherOptions(request.name));
         }
         Ok(response)
     }
 
-    /// Returns the topic `name` and its encoded options. If it does not exist, commits `entry` to create it.
+    /// Returns the topic `name`. If it does not exist, commits `entry` to create it with this many `partitions`.
     async fn find_or_commit(
         &self,
         member: &Member,
         name: &str,
         entry: &Entry,
+        partitions: PartitionCount,
         deadline: Instant,
-    ) -> Result<(OrderCreateTopicResponse, Vec<u8>), TopicError> {
+    ) -> Result<OrderCreateTopicResponse, TopicError> {
         // Returns the result that follows from this voter's state, or `None` if an entry must be committed.
         let without_entry = || {
             member.read(|state| match state.topics().find(name) {
@@ -86,7 +89,7 @@ impl Topics {
                         ApplyResult::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
                     Some((state.applied(), existing))
                 }
-                None if state.topics().len() >= self.topics_per_group_max => {
+                None if !self.has_room(state.topics(), partitions.get()) => {
                     Some((state.applied(), ApplyResult::TooManyTopics))
                 }
                 None => None,
@@ -108,11 +111,16 @@ impl Topics {
         match result {
             ApplyResult::Topic { id, options, created } => {
                 let topic = Some(topic_message(id, name, &options));
-                Ok((OrderCreateTopicResponse { topic, created, group: member.id().to_u32(), index }, options))
+                Ok(OrderCreateTopicResponse { topic, created, group: member.id().to_u32(), index })
             }
             ApplyResult::TooManyTopics => Err(TopicError::TooManyTopics),
             other => Err(GroupError::UnexpectedResult(format!("{other:?}")).into()),
         }
+    }
+
+    /// Returns whether a group with these `topics` may get `added` more partitions.
+    fn has_room(&self, topics: &TopicTable, added: u32) -> bool {
+        added == 0 || topics.len() + added as usize <= self.topics_per_group_max
     }
 
     /// Changes the options of a topic that the update mask lists.
@@ -143,17 +151,27 @@ impl Topics {
             if current.is_restoring() {
                 return Err(TopicError::Restoring(request.name));
             }
+            let before = current.partition_count();
             let merged = update::merge(current, &requested, &request.update_mask)?;
             check_options(&merged)?;
-            let (retention, options) = (retention(&merged), options_bytes(&merged));
+            let added = merged.partition_count().get() - before.get();
+            if !member.read(|state| self.has_room(state.topics(), added)) {
+                return Err(TopicError::TooManyTopics);
+            }
+            let (retention, options) = (retention(&merged), partition_options_bytes(&merged));
             let entry = Entry::ConfigureTopic { topic, config_index, options, retention };
             let (index, result) = member.commit(&entry, deadline).await?;
+            if result == ApplyResult::TooManyTopics {
+                return Err(TopicError::TooManyTopics);
+            }
             if let ApplyResult::Configured { id, options, accepted: true } = result {
                 let topic = Some(topic_message(id, &request.name, &options));
                 let (age_ms, now_ms) = (retention.max_age_ms(), member.view().retention_ms());
-                let expired = member.read(|state| Some(state.topics().get(id)?.older_than(age_ms, now_ms)));
-                let expired_below =
-                    expired.filter(|_| update::sets_age(&request.update_mask)).unwrap_or_default().0;
+                let expired_below = member.read(|state| {
+                    let partitions =
+                        state.topics().partitions(id).filter(|_| update::sets_age(&request.update_mask));
+                    partitions.map(|partition| partition.older_than(age_ms, now_ms).0).collect()
+                });
                 return Ok(OrderUpdateTopicResponse {
                     topic,
                     group: member.id().to_u32(),
@@ -233,7 +251,17 @@ impl Topics {
             };
             let found_id = response.topic.as_ref().map(|topic| TopicId(topic.topic_id));
             let delayed_messages = found_id.map_or(0, |id| state.topics().delayed_messages(id));
-            OrderFindTopicResponse { commit_time_ms, delayed_messages, index: state.applied(), ..response }
+            let whole = found_id
+                .filter(|_| request.with_partitions)
+                .map(|id| state.layout().partitions().topic_of(id));
+            let partitions = whole.map_or(Vec::new(), |id| partition_ranges(state.topics(), id));
+            OrderFindTopicResponse {
+                commit_time_ms,
+                delayed_messages,
+                index: state.applied(),
+                partitions,
+                ..response
+            }
         }))
     }
 
@@ -300,14 +328,18 @@ impl Topics {
     }
 }
 
-/// Removes `restore` from encoded options, so that they compare equal to the options of a request.
-fn without_restore(encoded: Vec<u8>) -> Vec<u8> {
-    match v1::TopicOptions::decode(&encoded[..]) {
-        Ok(options) if options.restore.is_some() => {
-            options_bytes(&v1::TopicOptions { restore: None, ..options })
-        }
-        _ => encoded,
-    }
+/// Removes the options that only a restore sets.
+fn without_restore(options: v1::TopicOptions) -> v1::TopicOptions {
+    v1::TopicOptions { restore: None, restored_partitions: Vec::new(), ..options }
+}
+
+fn partition_ranges(topics: &TopicTable, topic: TopicId) -> Vec<PartitionRange> {
+    let ranges = topics.partitions(topic).map(|partition| PartitionRange {
+        earliest_id: partition.earliest_id.0,
+        next_id: partition.next_id.0,
+        delayed_messages: topics.delayed_messages(partition.id),
+    });
+    ranges.collect()
 }
 
 fn timestamp(ms: u64) -> prost_types::Timestamp {
@@ -320,7 +352,9 @@ fn timestamp(ms: u64) -> prost_types::Timestamp {
 
 /// Validates options again before they are committed, although the push server has already done so.
 fn check_options(options: &v1::TopicOptions) -> Result<(), TopicError> {
-    trunkline_api::check::topic_options(options).map_err(TopicError::InvalidOptions)
+    // The check accepts 0 partitions as the unknown number of an update. Here it means 1.
+    let options = v1::TopicOptions { partitions: options.partitions.max(1), ..options.clone() };
+    trunkline_api::check::topic_options(&options).map_err(TopicError::InvalidOptions)
 }
 
 /// Returns the sequence numbers of producer `id` that have a message ID in `topic`. Returns none if `id` is empty.

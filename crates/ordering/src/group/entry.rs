@@ -22,16 +22,16 @@ const FORMAT: u8 = 7;
 /// Add new variants at the end, because a variant's index is its tag on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// Creates a topic unless one with that name exists.
+    /// Creates a topic with all its partitions, unless one with that name exists.
     CreateTopic {
         /// The topic's name.
         name: String,
-        /// The encoded topic options. This crate only compares them bytewise.
-        options: Vec<u8>,
+        /// The encoded options of each partition. This crate only compares them bytewise.
+        options: Vec<Vec<u8>>,
         /// The retention settings from those options.
         retention: Retention,
     },
-    /// Deletes a topic.
+    /// Deletes a topic with all its partitions.
     DeleteTopic {
         /// The topic's ID. With a name, a late retry could delete a newer topic of the same name.
         topic: TopicId,
@@ -65,15 +65,15 @@ pub enum Entry {
         /// is kept.
         producers: Vec<(u32, u64)>,
     },
-    /// Replaces a topic's options, as a compare-and-swap.
+    /// Replaces a topic's options, as a compare-and-swap. It can also add partitions.
     ConfigureTopic {
         /// The topic to update.
         topic: TopicId,
-        /// The expected [`Topic::config_index`](super::Topic::config_index). The update is rejected if the
-        /// topic's differs.
+        /// The expected [`Topic::config_index`](super::Topic::config_index) of partition 0. The update is rejected
+        /// if it differs.
         config_index: u64,
-        /// The new encoded options.
-        options: Vec<u8>,
+        /// The new encoded options of each partition. The update is rejected if the topic has more partitions.
+        options: Vec<Vec<u8>>,
         /// The retention settings from the new options.
         retention: Retention,
     },
@@ -86,10 +86,8 @@ pub enum Entry {
     RestoreTopic {
         /// The topic's name.
         name: String,
-        /// The encoded topic options.
-        options: Vec<u8>,
-        /// The ID of the topic's first message. Lower IDs count as expired.
-        first_id: MessageId,
+        /// The encoded options of each partition, and the ID of its first message. Lower IDs count as expired.
+        partitions: Vec<(Vec<u8>, MessageId)>,
         /// The lowest counter that the topic's ID may have. The counters that this skips count as deleted topics.
         counter_min: u64,
     },
@@ -219,12 +217,12 @@ pub enum ApplyResult {
     Topic {
         /// The topic's ID.
         id: TopicId,
-        /// The topic's encoded options, which may differ from the requested ones if it already existed.
+        /// The encoded options of partition 0, which may differ from the requested ones if the topic already existed.
         options: Vec<u8>,
         /// Whether this entry created the topic.
         created: bool,
     },
-    /// `CreateTopic` failed because the group has reached its topic limit.
+    /// No partition was created, because the group has no room for all of them, or no topic can have that many.
     TooManyTopics,
     /// `CreateTopic` failed because the name is invalid or belongs to another group.
     InvalidTopicName,
@@ -242,7 +240,7 @@ pub enum ApplyResult {
     Configured {
         /// The topic's ID.
         id: TopicId,
-        /// The topic's encoded options after this entry.
+        /// The encoded options of partition 0 after this entry.
         options: Vec<u8>,
         /// Whether the compare-and-swap succeeded. If not, another update came first.
         accepted: bool,

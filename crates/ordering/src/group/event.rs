@@ -20,7 +20,7 @@ const PRODUCER_BYTES: usize = 20;
 /// Add new variants at the end, because a variant's index is its tag in snapshots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OrderEvent {
-    /// A topic was created.
+    /// A topic was created. This and the other events treat each partition as a topic.
     TopicCreated {
         /// The new topic's ID.
         topic: TopicId,

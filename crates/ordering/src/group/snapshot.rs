@@ -23,7 +23,7 @@ use super::topics::{Topic, TopicTable};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 8;
+const FORMAT: u8 = 9;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -168,9 +168,9 @@ impl From<&TopicTable> for StoredTopics {
     }
 }
 
-impl From<StoredTopics> for TopicTable {
-    fn from(stored: StoredTopics) -> Self {
-        Self::from_parts(stored.counter, stored.topics.into_iter().map(Topic::from))
+impl StoredTopics {
+    pub(super) fn into_table(self, layout: GroupLayout) -> TopicTable {
+        TopicTable::from_parts(layout.partitions(), self.counter, self.topics.into_iter().map(Topic::from))
     }
 }
 

@@ -21,17 +21,17 @@ use super::producers::{LastPush, ProducerTable, is_valid_range};
 use super::retention::Retention;
 use super::run::Run;
 use super::snapshot::{InvalidSnapshot, Snapshot};
-use super::topics::{Topic, TopicStart, TopicStatus, TopicTable};
+use super::topics::{NewPartition, NewTopic, Topic, TopicStatus, TopicTable};
 
 /// The Raft state machine that assigns message IDs, for the topics of one [ordering group](crate#ordering).
 ///
 /// It holds the topics, how far each store's log has got IDs, the deduplication state of producers, and the recent
 /// results that stores may still need. It holds no payloads.
 ///
-/// **Invariant** (I3): only this type assigns message IDs. Within a topic they have no gaps and are assigned once. Each
+/// **Invariant** (I3): only this type assigns message IDs. Within a partition they have no gaps and are assigned once. Each
 /// log's records are processed once, in log order.
 ///
-/// **Invariant** (I6): of all records with the same topic, producer ID and producer sequence number, only the first to
+/// **Invariant** (I6): of all records with the same partition, producer ID and producer sequence number, only the first to
 /// be processed gets an ID.
 ///
 /// **Invariant** (I11): an entry sequences all records of a batch or none, so its new messages get consecutive IDs.
@@ -63,7 +63,7 @@ impl GroupState {
             layout,
             applied: 0,
             time: EntryTime::default(),
-            topics: TopicTable::default(),
+            topics: TopicTable::from_parts(layout.partitions(), 0, []),
             logs: LogTable::default(),
             producers: ProducerTable::default(),
             history: EventHistory::default(),
@@ -85,7 +85,7 @@ impl GroupState {
             layout,
             applied,
             time,
-            topics: topics.into(),
+            topics: topics.into_table(layout),
             logs: logs.into(),
             producers: producers.into(),
             history: history.into(),
@@ -221,17 +221,22 @@ impl GroupState {
                 ApplyResult::Changed(0)
             }
             Entry::CreateTopic { name, options, retention } => {
-                self.create_topic(index, name, options, *retention, TopicStart::default(), &mut events)
+                let new = NewTopic {
+                    name,
+                    partitions: starting_at_1(options),
+                    retention: *retention,
+                    counter_min: 1,
+                };
+                self.create_topic(index, &new, &mut events)
             }
             Entry::DeleteTopic { topic } => {
                 let deleted = self.topics.delete(*topic);
-                self.producers.delete(*topic);
-                events.extend(deleted.then_some(OrderEvent::TopicDeleted { topic: *topic }));
-                if self.topics.delete(topic.delay_log()) {
-                    events.push(OrderEvent::TopicDeleted { topic: topic.delay_log() });
+                for &topic in &deleted {
+                    self.producers.delete(topic);
+                    events.push(OrderEvent::TopicDeleted { topic });
                 }
-                self.discards.record_discard(index, deleted);
-                ApplyResult::Deleted(deleted)
+                self.discards.record_discard(index, !deleted.is_empty());
+                ApplyResult::Deleted(!deleted.is_empty())
             }
             Entry::Assign(assignment) => self.assign(index, assignment, &mut events),
             Entry::EndIncarnations { node, counter } => {
@@ -256,9 +261,12 @@ impl GroupState {
             }
             Entry::Trim(trim) => self.trim(trim, &mut events),
             Entry::Fence(fence) => self.apply_fence(index, fence, &mut events),
-            Entry::RestoreTopic { name, options, first_id, counter_min } => {
-                let start = TopicStart { first_id: *first_id, counter_min: *counter_min };
-                self.create_topic(index, name, options, Retention::default(), start, &mut events)
+            Entry::RestoreTopic { name, partitions, counter_min } => {
+                let partitions =
+                    partitions.iter().map(|(options, first_id)| (&options[..], *first_id)).collect();
+                let new =
+                    NewTopic { name, partitions, retention: Retention::default(), counter_min: *counter_min };
+                self.create_topic(index, &new, &mut events)
             }
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
             Entry::Release { log, now_ms, round } => self.release(*log, *now_ms, round),
@@ -274,30 +282,18 @@ impl GroupState {
         self.applied = self.applied.max(index);
     }
 
-    fn create_topic(
-        &mut self,
-        index: u64,
-        name: &str,
-        options: &[u8],
-        retention: Retention,
-        start: TopicStart,
-        events: &mut Vec<OrderEvent>,
-    ) -> ApplyResult {
-        let Ok(valid) = TopicName::new(name) else { return ApplyResult::InvalidTopicName };
+    fn create_topic(&mut self, index: u64, new: &NewTopic<'_>, events: &mut Vec<OrderEvent>) -> ApplyResult {
+        let Ok(valid) = TopicName::new(new.name) else { return ApplyResult::InvalidTopicName };
         let bucket = valid.bucket(self.layout.buckets);
         if !self.layout.owns(bucket) {
             return ApplyResult::InvalidTopicName;
         }
-        if let Some(topic) = self.topics.find(name) {
+        if let Some(topic) = self.topics.find(new.name) {
             return ApplyResult::Topic { id: topic.id, options: topic.options.to_vec(), created: false };
         }
-        let Ok(Topic { id, .. }) = self.topics.create(index, bucket, name, options, retention, start) else {
-            return ApplyResult::TooManyTopics;
-        };
-        let id = *id;
-        let (name, options) = (name.to_owned(), options.to_vec());
-        events.push(OrderEvent::TopicCreated { topic: id, name, options: options.clone(), retention });
-        ApplyResult::Topic { id, options, created: true }
+        let Ok(id) = self.topics.create(index, bucket, new) else { return ApplyResult::TooManyTopics };
+        events.extend(self.topics.partitions(id).map(topic_created));
+        ApplyResult::Topic { id, options: new.partitions[0].0.to_vec(), created: true }
     }
 
     /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the fence.
@@ -596,23 +592,38 @@ impl GroupState {
         ApplyResult::Changed(changed)
     }
 
-    /// Replaces a topic's options if its `config_index` is still the expected one.
+    /// Replaces the options of a topic's partitions and adds those that it lacks, if the `config_index` of partition 0 is
+    /// still the expected one.
     fn configure_topic(
         &mut self,
         index: u64,
         id: TopicId,
         config_index: u64,
-        options: &[u8],
+        options: &[Vec<u8>],
         retention: Retention,
         events: &mut Vec<OrderEvent>,
     ) -> ApplyResult {
-        let Some(topic) = self.topics.get_mut(id) else { return ApplyResult::TopicNotFound };
-        let accepted = topic.config_index == config_index;
-        if accepted && (&*topic.options, topic.retention) != (options, retention) {
-            (topic.options, topic.retention, topic.config_index) = (options.into(), retention, index);
-            events.push(OrderEvent::TopicConfigured { topic: id, options: options.to_vec(), retention });
+        let existing: Vec<TopicId> = self.topics.partitions(id).map(|partition| partition.id).collect();
+        let Some(first) = self.topics.partitions(id).next() else { return ApplyResult::TopicNotFound };
+        if first.config_index != config_index || options.len() < existing.len() {
+            return ApplyResult::Configured { id, options: first.options.to_vec(), accepted: false };
         }
-        ApplyResult::Configured { id, options: topic.options.to_vec(), accepted }
+        let name = first.name.clone();
+        if self.topics.add_partitions(index, id, &name, &starting_at_1(options), retention).is_err() {
+            return ApplyResult::TooManyTopics;
+        }
+        for (&topic, options) in existing.iter().zip(options) {
+            let old = self.topics.get_mut(topic).expect("the partition was found above");
+            if (&*old.options, old.retention) != (&options[..], retention) {
+                (old.options, old.retention, old.config_index) = (options[..].into(), retention, index);
+                events.push(OrderEvent::TopicConfigured { topic, options: options.clone(), retention });
+            }
+        }
+        events.extend(self.topics.partitions(id).skip(existing.len()).map(topic_created));
+        if !events.is_empty() {
+            self.topics.get_mut(id).expect("the topic was found above").config_index = index;
+        }
+        ApplyResult::Configured { id, options: options[0].clone(), accepted: true }
     }
 
     fn trim(&mut self, trim: &Trim, events: &mut Vec<OrderEvent>) -> ApplyResult {
@@ -688,6 +699,16 @@ impl SequencedRuns {
         }
         count
     }
+}
+
+/// Returns partitions with these options, whose first messages get the ID 1.
+fn starting_at_1(options: &[Vec<u8>]) -> Vec<NewPartition<'_>> {
+    options.iter().map(|options| (&options[..], MessageId::FIRST)).collect()
+}
+
+fn topic_created(partition: &Topic) -> OrderEvent {
+    let (name, options) = (partition.name.to_string(), partition.options.to_vec());
+    OrderEvent::TopicCreated { topic: partition.id, name, options, retention: partition.retention }
 }
 
 fn log_opened(number: u32, log: &OpenLog) -> OrderEvent {

@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
-use trunkline_types::{Bucket, MessageId, TopicId};
+use trunkline_types::{Bucket, MessageId, Partition, PartitionCount, PartitionLayout, TopicId};
 
 use super::entry::TrimPart;
 use super::retention::{AgeIndex, Retention};
 
-/// The replicated state of one existing topic: its name, its options and its range of message IDs.
+/// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
-    /// The topic's ID.
+    /// The partition's topic ID.
     pub id: TopicId,
     /// The topic's name. It is empty for a [delay log](crate#delays), the hidden topic in which another topic's delayed
     /// messages wait.
@@ -26,7 +26,7 @@ pub struct Topic {
     /// The retention settings from the options.
     pub retention: Retention,
     /// The Raft index at which the options were last set. It serves as their version: updates and expiries that were
-    /// proposed under an earlier value are rejected.
+    /// proposed under an earlier value are rejected. That of partition 0 advances with a change of any partition.
     pub config_index: u64,
     /// The ID of the first message that has not expired.
     pub earliest_id: MessageId,
@@ -107,12 +107,17 @@ impl Topic {
 /// Deleted topics need no tombstone, because each topic ID contains a counter that increases with each new topic. For
 /// example, if the last topic created has counter 7 and the table lacks topic 5, then topic 5 was deleted. Topic 8 has
 /// not been created yet.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+///
+/// Each partition is a [`Topic`] with its own ID. Partition 0 stands for the topic, and only it is found by name.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicTable {
+    layout: PartitionLayout,
     /// The counter of the most recently created topic.
     counter: u64,
     by_id: BTreeMap<TopicId, Topic>,
     by_name: BTreeMap<Arc<str>, TopicId>,
+    /// The number of entries in `by_id` that are not delay logs.
+    len: usize,
 }
 
 /// Whether a topic exists, was deleted or has not been created yet. That decides whether its records get message
@@ -123,25 +128,26 @@ pub enum TopicStatus {
     Live,
     /// The ID's counter has been assigned, but no such topic exists. Its records are discarded.
     Deleted,
-    /// The ID's counter has not been assigned yet. Its records wait, because the topic may still be created.
+    /// The ID's counter has not been assigned yet, or its topic lacks that partition. Its records wait, because the
+    /// topic or the partition may still be created.
     Unknown,
 }
 
-/// The group has reached its limit of topics.
+/// The group has no room for the new partitions, or no topic can have that many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TooManyTopics;
 
-/// The first message ID of a new topic, and the lowest counter for its topic ID. Only a restore changes the default.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct TopicStart {
-    pub(super) first_id: MessageId,
-    pub(super) counter_min: u64,
-}
+/// The encoded options of a new partition, and the ID of its first message.
+pub(super) type NewPartition<'a> = (&'a [u8], MessageId);
 
-impl Default for TopicStart {
-    fn default() -> Self {
-        Self { first_id: MessageId::FIRST, counter_min: 1 }
-    }
+/// The parameters of a new topic.
+#[derive(Clone, Debug)]
+pub(super) struct NewTopic<'a> {
+    pub(super) name: &'a str,
+    pub(super) partitions: Vec<NewPartition<'a>>,
+    pub(super) retention: Retention,
+    /// The lowest counter for the topic's ID.
+    pub(super) counter_min: u64,
 }
 
 impl TopicTable {
@@ -150,9 +156,9 @@ impl TopicTable {
         self.counter
     }
 
-    /// Returns the number of existing topics, without the hidden ones in which delayed messages wait.
+    /// Returns the number of partitions of all existing topics, without the hidden topics in which delayed messages wait.
     pub fn len(&self) -> usize {
-        self.by_name.len()
+        self.len
     }
 
     /// Returns `true` if no topic exists.
@@ -172,7 +178,14 @@ impl TopicTable {
         self.by_id.get(&id)
     }
 
-    /// Returns the topic with this name.
+    /// Returns the partitions of a topic in order. Returns none unless `topic` is the ID of an existing partition 0.
+    pub fn partitions(&self, topic: TopicId) -> impl Iterator<Item = &Topic> + '_ {
+        let is_topic = self.layout.topic_of(topic) == topic;
+        let ids = self.layout.partition_ids(topic, PartitionCount::MAX);
+        ids.map_while(move |id| self.get(id).filter(|_| is_topic))
+    }
+
+    /// Returns partition 0 of the topic with this name.
     pub fn find(&self, name: &str) -> Option<&Topic> {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
@@ -185,18 +198,19 @@ impl TopicTable {
     /// Returns whether the topic exists, was deleted or has not been created yet. The hidden topic for a topic's
     /// delayed messages (its [delay log](crate#delays)) has the status of that topic.
     pub fn status(&self, id: TopicId) -> TopicStatus {
-        let id = id.base();
-        if id.counter() > self.counter {
+        if self.by_id.contains_key(&id.base()) {
+            return TopicStatus::Live;
+        }
+        let topic = self.layout.topic_of(id);
+        if topic.counter() > self.counter || self.by_id.contains_key(&topic) {
             TopicStatus::Unknown
-        } else if self.by_id.contains_key(&id) {
-            TopicStatus::Live
         } else {
             TopicStatus::Deleted
         }
     }
 
-    /// Returns `true` if `id` could be the ID of a deleted topic. The table keeps no tombstones, so it infers the
-    /// answer.
+    /// Returns `true` if `id` could be the ID of a deleted topic, or of one of its partitions. The table keeps no
+    /// tombstones, so it infers the answer.
     ///
     /// A topic ID consists of a bucket and a counter that increases with each new topic. The result is `true` if the
     /// group has issued the counter in `id`, and no existing topic has that counter.
@@ -204,6 +218,7 @@ impl TopicTable {
     /// [`TopicTable::status`] differs in that it also returns `Deleted` for IDs that no topic can have had, such as
     /// an ID with counter 0.
     pub fn was_deleted(&self, id: TopicId) -> bool {
+        let id = self.layout.topic_of(id);
         let (first, last) =
             (TopicId::new(id.counter(), Bucket(0)), TopicId::new(id.counter(), Bucket(u16::MAX)));
         let taken = self.by_id.range(first..=last).next().is_some();
@@ -217,27 +232,48 @@ impl TopicTable {
         named.take_while(move |(name, _)| name.starts_with(prefix)).filter_map(|(_, id)| self.by_id.get(id))
     }
 
-    /// Creates a topic. The caller must have checked that the name is free.
+    /// Creates all partitions of a topic or none, and returns its ID. The caller must have checked that the name is free.
     pub(super) fn create(
         &mut self,
         index: u64,
         bucket: Bucket,
-        name: &str,
-        options: &[u8],
-        retention: Retention,
-        start: TopicStart,
-    ) -> Result<&Topic, TooManyTopics> {
-        let counter = self.counter.saturating_add(1).max(start.counter_min);
-        if self.len() >= TOPICS_PER_GROUP_MAX || counter > TopicId::COUNTER_MAX {
+        new: &NewTopic<'_>,
+    ) -> Result<TopicId, TooManyTopics> {
+        let counter = self.counter.saturating_add(1).max(new.counter_min);
+        if counter > TopicId::COUNTER_MAX || new.partitions.is_empty() {
             return Err(TooManyTopics);
         }
+        let (id, name) = (TopicId::new(counter, bucket), Arc::<str>::from(new.name));
+        self.add_partitions(index, id, &name, &new.partitions, new.retention)?;
         self.counter = counter;
-        let first_id = start.first_id.clamp(MessageId::FIRST, MessageId(PEER_NUMBER_MAX));
-        let id = TopicId::new(self.counter, bucket);
-        let name: Arc<str> = name.into();
-        self.by_name.insert(name.clone(), id);
-        let topic = Topic { options: options.into(), retention, ..Topic::new(id, name, index, first_id) };
-        Ok(self.by_id.entry(id).or_insert(topic))
+        self.by_name.insert(name, id);
+        Ok(id)
+    }
+
+    /// Creates all of the `partitions` of `topic` that it lacks, or none. The list starts with partition 0.
+    pub(super) fn add_partitions(
+        &mut self,
+        index: u64,
+        topic: TopicId,
+        name: &Arc<str>,
+        partitions: &[NewPartition<'_>],
+        retention: Retention,
+    ) -> Result<(), TooManyTopics> {
+        let count =
+            u32::try_from(partitions.len()).ok().and_then(PartitionCount::new).ok_or(TooManyTopics)?;
+        let existing = self.partitions(topic).count();
+        if self.len + partitions.len().saturating_sub(existing) > TOPICS_PER_GROUP_MAX {
+            return Err(TooManyTopics);
+        }
+        for (id, &(options, first_id)) in
+            self.layout.partition_ids(topic, count).zip(partitions).skip(existing)
+        {
+            let first_id = first_id.clamp(MessageId::FIRST, MessageId(PEER_NUMBER_MAX));
+            let partition = Topic::new(id, name.clone(), index, first_id);
+            self.by_id.insert(id, Topic { options: options.into(), retention, ..partition });
+            self.len += 1;
+        }
+        Ok(())
     }
 
     /// Creates the delay log `id` if its topic exists and has none yet. Returns `false` otherwise, and for the ID of a
@@ -285,11 +321,15 @@ impl TopicTable {
         true
     }
 
-    /// Deletes a topic. Returns `false` if it did not exist.
-    pub(super) fn delete(&mut self, id: TopicId) -> bool {
-        let Some(topic) = self.by_id.remove(&id) else { return false };
-        self.by_name.remove(&topic.name);
-        true
+    /// Deletes the [partitions](Self::partitions) of a topic and their delay logs. Returns the IDs of both.
+    pub(super) fn delete(&mut self, topic: TopicId) -> Vec<TopicId> {
+        let partitions: Vec<TopicId> = self.partitions(topic).map(|partition| partition.id).collect();
+        if !partitions.is_empty() {
+            self.by_name.remove(&self.by_id[&topic].name);
+        }
+        self.len -= partitions.len();
+        let ids = partitions.into_iter().flat_map(|id| [id, id.delay_log()]);
+        ids.filter(|id| self.by_id.remove(id).is_some()).collect()
     }
 
     /// Assigns `count` message IDs at the given retention time and returns the first. Returns `None` if the
@@ -305,12 +345,18 @@ impl TopicTable {
         Some(first)
     }
 
-    /// Rebuilds the table from a snapshot.
-    pub(super) fn from_parts(counter: u64, topics: impl IntoIterator<Item = Topic>) -> Self {
+    /// Builds the table of a new group, or from a snapshot.
+    pub(super) fn from_parts(
+        layout: PartitionLayout,
+        counter: u64,
+        topics: impl IntoIterator<Item = Topic>,
+    ) -> Self {
         let by_id: BTreeMap<TopicId, Topic> = topics.into_iter().map(|topic| (topic.id, topic)).collect();
-        let named = by_id.values().filter(|topic| !topic.id.is_delay_log());
+        let partitions = || by_id.values().filter(|topic| !topic.id.is_delay_log());
+        let named = partitions().filter(|topic| topic.id.partition() == Partition::FIRST);
         let by_name = named.map(|topic| (topic.name.clone(), topic.id)).collect();
-        Self { counter, by_id, by_name }
+        let len = partitions().count();
+        Self { layout, counter, by_id, by_name, len }
     }
 }
 
@@ -318,15 +364,28 @@ impl TopicTable {
 mod tests {
     use super::*;
 
+    fn table() -> TopicTable {
+        TopicTable::from_parts(PartitionLayout { buckets: 16, groups: 1 }, 0, [])
+    }
+
+    fn create(topics: &mut TopicTable, name: &str, partitions: usize) -> Result<TopicId, TooManyTopics> {
+        let partitions = vec![(&b""[..], MessageId::FIRST); partitions];
+        topics.create(
+            1,
+            Bucket(1),
+            &NewTopic { name, partitions, retention: Retention::default(), counter_min: 1 },
+        )
+    }
+
     fn names(topics: &TopicTable, prefix: &str, after: &str) -> Vec<String> {
         topics.list(prefix, after).map(|topic| topic.name.to_string()).collect()
     }
 
     #[test]
     fn list_filters_by_prefix_and_cursor() {
-        let mut topics = TopicTable::default();
+        let mut topics = table();
         for name in ["b", "a.2", "Z", "a.1", "a"] {
-            topics.create(1, Bucket(1), name, &[], Retention::default(), TopicStart::default()).unwrap();
+            create(&mut topics, name, 2).unwrap();
         }
         assert_eq!(names(&topics, "", ""), ["Z", "a", "a.1", "a.2", "b"]);
         assert_eq!(names(&topics, "a.", ""), ["a.1", "a.2"]);
@@ -337,21 +396,35 @@ mod tests {
 
     #[test]
     fn status_follows_the_topic_counter() {
-        let mut topics = TopicTable::default();
-        let id =
-            topics.create(1, Bucket(1), "a", &[], Retention::default(), TopicStart::default()).unwrap().id;
+        let mut topics = table();
+        let id = create(&mut topics, "a", 1).unwrap();
         assert_eq!(topics.status(id), TopicStatus::Live);
         assert_eq!(topics.status(TopicId::new(2, Bucket(1))), TopicStatus::Unknown);
-        assert!(topics.delete(id) && !topics.delete(id));
+        assert_eq!((topics.delete(id), topics.delete(id)), (vec![id], Vec::new()));
         assert_eq!(topics.status(id), TopicStatus::Deleted);
         assert!(topics.was_deleted(id) && !topics.was_deleted(TopicId::new(2, Bucket(1))));
-        let again =
-            topics.create(1, Bucket(1), "a", &[], Retention::default(), TopicStart::default()).unwrap().id;
+        let again = create(&mut topics, "a", 1).unwrap();
         assert_ne!(again, id, "a recreated topic gets a new ID");
         let (forged, none) = (TopicId::new(again.counter(), Bucket(9)), TopicId::new(0, Bucket(1)));
         for id in [again, forged, none] {
             assert!(!topics.was_deleted(id), "no topic {id} was deleted");
         }
         assert_eq!(topics.assign_ids(id, 1, 0), None);
+    }
+
+    #[test]
+    fn topic_gets_all_its_partitions_or_none() {
+        let mut topics = TopicTable { len: TOPICS_PER_GROUP_MAX - 3, ..table() };
+        let before = topics.clone();
+        assert_eq!([0, 4].map(|count| create(&mut topics, "a", count)), [Err(TooManyTopics); 2]);
+        assert_eq!(topics, before);
+        let id = create(&mut topics, "a", 2).unwrap();
+        let mut grow = |count: usize| {
+            let partitions = vec![(&b""[..], MessageId::FIRST); count];
+            let result = topics.add_partitions(2, id, &Arc::from("a"), &partitions, Retention::default());
+            (result, topics.partitions(id).count())
+        };
+        assert_eq!([grow(4), grow(3)], [(Err(TooManyTopics), 2), (Ok(()), 3)]);
+        assert_eq!(create(&mut table(), "a", 1_025), Err(TooManyTopics));
     }
 }

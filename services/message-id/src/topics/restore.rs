@@ -2,21 +2,21 @@
 
 use tokio::time::Instant;
 use trunkline_api::Message as _;
-use trunkline_api::v1::{SavedProducer, SequenceRange, TopicOptions, TopicRestore};
+use trunkline_api::v1::{RestoredPartition, SavedProducer, SequenceRange, TopicOptions, TopicRestore};
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX, RESTORE_RANGES_MAX};
-use trunkline_types::{ClusterId, MessageId, ProducerId, TopicId};
+use trunkline_types::{ClusterId, MessageId, PartitionedId, ProducerId, TopicId};
 use trunkline_wire::internal::{
     OrderBeginRestoreRequest, OrderCreateTopicResponse, OrderListProducersRequest,
     OrderListProducersResponse, OrderRestoreProducersRequest, OrderUpdateTopicResponse,
 };
 
 use super::{Topics, UPDATE_ATTEMPTS, check_options};
-use crate::convert::{options_bytes, retention, topic_message};
+use crate::convert::{options_bytes, partition_options_bytes, retention, topic_message};
 use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::Member;
 
-/// The highest topic counter of a source topic. It leaves most of the 48-bit counters for later topics.
+/// The highest topic counter of a source topic. It leaves half of the counters for later topics.
 const SOURCE_COUNTER_MAX: u64 = 1 << 36;
 /// A restore from another cluster skips fewer than this many further topic counters.
 const CLUSTER_OFFSET_END: u64 = 1 << 24;
@@ -33,22 +33,26 @@ impl Topics {
         check_options(&options)?;
         let restore = options.restore.ok_or_else(|| InvalidField::new("restore", "must be set"))?;
         let restore = TopicRestore { complete: false, ..restore };
-        check_restore(&restore)?;
+        let options = TopicOptions { restore: Some(restore), ..options };
+        check_restore(&restore, &options)?;
+        let rows = options.per_partition();
         let entry = Entry::RestoreTopic {
             name: request.name.clone(),
-            options: options_bytes(&TopicOptions { restore: Some(restore), ..options }),
-            first_id: MessageId(restore.first_id),
+            partitions: rows.iter().map(|row| (options_bytes(row), row.first_id())).collect(),
             counter_min: counter_min(&restore, self.ctx.map().cluster),
         };
-        let (response, _) = self.find_or_commit(member, &request.name, &entry, deadline).await?;
-        let found = response.topic.as_ref().and_then(|topic| topic.restore());
-        if found.is_none_or(|found| TopicRestore { complete: false, ..*found } != restore) {
+        let response =
+            self.find_or_commit(member, &request.name, &entry, options.partition_count(), deadline).await?;
+        let found = response.topic.as_ref().and_then(|topic| topic.options.clone()).unwrap_or_default();
+        if found.restore.is_none_or(|found| TopicRestore { complete: false, ..found } != restore)
+            || found.restored_partitions != options.restored_partitions
+        {
             return Err(TopicError::NotThisRestore(request.name));
         }
         Ok(response)
     }
 
-    /// Adds sequence numbers to the deduplication state of a topic whose restore is incomplete.
+    /// Adds sequence numbers to the deduplication state of a partition whose restore is incomplete.
     pub(crate) async fn restore_producers(
         &self,
         deadline: Instant,
@@ -74,7 +78,7 @@ impl Topics {
         }
     }
 
-    /// Marks a restore as complete, which also puts the topic's retention options into effect.
+    /// Marks the restore of all partitions as complete, which also puts the topic's retention options into effect.
     pub(crate) async fn finish_restore(
         &self,
         deadline: Instant,
@@ -85,20 +89,23 @@ impl Topics {
             topic: Some(topic_message(topic, name, options)),
             group: member.id().to_u32(),
             index,
-            expired_below: 0,
+            expired_below: Vec::new(),
         };
         for _ in 0..UPDATE_ATTEMPTS {
-            let CurrentTopic { name, mut options, next_id, config_index } =
+            let CurrentTopic { name, mut options, next_ids, config_index } =
                 CurrentTopic::read(member, topic, deadline).await?;
-            let Some(restore) = &mut options.restore else { return Err(TopicError::NotRestoring(name)) };
+            let Some(restore) = options.restore else { return Err(TopicError::NotRestoring(name)) };
             if restore.complete {
                 return Ok(response(&name, &options_bytes(&options), config_index));
             }
-            if next_id.0 != restore.last_id + 1 {
-                return Err(TopicError::MessagesMissing { name, next_id, last_id: restore.last_id });
+            for (next_id, range) in next_ids.into_iter().zip(options.restored_ranges()) {
+                if next_id.id.0 != range.last_id + 1 {
+                    let last_id = PartitionedId { id: MessageId(range.last_id), ..next_id };
+                    return Err(TopicError::MessagesMissing { name, next_id, last_id });
+                }
             }
-            restore.complete = true;
-            let (retention, options) = (retention(&options), options_bytes(&options));
+            options.restore = Some(TopicRestore { complete: true, ..restore });
+            let (retention, options) = (retention(&options), partition_options_bytes(&options));
             let entry = Entry::ConfigureTopic { topic, config_index, options, retention };
             if let (index, ApplyResult::Configured { options, accepted: true, .. }) =
                 member.commit(&entry, deadline).await?
@@ -109,7 +116,7 @@ impl Topics {
         Err(TopicError::Conflict(topic.to_string()))
     }
 
-    /// Returns one page of a topic's deduplication state, with a linearizable read.
+    /// Returns one page of a partition's deduplication state, with a linearizable read.
     pub(crate) async fn list_producers(
         &self,
         deadline: Instant,
@@ -143,11 +150,12 @@ impl Topics {
     }
 }
 
-/// A topic's state according to a linearizable read.
+/// A partition's state according to a linearizable read.
 struct CurrentTopic {
     name: String,
     options: TopicOptions,
-    next_id: MessageId,
+    /// For partition 0: the next ID of each of the topic's partitions.
+    next_ids: Vec<PartitionedId>,
     config_index: u64,
 }
 
@@ -156,10 +164,14 @@ impl CurrentTopic {
         member.confirm(deadline).await?;
         member.read(|state| {
             let topic = state.topics().get(id).ok_or_else(|| not_found(id))?;
+            let next_ids = state.topics().partitions(id).map(|partition| PartitionedId {
+                partition: partition.id.partition(),
+                id: partition.next_id,
+            });
             Ok(Self {
                 name: topic.name.to_string(),
                 options: TopicOptions::decode(&topic.options[..]).unwrap_or_default(),
-                next_id: topic.next_id,
+                next_ids: next_ids.collect(),
                 config_index: topic.config_index,
             })
         })
@@ -170,16 +182,30 @@ fn not_found(id: TopicId) -> TopicError {
     TopicError::NotFound(format!("with ID {id}"))
 }
 
-fn check_restore(restore: &TopicRestore) -> Result<(), InvalidField> {
-    let TopicRestore { first_id, last_id, source_topic_id, .. } = *restore;
-    if last_id >= PEER_NUMBER_MAX {
-        let problem = format!("is {last_id}, it must be below {PEER_NUMBER_MAX}");
-        return Err(InvalidField::new("restore.last_id", problem));
+fn check_restore(restore: &TopicRestore, options: &TopicOptions) -> Result<(), InvalidField> {
+    let (further, count) = (options.restored_partitions.len(), options.partition_count());
+    if further + 1 != count.get() as usize {
+        let problem =
+            format!("has {further} entries, but options.partitions is {count}; it needs one fewer than that");
+        return Err(InvalidField::new("further_partitions", problem));
     }
-    if !(1..=last_id + 1).contains(&first_id) {
-        let problem = format!("is {first_id}, 1 to {} are allowed", last_id + 1);
-        return Err(InvalidField::new("restore.first_id", problem));
+    for (partition, RestoredPartition { first_id, last_id }) in
+        options.restored_ranges().into_iter().enumerate()
+    {
+        let (first_field, last_field) = match partition {
+            0 => ("restore.first_id", "restore.last_id"),
+            _ => ("further_partitions.first_id", "further_partitions.last_id"),
+        };
+        if last_id >= PEER_NUMBER_MAX {
+            let problem = format!("is {last_id}, it must be below {PEER_NUMBER_MAX}");
+            return Err(InvalidField::new(last_field, problem));
+        }
+        if !(1..=last_id + 1).contains(&first_id) {
+            let problem = format!("is {first_id}, 1 to {} are allowed", last_id + 1);
+            return Err(InvalidField::new(first_field, problem));
+        }
     }
+    let source_topic_id = restore.source_topic_id;
     if TopicId(source_topic_id).counter() > SOURCE_COUNTER_MAX {
         let problem = format!("is {source_topic_id}, which is too large for a topic ID");
         return Err(InvalidField::new("restore.source_topic_id", problem));

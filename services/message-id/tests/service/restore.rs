@@ -1,5 +1,5 @@
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
+use trunkline_api::v1::{RestoredPartition, SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
 use trunkline_api::{Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ProducerId, TopicId};
 use trunkline_wire::internal::{
@@ -22,11 +22,14 @@ fn source(last_id: u64) -> TopicRestore {
 }
 
 async fn begin(cluster: &Cluster, restore: TopicRestore) -> Result<Topic, Status> {
-    let options = Some(TopicOptions { restore: Some(restore), ..TopicOptions::default() });
+    begin_with(cluster, TopicOptions { restore: Some(restore), ..TopicOptions::default() }).await
+}
+
+async fn begin_with(cluster: &Cluster, options: TopicOptions) -> Result<Topic, Status> {
     let request = OrderBeginRestoreRequest {
         envelope: Some(cluster.caller.ctx.envelope()),
         name: "orders".to_owned(),
-        options,
+        options: Some(options),
     };
     Ok(cluster.call("sea", order_service::BEGIN_RESTORE, request).await?.topic.unwrap())
 }
@@ -87,6 +90,39 @@ async fn finish_needs_all_messages() {
     let finished = finish(&cluster, topic_id).await.unwrap();
     assert_eq!(finished.restore(), Some(&TopicRestore { complete: true, ..source(6) }));
     assert_eq!(finish(&cluster, topic_id).await.unwrap(), finished);
+}
+
+/// Returns a restore whose partition 0 is empty, and whose partition 1 has the IDs 8 to `last_id`.
+fn partitioned(partitions: u32, last_id: u64) -> TopicOptions {
+    let restored_partitions = vec![RestoredPartition { first_id: 8, last_id }];
+    TopicOptions { partitions, restore: Some(source(4)), restored_partitions, ..TopicOptions::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn finish_needs_the_messages_of_every_partition() {
+    let cluster = Cluster::new().await;
+    let topic = begin_with(&cluster, partitioned(2, 9)).await.unwrap();
+    assert_eq!(begin_with(&cluster, partitioned(2, 9)).await.unwrap(), topic, "the restore resumes");
+    for (other, code) in [
+        (partitioned(2, 10), Code::AlreadyExists),
+        (partitioned(2, 6), Code::InvalidArgument),
+        (partitioned(3, 9), Code::InvalidArgument),
+    ] {
+        assert_eq!(begin_with(&cluster, other).await.unwrap_err().code(), code);
+    }
+    let error = finish(&cluster, topic.topic_id).await.unwrap_err();
+    assert!(error.message().contains("is 1:8, but the restore ends at ID 1:9"), "{error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_restore_sets_the_restored_partitions() {
+    let cluster = Cluster::new().await;
+    let topic_id = begin_with(&cluster, partitioned(2, 7)).await.unwrap().topic_id;
+    let finished = finish(&cluster, topic_id).await.unwrap();
+    assert_eq!(replace_options(&cluster).await.unwrap(), finished);
+    assert_eq!(create(&cluster, "orders", partitioned(2, 99)).await.unwrap(), finished);
+    let other = create(&cluster, "other", partitioned(2, 99)).await.unwrap();
+    assert!(other.options.unwrap().restored_partitions.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@ use trunkline_api::status::{is_not_stored, reason, reason_of};
 use trunkline_api::{Code, Message as _, Status, v1};
 use trunkline_message_id::Options;
 use trunkline_types::limits::PAGE_BYTES_MAX;
-use trunkline_types::{Bucket, TopicId};
+use trunkline_types::{Bucket, Partition, TopicId};
 use trunkline_wire::internal::{
     AwaitVisibleRequest, MetadataChange, OrderCreateTopicRequest, OrderDeleteTopicRequest,
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest,
@@ -231,13 +231,76 @@ async fn deletion_frees_topic_capacity() {
     }
     let error = cluster.create("nyc", &cluster.topic_in_same_bucket(2)).await.unwrap_err();
     assert_eq!(error.code(), Code::ResourceExhausted);
-    assert_eq!(error.message(), "the maximum number of topics is reached");
+    assert_eq!(error.message(), "the maximum number of topics is reached, which counts each partition");
     assert!(
         !cluster.create("nyc", &cluster.topic_in_same_bucket(1)).await.unwrap().created,
         "an existing topic is still returned"
     );
     delete(&cluster, "nyc", &cluster.topic_in_same_bucket(0)).await.unwrap();
     assert!(cluster.create("nyc", &cluster.topic_in_same_bucket(2)).await.unwrap().created);
+}
+
+fn partitioned(partitions: u32) -> v1::TopicOptions {
+    v1::TopicOptions { partitions, ..Default::default() }
+}
+
+/// Returns the resulting option `partitions`.
+async fn update(cluster: &Cluster, options: v1::TopicOptions, mask: &str) -> Result<u32, Code> {
+    let (envelope, options) = (Some(cluster.caller.ctx.envelope()), Some(options));
+    let update_mask = vec![mask.to_owned()];
+    let request = OrderUpdateTopicRequest { envelope, name: "orders".to_owned(), options, update_mask };
+    let response = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await;
+    Ok(response.map_err(|error| error.code())?.topic.unwrap().options.unwrap().partitions)
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_are_added_and_deleted_with_their_topic() {
+    let cluster = Cluster::new().await;
+    let (topic_id, _, options) = create(&cluster, Some(partitioned(1)), false).await.unwrap();
+    assert_eq!(create(&cluster, None, false).await.unwrap(), (topic_id, false, options));
+    let last = cluster.map.partition_layout().partition_id(TopicId(topic_id), Partition::new(2).unwrap());
+    let envelope = Some(cluster.caller.ctx.envelope());
+    let state = async || {
+        let request = OrderFindTopicRequest {
+            envelope,
+            topic_id: last.0,
+            confirmed: true,
+            with_partitions: true,
+            ..Default::default()
+        };
+        let found = cluster.call("sea", order_service::FIND_TOPIC, request).await.unwrap();
+        (found.partitions.len(), found.deleted)
+    };
+    assert_eq!(state().await, (0, false), "a future partition is not deleted");
+    let lost = || v1::TopicOptions { partitions_lost_below: [(2, 9)].into(), ..Default::default() };
+    assert_eq!(update(&cluster, lost(), "declared_lost_below").await, Err(Code::InvalidArgument));
+
+    assert_eq!(update(&cluster, partitioned(3), "partitions").await, Ok(3));
+    assert_eq!(update(&cluster, partitioned(2), "partitions").await, Err(Code::InvalidArgument));
+    assert_eq!(update(&cluster, lost(), "declared_lost_below").await, Ok(3));
+    assert_eq!(state().await, (3, false));
+    let row = find(&cluster, "sea", "", last.0).await.unwrap().topic.unwrap();
+    assert_eq!((row.name.as_str(), row.options.unwrap().declared_lost_below), ("orders", 9));
+
+    delete(&cluster, "mci", "orders").await.unwrap();
+    assert_eq!(state().await, (0, true));
+    let cursors = vec![WatchCursor { group: cluster.group().to_u32(), seen: 0, lease: false }];
+    let request = WatchChangesRequest { envelope, cursors, wait: false };
+    let response = cluster.call("sea", metadata_service::WATCH_CHANGES, request).await.unwrap();
+    let changes = response.groups[0].changes.iter().map(|change| (change.topic_id, change.partitions));
+    assert_eq!(changes.collect::<Vec<_>>(), [(topic_id, 3), (topic_id, 3), (topic_id, 0)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_partition_counts_toward_the_limit_of_topics() {
+    let cluster = Cluster::with(Options { topics_per_group_max: 3, ..Options::default() }).await;
+    let error = create(&cluster, Some(partitioned(4)), false).await.unwrap_err();
+    assert_eq!(error.code(), Code::ResourceExhausted);
+    assert!(create(&cluster, Some(partitioned(2)), false).await.unwrap().1, "nothing was created before");
+    assert_eq!(update(&cluster, partitioned(4), "partitions").await, Err(Code::ResourceExhausted));
+    for _retry in 0..2 {
+        assert_eq!(update(&cluster, partitioned(3), "partitions").await, Ok(3));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,7 +28,8 @@ fn log(ordinal: u32) -> LogId {
 
 #[test]
 fn golden_bytes() {
-    let create = Entry::CreateTopic { name: "orders".to_owned(), options: vec![9], retention: RETENTION };
+    let create =
+        Entry::CreateTopic { name: "orders".to_owned(), options: vec![vec![9]], retention: RETENTION };
     let named = LogPart {
         log: LogReference::Id {
             log_id: log(5),
@@ -64,7 +65,7 @@ fn golden_bytes() {
     let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
     let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 11] = [
-        (create, &[7, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 9, 0xac, 2, 5, 0, 1]),
+        (create, &[7, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 1, 9, 0xac, 2, 5, 0, 1]),
         (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[7, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
@@ -82,10 +83,10 @@ fn golden_bytes() {
             Entry::ConfigureTopic {
                 topic: TopicId(7),
                 config_index: 8,
-                options: vec![9],
+                options: vec![vec![9], vec![]],
                 retention: RETENTION,
             },
-            &[7, 6, 7, 8, 1, 9, 0xac, 2, 5, 0, 1],
+            &[7, 6, 7, 8, 2, 1, 9, 0, 0xac, 2, 5, 0, 1],
         ),
         (
             Entry::Trim(Trim {
@@ -107,8 +108,8 @@ fn golden_bytes() {
 #[test]
 fn restore_entries_keep_their_encoding() {
     let (name, first_id) = ("t".to_owned(), MessageId(300));
-    let topic = Entry::RestoreTopic { name, options: vec![9], first_id, counter_min: 5 };
-    assert_eq!(topic.encode(), [7, 9, 1, b't', 1, 9, 0xac, 2, 5]);
+    let topic = Entry::RestoreTopic { name, partitions: vec![(vec![9], first_id)], counter_min: 5 };
+    assert_eq!(topic.encode(), [7, 9, 1, b't', 1, 1, 9, 0xac, 2, 5]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
     assert_eq!(producers.encode(), [&[7, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
 }

@@ -68,7 +68,7 @@ impl Group {
     }
 
     fn create_with_retention(&mut self, name: &str, retention: Retention) {
-        self.apply(&Entry::CreateTopic { name: name.to_owned(), options: Vec::new(), retention });
+        self.apply(&Entry::CreateTopic { name: name.to_owned(), options: vec![Vec::new()], retention });
     }
 
     fn apply(&mut self, entry: &Entry) -> ApplyResult {

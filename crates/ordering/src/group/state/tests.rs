@@ -4,6 +4,7 @@ use proptest::prelude::*;
 use trunkline_types::{Bucket, Incarnation, Lane, LogId, NodeId, Ordinal, Sequence};
 
 mod delays;
+mod partitions;
 mod producers;
 mod restore;
 mod snapshots;
@@ -47,7 +48,7 @@ fn assign(logs: Vec<LogPart>) -> Entry {
 }
 
 fn create(name: &str) -> Entry {
-    Entry::CreateTopic { name: name.to_owned(), options: Vec::new(), retention: Retention::default() }
+    Entry::CreateTopic { name: name.to_owned(), options: vec![Vec::new()], retention: Retention::default() }
 }
 
 /// A state with topics 1 and 2, and its last applied index.

@@ -1,9 +1,8 @@
 //! The catalog's topics: their metadata, their indexes and the advance of their watermarks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 
-use trunkline_types::{Bucket, MessageId, Sequence, TopicId};
+use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 
 use super::logs::LogCatalog;
 use crate::group::OrderedRun;
@@ -20,8 +19,8 @@ use crate::store::topic::{IndexRun, TopicIndex, WatermarkStop};
 #[derive(Clone, Debug, Default)]
 pub struct TopicCatalog {
     topics: BTreeMap<TopicId, TopicIndex>,
-    /// The topics that are not deleted, by name.
-    topic_names: BTreeMap<String, TopicId>,
+    /// The partitions that are not deleted, by their topic's name.
+    topic_names: BTreeMap<(String, Partition), TopicId>,
     /// Deleted topics that have been purged completely.
     purged_topics: BTreeSet<TopicId>,
     /// Topics with an index read in flight. The flag is set if index rows have become durable since, which
@@ -40,15 +39,15 @@ impl TopicCatalog {
         self.topics.get(&id)
     }
 
-    /// Returns the ID of the existing topic with this name.
+    /// Returns the ID of the existing topic with this name, if this store has its partition 0.
     pub fn find(&self, name: &str) -> Option<TopicId> {
-        self.topic_names.get(name).copied()
+        self.topic_names.get(&(name.to_owned(), Partition::FIRST)).copied()
     }
 
-    /// Returns the IDs of the existing topics whose names start with `prefix`.
+    /// Returns the IDs of all partitions of the existing topics whose names start with `prefix`.
     pub fn with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = TopicId> + 'a {
-        let names = self.topic_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        names.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, id)| *id)
+        let names = self.topic_names.range((prefix.to_owned(), Partition::FIRST)..);
+        names.take_while(move |((name, _), _)| name.starts_with(prefix)).map(|(_, id)| *id)
     }
 
     /// Returns all topics in ID order, including deleted ones whose records are still on disk.
@@ -111,7 +110,7 @@ impl TopicCatalog {
             return;
         }
         if !id.is_delay_log() {
-            self.topic_names.insert(name.clone(), id);
+            self.topic_names.insert((name.clone(), id.partition()), id);
         }
         let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
         rows.extend([RowWrite::Topic(id), RowWrite::Watermark(id)]);
@@ -128,8 +127,9 @@ impl TopicCatalog {
     pub(super) fn stage_deleted(&mut self, id: TopicId, index: u64, rows: &mut Vec<RowWrite>) -> bool {
         let Some(topic) = self.topics.get_mut(&id).filter(|topic| !topic.deleted) else { return false };
         (topic.deleted, topic.deleted_at) = (true, index);
-        if self.topic_names.get(&topic.name) == Some(&id) {
-            self.topic_names.remove(&topic.name);
+        let key = (topic.name.clone(), id.partition());
+        if self.topic_names.get(&key) == Some(&id) {
+            self.topic_names.remove(&key);
         }
         rows.push(RowWrite::Topic(id));
         true
@@ -171,10 +171,11 @@ impl TopicCatalog {
     /// Stages another store's state of a topic.
     pub(super) fn stage_copy(&mut self, source: CopiedTopic, rows: &mut Vec<RowWrite>) {
         let id = source.topic;
+        let key = (source.name.clone(), id.partition());
         if source.deleted_at == 0 && !source.name.is_empty() {
-            self.topic_names.insert(source.name.clone(), id);
-        } else if self.topic_names.get(&source.name) == Some(&id) {
-            self.topic_names.remove(&source.name);
+            self.topic_names.insert(key, id);
+        } else if self.topic_names.get(&key) == Some(&id) {
+            self.topic_names.remove(&key);
         }
         self.purged_topics.remove(&id);
         let topic = self.get_or_insert(id);
@@ -315,7 +316,7 @@ impl TopicCatalog {
         let deleted = deleted_at.is_some();
         (topic.deleted, topic.deleted_at) = (deleted, deleted_at.unwrap_or(0));
         if !deleted && !name.is_empty() {
-            self.topic_names.insert(name, id);
+            self.topic_names.insert((name, id.partition()), id);
         }
         self.topics.insert(id, topic);
     }
@@ -338,5 +339,31 @@ impl TopicCatalog {
             topic.trim(trimmed);
             topic.purged_below = purged;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::{PartitionCount, PartitionLayout};
+
+    use super::*;
+
+    #[test]
+    fn name_finds_partition_0_and_prefix_finds_all() {
+        let (layout, count) = (PartitionLayout { buckets: 2, groups: 1 }, PartitionCount::new(3).unwrap());
+        let ids: Vec<TopicId> = layout.partition_ids(TopicId::new(1, Bucket(0)), count).collect();
+        let (mut catalog, mut rows) = (TopicCatalog::default(), Vec::new());
+        for id in &ids {
+            catalog.stage_created(*id, "a.t".to_owned(), Vec::new(), MessageId::FIRST, &mut rows);
+        }
+        catalog.recover_topic(TopicId::new(2, Bucket(1)), "b".to_owned(), Vec::new(), None);
+        assert_eq!(
+            (catalog.find("a.t"), Vec::from_iter(catalog.with_prefix("a."))),
+            (Some(ids[0]), ids.clone())
+        );
+        catalog.drop_buckets(&BTreeSet::from([Bucket(0)]));
+        assert_eq!((catalog.find("a.t"), Vec::from_iter(catalog.with_prefix("a."))), (None, vec![ids[1]]));
+        assert!(catalog.stage_deleted(ids[1], 9, &mut rows));
+        assert_eq!(catalog.with_prefix("a.").count(), 0);
     }
 }

@@ -110,7 +110,7 @@ fn idle_group() -> Group {
     group.assign_all();
     let config_index = group.state.topics().get(TOPIC).unwrap().config_index;
     let retention = Retention { age_ms: 1_000, ..Retention::default() };
-    group.apply(&Entry::ConfigureTopic { topic: TOPIC, config_index, options: Vec::new(), retention });
+    group.apply(&Entry::ConfigureTopic { topic: TOPIC, config_index, options: vec![Vec::new()], retention });
     let now = u64::try_from(PRODUCER_KEPT_MIN.as_millis()).unwrap();
     group.apply(&Entry::Assign(Assignment { time: Some(EntryTime::at(now)), ..Assignment::default() }));
     STORES.into_iter().for_each(|store| group.sync_store(store, 3));

@@ -145,7 +145,7 @@ fn stale_size_limit_is_ignored() {
     STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 91, 40));
     let config_index = group.state.topics().get(topic).unwrap().config_index;
     let retention = Retention { bytes: 1 << 30, ..kept };
-    group.apply(&Entry::ConfigureTopic { topic, config_index, options: vec![1], retention });
+    group.apply(&Entry::ConfigureTopic { topic, config_index, options: vec![vec![1]], retention });
     assert_eq!(trimmed(&mut group, START + 9 * HOUR), None, "no store has reported under the new limit");
     STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 91, 5));
     assert_eq!(trimmed(&mut group, START + 9 * HOUR), Some(5));
@@ -251,7 +251,7 @@ fn configure_is_compare_and_swap() {
     let configure = |config_index, options: u8| Entry::ConfigureTopic {
         topic,
         config_index,
-        options: vec![options],
+        options: vec![vec![options]],
         retention,
     };
     let result =

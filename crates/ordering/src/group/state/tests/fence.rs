@@ -57,7 +57,7 @@ fn fence_rejects_older_assignments() {
 fn fence_rejects_older_deletions() {
     let mut group = Group::new();
     let (topic, retention) = (TopicId::new(1, Bucket(0)), Retention { age_ms: 1, ..Retention::default() });
-    group.apply(&Entry::ConfigureTopic { topic, config_index: 1, options: Vec::new(), retention });
+    group.apply(&Entry::ConfigureTopic { topic, config_index: 1, options: vec![Vec::new()], retention });
     let config_index = group.index;
     let producer = ProducerReference::Id(ProducerId([7; 16]));
     let runs = vec![PartRun {

@@ -62,7 +62,7 @@ impl Group {
         let config_index = self.state.topics().get(topic).unwrap().config_index;
         let retention = Retention { age_ms, ..Retention::default() };
         let result =
-            self.apply(&Entry::ConfigureTopic { topic, config_index, options: Vec::new(), retention });
+            self.apply(&Entry::ConfigureTopic { topic, config_index, options: vec![Vec::new()], retention });
         assert!(matches!(result, ApplyResult::Configured { accepted: true, .. }));
     }
 

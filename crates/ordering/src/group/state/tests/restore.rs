@@ -14,8 +14,7 @@ fn topic() -> TopicId {
 fn restore(name: &str, counter_min: u64) -> Entry {
     Entry::RestoreTopic {
         name: name.to_owned(),
-        options: Vec::new(),
-        first_id: MessageId(FIRST_ID),
+        partitions: vec![(Vec::new(), MessageId(FIRST_ID))],
         counter_min,
     }
 }
@@ -94,7 +93,7 @@ fn incomplete_topic_is_not_trimmed() {
     };
     assert_eq!(group.apply(&trim(config_index)), ApplyResult::Changed(0));
     let retention = Retention { age_ms: 1_000, ..Retention::default() };
-    group.apply(&Entry::ConfigureTopic { topic: topic(), config_index, options: vec![1], retention });
+    group.apply(&Entry::ConfigureTopic { topic: topic(), config_index, options: vec![vec![1]], retention });
     assert_eq!(group.apply(&trim(group.index)), ApplyResult::Changed(1));
 }
 

@@ -3,13 +3,13 @@
 use super::*;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
-const FORMAT: u8 = 8;
+const FORMAT: u8 = 9;
 
 #[test]
 fn golden_bytes() {
     let mut state = GroupState::new(LAYOUT);
     let retention = Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0, is_size_strict: true };
-    state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![8], retention });
+    state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![vec![8]], retention });
     state.apply(4, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
     state.apply(5, &Entry::Fence(Fence { map_version: 6, retired: vec![NodeId(7)], drained: Vec::new() }));
     let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
