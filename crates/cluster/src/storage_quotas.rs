@@ -51,7 +51,7 @@ pub enum StorageFull {
         /// The bytes of the rejected messages.
         added: u64,
     },
-    /// The topic's delay log is too large.
+    /// The delay logs of the topic's partitions are too large.
     #[error(
         "the topic's delayed messages take {used} bytes, and the quota of {limit} retention bytes of prefix \"{prefix}\" \
          has no room for {added} more; retry after they are due, or see `trunkline quota set`"
@@ -61,7 +61,7 @@ pub enum StorageFull {
         prefix: TopicPrefix,
         /// The value of `retention_bytes`.
         limit: u64,
-        /// The size of the delay log, in bytes.
+        /// The size of the delay logs, in bytes.
         used: u64,
         /// The bytes of the rejected delayed messages.
         added: u64,
@@ -126,8 +126,8 @@ impl StorageQuotas {
         quotas
     }
 
-    /// Counts `messages` as stored in the topic `name`, whose ID is `topic`. If their push fails, the next two
-    /// measurements correct that.
+    /// Counts `messages` as stored in the topic `name`. `topic` is the ID of any of its partitions. If their push
+    /// fails, the next two measurements correct that.
     ///
     /// # Errors
     /// [`StorageFull`] if a quota is reached, or if the messages would exceed it by more than 5 MiB. Nothing is counted
@@ -143,6 +143,7 @@ impl StorageQuotas {
         if quotas().next().is_none() {
             return Ok(());
         }
+        let topic = map.partition_layout().topic_of(topic);
         let (mut total, mut delayed) = (0_u64, 0_u64);
         for message in messages {
             total += message.bytes + ENCODING_BYTES;
@@ -221,7 +222,8 @@ fn add(sum: &mut MeasureStorageResponse, other: MeasureStorageResponse) {
 }
 
 /// Returns the stored bytes of all topics to which a prefix quota applies. Each bucket is measured by the replica nearest
-/// to `datacenter` that responds. Returns `None` if a bucket has no such replica.
+/// to `datacenter` that responds. Returns `None` if a bucket has no such replica. In the result, `delay_logs` has the sum
+/// of each topic's partitions.
 pub async fn measure(
     network: &Network,
     map: &ClusterMap,
@@ -254,6 +256,10 @@ pub async fn measure(
                 unmeasured.extend(buckets);
             }
         }
+    }
+    for (partition, bytes) in std::mem::take(&mut sum.delay_logs) {
+        let total = sum.delay_logs.entry(map.partition_layout().topic_of(TopicId(partition)).0).or_default();
+        *total = total.saturating_add(bytes);
     }
     Some(sum)
 }

@@ -12,17 +12,17 @@ use tokio::time::Instant;
 use trunkline_api::status::{invalid, not_found, permission_denied};
 use trunkline_api::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
-    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, UpdateTopicRequest, UpdateTopicResponse,
+    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest,
+    UpdateTopicResponse,
 };
 use trunkline_api::{Message as _, Status};
-use trunkline_cluster::topics::Reach;
 use trunkline_ports::services::TopicService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::Permission;
-use trunkline_types::limits::PAGE_BYTES_MAX;
-use trunkline_types::{GroupId, MessageId, TopicId, TopicName};
+use trunkline_types::limits::{PAGE_BYTES_MAX, PARTITIONS_MAX};
+use trunkline_types::{GroupId, TopicName};
 use trunkline_wire::internal::OrderListTopicsResponse;
 
 use crate::context::PushContext;
@@ -30,6 +30,8 @@ use crate::validate;
 
 /// Maximum number of ordering groups that `ListTopics` queries concurrently.
 const CONCURRENT_GROUPS_MAX: usize = 16;
+/// Maximum number of partitions on a page with statistics, because each needs a query to a store.
+const STATS_PARTITIONS_MAX: u32 = 8 * PARTITIONS_MAX;
 /// First character of every page token, so that a later version can change the format.
 const TOKEN_VERSION: char = '1';
 
@@ -65,12 +67,12 @@ impl TopicService for TopicHandlers {
     const CREATE_TOPIC: Declaration<CreateTopicRequest> = Declaration::new(
         Limits::SHORT,
         Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
-        Audit::Target(|r| target("topic", &r.topic)),
+        Audit::Target(|r| target_with_partitions(&r.topic, r.options.as_ref())),
     );
     const UPDATE_TOPIC: Declaration<UpdateTopicRequest> = Declaration::new(
         Limits::SHORT,
         Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
-        Audit::Target(|r| target("topic", &r.topic)),
+        Audit::Target(update_target),
     );
     const DELETE_TOPIC: Declaration<DeleteTopicRequest> = Declaration::new(
         Limits::SHORT,
@@ -110,6 +112,7 @@ impl TopicService for TopicHandlers {
         }
         let mut page = merge(parts, size);
         if request.with_stats {
+            limit_partitions(&mut page);
             page.stats = stores::stats(self.0.topics.client(), &page.topics, until).await;
         }
         Ok(page)
@@ -133,7 +136,7 @@ impl TopicService for TopicHandlers {
         Ok(CreateTopicResponse { topic: Some(topic), created: created.created })
     }
 
-    /// Returns a topic with its watermark, its earliest retained message ID, its size and its rates.
+    /// Returns a topic with the watermark, the earliest retained message ID, the size and the rates of each partition.
     async fn get_topic(
         &self,
         call: CallContext,
@@ -154,24 +157,13 @@ impl TopicService for TopicHandlers {
             )));
         }
         let client = self.0.topics.client();
-        let mut found = client.find(&name, Reach::Cluster, until).await?;
-        // The leader is needed only if the nearest voter lacks the topic or its latest change.
-        let id = found.topic.as_ref().map(|topic| TopicId(topic.topic_id));
-        if id.is_none_or(|id| found.index < client.recent_changes(id, |log| log.required_index(id, ""))) {
-            found = client.find_confirmed(&name, until).await?;
-        }
+        let found = client.find_with_partitions(&name, false, until).await?;
         let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
-        let (ids, mut stats) = futures::join!(
-            stores::readable_ids(&self.0.node, TopicId(topic.topic_id), MessageId(found.next_id), until),
-            stores::stats(client, std::slice::from_ref(&topic), until)
-        );
-        let (ids, mut stats) = (ids?, stats.remove(&topic.name));
-        if let Some(stats) = &mut stats {
-            // The stores learn of a cancellation only after a few seconds.
-            stats.delayed_messages = found.delayed_messages;
-        }
-        let (earliest, watermark, cut_off) = (ids.start().0, ids.end().0, client.is_cut_off(&name));
-        Ok(GetTopicResponse { topic: Some(topic), watermark, earliest, stats, cut_off })
+        let partitions = stores::partitions(&self.0.node, client, &topic, &found.partitions, until).await?;
+        let first = partitions.first().ok_or_else(missing_topic)?;
+        let (watermark, earliest, cut_off) = (first.watermark, first.earliest, client.is_cut_off(&name));
+        let stats = stores::sum(partitions.iter().map(|partition| partition.stats));
+        Ok(GetTopicResponse { topic: Some(topic), watermark, earliest, stats, cut_off, partitions })
     }
 
     /// Updates the options in the request's mask, or all options if the mask is empty.
@@ -189,15 +181,8 @@ impl TopicService for TopicHandlers {
         let topic = updated.topic.ok_or_else(missing_topic)?;
         self.0.topics.remember(&name, &topic, updated.index);
         client.await_visible(&name, updated.index, until).await?;
-        stores::await_update(
-            &self.0.node,
-            client,
-            &topic,
-            updated.index,
-            MessageId(updated.expired_below),
-            until,
-        )
-        .await;
+        stores::await_update(&self.0.node, client, &topic, updated.index, &updated.expired_below, until)
+            .await;
         Ok(UpdateTopicResponse { topic: Some(topic) })
     }
 
@@ -216,6 +201,20 @@ impl TopicService for TopicHandlers {
         self.0.topics.client().await_visible(&name, response.index, until).await?;
         Ok(DeleteTopicResponse { deleted: response.deleted })
     }
+}
+
+/// Returns the target of an audit record, with the number of partitions if `options` sets it.
+fn target_with_partitions(topic: &str, options: Option<&TopicOptions>) -> String {
+    match options.map_or(0, |options| options.partitions) {
+        0 => target("topic", topic),
+        partitions => format!("{} partitions={partitions}", target("topic", topic)),
+    }
+}
+
+fn update_target(request: &UpdateTopicRequest) -> String {
+    let mask = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths[..]);
+    let sets_partitions = mask.is_empty() || mask.iter().any(|path| path == "partitions");
+    target_with_partitions(&request.topic, request.options.as_ref().filter(|_| sets_partitions))
 }
 
 fn missing_topic() -> Status {
@@ -257,13 +256,31 @@ fn merge(parts: Vec<OrderListTopicsResponse>, size: usize) -> ListTopicsResponse
     // Always return at least one topic, because an empty page would end the listing.
     topics.truncate(fitting.count().max(1));
     let more = complete_until.is_some() || topics.len() < total;
-    let next_page_token = topics.last().filter(|_| more).map(|last| format!("{TOKEN_VERSION}{}", last.name));
+    let next_page_token = topics.last().filter(|_| more).map(page_token);
     ListTopicsResponse {
         topics,
         next_page_token: next_page_token.unwrap_or_default(),
         as_of: as_of.or(Some(Timestamp::default())),
         ..ListTopicsResponse::default()
     }
+}
+
+/// Ends `page` before the topic with which it exceeds [`STATS_PARTITIONS_MAX`].
+fn limit_partitions(page: &mut ListTopicsResponse) {
+    let mut partitions = 0;
+    let excess = page.topics.iter().position(|topic| {
+        partitions += topic.partition_count().get();
+        partitions > STATS_PARTITIONS_MAX
+    });
+    if let Some(excess) = excess {
+        page.topics.truncate(excess);
+        page.next_page_token = page_token(&page.topics[excess - 1]);
+    }
+}
+
+/// Returns the token of the page that follows the topic `last`.
+fn page_token(last: &Topic) -> String {
+    format!("{TOKEN_VERSION}{}", last.name)
 }
 
 /// Decodes a page token into the name after which the page begins. An empty token selects the first page.
@@ -277,8 +294,6 @@ fn parse_page_token(token: &str) -> Result<String, Status> {
 
 #[cfg(test)]
 mod tests {
-    use trunkline_api::v1::TopicOptions;
-
     use super::*;
 
     fn part(names: &[&str], more: bool, seconds: i64) -> OrderListTopicsResponse {
@@ -322,6 +337,16 @@ mod tests {
         assert!(page.encoded_len() <= PAGE_BYTES_MAX + 1_000, "{}", page.encoded_len());
         assert_eq!(page.next_page_token, format!("1{}", page.topics.last().expect("some").name));
         assert!(page.topics.len() > 50);
+    }
+
+    #[test]
+    fn page_with_statistics_limits_partitions() {
+        let options = Some(TopicOptions { partitions: PARTITIONS_MAX, ..TopicOptions::default() });
+        let topics =
+            (0..9).map(|n| Topic { name: format!("t{n}"), options: options.clone(), ..Topic::default() });
+        let mut page = ListTopicsResponse { topics: topics.collect(), ..ListTopicsResponse::default() };
+        limit_partitions(&mut page);
+        assert_eq!((page.topics.len(), page.next_page_token.as_str()), (8, "1t7"));
     }
 
     #[test]

@@ -6,15 +6,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::future::try_join_all;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
 use trunkline_api::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
-use trunkline_api::{Code, Status};
+use trunkline_api::{Code, Message, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
 use trunkline_types::access::TopicPrefix;
 use trunkline_types::limits::{DEADLINE_DEFAULT, PAGE_SIZE_MAX};
 use trunkline_types::releases::{DueKey, Releases};
-use trunkline_types::{GroupId, MessageId, ProducerId, TopicId, TopicName};
+use trunkline_types::{GroupId, MessageId, PartitionLayout, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::{
     BEGIN_RESTORE, CANCEL_DELAYED, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES,
     LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
@@ -24,12 +25,12 @@ use trunkline_wire::internal::{
     OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
     OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, TopicDescription,
-    TopicQuery,
+    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, PartitionRange,
+    TopicDescription, TopicQuery,
 };
 
 use super::describe;
-use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits, differs};
+use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
@@ -51,6 +52,9 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         default_ttl,
         retain_within_limits,
         compression,
+        partitions,
+        partitions_lost_below,
+        restored_partitions: _,
     } = requested;
     let stored_level = i32::from(stored.default_ack_level().max(AckLevel::Local));
     let options = [
@@ -64,8 +68,17 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         ("default_ttl", conflicts(default_ttl, &stored.default_ttl)),
         ("retain_within_limits", conflicts(retain_within_limits, &stored.retain_within_limits)),
         ("compression", conflicts(compression, &stored.compression)),
+        ("partitions", conflicts(partitions, &stored.partition_count().get())),
+        ("partitions_lost_below", conflicts(partitions_lost_below, &stored.partitions_lost_below)),
     ];
     options.into_iter().find_map(|(name, is_different)| is_different.then_some(name))
+}
+
+fn timed_out(name: &TopicName) -> Status {
+    status::unavailable(
+        reason::NO_QUORUM,
+        format!("topic {name} was not created or changed before the deadline"),
+    )
 }
 
 /// Selects whether a topic lookup may call voters in other datacenters.
@@ -79,6 +92,9 @@ pub enum Reach {
 
 /// Finds, creates, updates, deletes and lists topics by calling the nearest responsive voter of their ordering
 /// group. All these requests are idempotent.
+///
+/// A method that takes a [`TopicId`] accepts that of any partition. Message IDs, producers and delayed messages are then
+/// those of that partition.
 ///
 /// Unless noted otherwise, a method fails with the voter's error, or with `UNAVAILABLE` if no voter can serve it.
 #[derive(Debug)]
@@ -122,6 +138,11 @@ impl TopicClient {
         self.peers.ctx()
     }
 
+    /// Returns the rule that converts between the IDs of topics and those of their partitions.
+    pub fn layout(&self) -> PartitionLayout {
+        self.ctx().map().partition_layout()
+    }
+
     fn group(&self, name: &TopicName) -> GroupId {
         let map = self.ctx().map();
         map.ordering_group(name.bucket(map.buckets))
@@ -137,7 +158,7 @@ impl TopicClient {
     }
 
     /// Calls `read` with the recent topic changes that this server has received from the ordering group of `topic`,
-    /// and returns its result. Makes no network call.
+    /// and returns its result. Makes no network call. The log lists a change under the ID of partition 0.
     pub fn recent_changes<R>(&self, topic: TopicId, read: impl FnOnce(&ChangeLog) -> R) -> R {
         self.changes.read(self.group_of_id(topic), read)
     }
@@ -160,6 +181,7 @@ impl TopicClient {
 
     /// Returns whether a voter has recently reported the deletion of this topic. Makes no call.
     pub fn is_known_deleted(&self, topic: TopicId) -> bool {
+        let topic = self.layout().topic_of(topic);
         self.recent_changes(topic, |log| log.is_deleted(topic))
     }
 
@@ -289,6 +311,57 @@ impl TopicClient {
         Ok(MessageId(self.confirm_id(topic, deadline).await?.next_id).max(MessageId::FIRST))
     }
 
+    /// Returns the range of IDs of each of the topic's partitions, in order, or `None` if the topic is deleted. The read is
+    /// linearizable if `confirmed` is set. Otherwise it reflects at least the changes that this server has received.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn partition_ranges(
+        &self,
+        topic: TopicId,
+        confirmed: bool,
+        deadline: Instant,
+    ) -> Result<Option<Vec<PartitionRange>>, Status> {
+        let topic = self.layout().topic_of(topic);
+        let request = OrderFindTopicRequest { topic_id: topic.0, confirmed, ..Default::default() };
+        let found = self.query_partitions(self.group_of_id(topic), request, deadline).await?;
+        Ok(found.found.then_some(found.partitions))
+    }
+
+    /// Like [`Self::partition_ranges`], but looks the topic up by name, and returns the voter's whole response.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn find_with_partitions(
+        &self,
+        name: &TopicName,
+        confirmed: bool,
+        deadline: Instant,
+    ) -> Result<OrderFindTopicResponse, Status> {
+        let request =
+            OrderFindTopicRequest { name: name.as_str().to_owned(), confirmed, ..Default::default() };
+        self.query_partitions(self.group(name), request, deadline).await
+    }
+
+    /// Sends `request` with `with_partitions`. Confirms the response if the voter lacks the topic or its latest change.
+    async fn query_partitions(
+        &self,
+        group: GroupId,
+        request: OrderFindTopicRequest,
+        deadline: Instant,
+    ) -> Result<OrderFindTopicResponse, Status> {
+        let request = OrderFindTopicRequest { with_partitions: true, ..request };
+        let found = self.query(group, request.clone(), Reach::Cluster, deadline).await?;
+        let is_current = found.topic.as_ref().map_or(found.deleted, |topic| {
+            found.index >= self.changes.read(group, |log| log.required_index(TopicId(topic.topic_id), ""))
+        });
+        if is_current || request.confirmed {
+            return Ok(found);
+        }
+        self.query(group, OrderFindTopicRequest { confirmed: true, ..request }, Reach::Cluster, deadline)
+            .await
+    }
+
     /// Looks up a topic by ID with a linearizable read.
     pub(super) async fn confirm_id(
         &self,
@@ -374,7 +447,7 @@ impl TopicClient {
         let request =
             OrderCreateTopicRequest { envelope, name: name.as_str().to_owned(), options, automatic };
         let limits = TopicLimits::new(&self.ctx().map().policy, name);
-        let response = if limits.limits_retention() || !limits.counts.is_empty() {
+        let response = if !limits.is_empty() {
             Box::pin(self.create_within(&limits, name, request, deadline)).await?
         } else {
             let result = self.peers.call_voters(self.group(name), CREATE_TOPIC, &request, deadline).await;
@@ -422,9 +495,6 @@ impl TopicClient {
     }
 
     /// Creates a topic to which prefix quotas apply.
-    ///
-    /// This server counts and creates one topic of a prefix at a time. Other servers can do so concurrently, so each
-    /// of them can exceed the limit by one topic.
     async fn create_within(
         &self,
         limits: &TopicLimits,
@@ -433,8 +503,8 @@ impl TopicClient {
         deadline: Instant,
     ) -> Result<OrderCreateTopicResponse, Status> {
         let requested = request.options.take().unwrap_or_default();
-        let mut limited = requested.clone();
-        let is_allowed = limits.apply(&mut limited, |_| true);
+        let (mut limited, partitions) = (requested.clone(), requested.partition_count().get());
+        let is_allowed = limits.apply(&mut limited, partitions, |_| true);
         // An existing topic may be older than the quota, so the quota does not apply to it.
         let allowed = is_allowed.is_ok().then_some(&limited);
         if let Some(existing) = self.existing(name, &requested, allowed, deadline).await? {
@@ -442,52 +512,71 @@ impl TopicClient {
         }
         is_allowed?;
         request.options = Some(limited);
-        let timed_out = || {
-            status::unavailable(
-                reason::NO_QUORUM,
-                format!("topic {name} was not created before the deadline"),
-            )
-        };
-        let reserved = timeout_at(deadline, self.reserve(limits, name, deadline)).await;
-        let locks =
-            reserved.unwrap_or_else(|_| Err(timed_out())).map_err(|error| status::not_stored(&error))?;
-        // A task holds the locks until the outcome is known. Otherwise a caller could exceed the limit by cancelling
-        // its calls.
-        let (peers, last_written, group) = (self.peers.clone(), self.last_written.clone(), self.group(name));
-        let (result_tx, result) = oneshot::channel();
-        let task = async move {
-            let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
-            let result = peers.call_voters(group, CREATE_TOPIC, &request, until).await;
-            result.iter().for_each(|response| last_written.record(response.group, response.index));
-            drop(locks);
-            // The caller may be gone.
-            let _ = result_tx.send(result);
-        };
-        self.ctx().process.spawn("create-topic", trace::scope(trace::current(), task));
-        timeout_at(deadline, result).await.ok().and_then(Result::ok).unwrap_or_else(|| Err(timed_out()))
+        let locks = self.reserve(limits, name, partitions, deadline).await?;
+        let committed_at = |response: &OrderCreateTopicResponse| response.index;
+        self.call_locked(locks, name, CREATE_TOPIC, request, committed_at, deadline).await
     }
 
-    /// Locks each prefix that limits the number of topics, and checks that it has room for the topic `name`.
+    /// Locks each prefix that limits the number of topics, and checks that it has room for all `partitions` of the topic
+    /// `name`.
+    ///
+    /// This server counts and changes one topic of a prefix at a time. Other servers can do so concurrently, so each
+    /// of them can exceed the limit by the partitions of one topic.
     async fn reserve(
         &self,
         limits: &TopicLimits,
         name: &TopicName,
+        partitions: u32,
         deadline: Instant,
     ) -> Result<Vec<OwnedMutexGuard<()>>, Status> {
-        let mut locks = Vec::new();
-        for (limit, prefix) in limits.counts.iter().cloned() {
-            locks.push(self.creation_locks.lock(&prefix).await);
-            let groups = (0..self.ctx().map().ordering_groups).map(GroupId::ordering);
-            let counts =
-                try_join_all(groups.map(|group| self.count_others(group, &prefix, name, deadline))).await?;
-            if counts.into_iter().sum::<u64>() >= limit {
-                return Err(PrefixQuotaError::Topics { topic: name.clone(), prefix, limit }.into());
+        let reserve = async {
+            let mut locks = Vec::new();
+            for (limit, prefix) in limits.counts.iter().cloned() {
+                locks.push(self.creation_locks.lock(&prefix).await);
+                let groups = (0..self.ctx().map().ordering_groups).map(GroupId::ordering);
+                let counts = groups.map(|group| self.count_others(group, &prefix, name, deadline));
+                let others: u64 = try_join_all(counts).await?.into_iter().sum();
+                if others + u64::from(partitions) > limit {
+                    let topic = name.clone();
+                    return Err(Status::from(match partitions {
+                        1 => PrefixQuotaError::Topics { topic, prefix, limit },
+                        _ => PrefixQuotaError::Partitions { topic, partitions, prefix, limit, others },
+                    }));
+                }
             }
-        }
-        Ok(locks)
+            Ok::<_, Status>(locks)
+        };
+        let reserved = timeout_at(deadline, reserve).await.unwrap_or_else(|_| Err(timed_out(name)));
+        reserved.map_err(|error| status::not_stored(&error))
     }
 
-    /// Counts the topics of one group that have `prefix`. Omits `name`, which a concurrent call may have created.
+    /// Sends a change of the topic `name` to the voters. `committed_at` returns its Raft index.
+    ///
+    /// A task holds `locks` until the outcome is known. Otherwise a caller could exceed a limit by cancelling its calls.
+    async fn call_locked<Q: Message + 'static, A: Message + Default + 'static>(
+        &self,
+        locks: Vec<OwnedMutexGuard<()>>,
+        name: &TopicName,
+        method: Unary<Q, A>,
+        request: Q,
+        committed_at: fn(&A) -> u64,
+        deadline: Instant,
+    ) -> Result<A, Status> {
+        let (peers, last_written, group) = (self.peers.clone(), self.last_written.clone(), self.group(name));
+        let (result_tx, result) = oneshot::channel();
+        let task = async move {
+            let until = deadline.max(Instant::now() + DEADLINE_DEFAULT);
+            let result = peers.call_voters(group, method, &request, until).await;
+            result.iter().for_each(|response| last_written.record(group.to_u32(), committed_at(response)));
+            drop(locks);
+            // The caller may be gone.
+            let _ = result_tx.send(result);
+        };
+        self.ctx().process.spawn("change-topic", trace::scope(trace::current(), task));
+        timeout_at(deadline, result).await.ok().and_then(Result::ok).unwrap_or_else(|| Err(timed_out(name)))
+    }
+
+    /// Counts the partitions of one group's topics that have `prefix`. Omits those of `name`, which the caller counts.
     async fn count_others(
         &self,
         group: GroupId,
@@ -499,7 +588,8 @@ impl TopicClient {
         let page_size = u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX);
         loop {
             let mut page = self.list(group, prefix.as_str(), &after, page_size, false, deadline).await?;
-            count += page.topics.iter().filter(|topic| topic.name != name.as_str()).count() as u64;
+            let others = page.topics.iter().filter(|topic| topic.name != name.as_str());
+            count += others.map(|topic| u64::from(topic.partition_count().get())).sum::<u64>();
             match page.topics.pop() {
                 Some(last) if page.more => after = last.name,
                 _ => return Ok(count),
@@ -515,26 +605,29 @@ impl TopicClient {
     ///
     /// # Errors
     /// - `NOT_FOUND` if the topic does not exist, or `INVALID_ARGUMENT`.
-    /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new retention.
+    /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new retention or partitions.
     pub async fn update(
         &self,
         name: &TopicName,
-        mut options: TopicOptions,
+        options: TopicOptions,
         update_mask: Vec<String>,
         deadline: Instant,
     ) -> Result<OrderUpdateTopicResponse, Status> {
+        let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
+        let mut request =
+            OrderUpdateTopicRequest { envelope, name: name.as_str().to_owned(), options, update_mask };
         let limits = TopicLimits::new(&self.ctx().map().policy, name);
-        if limits.limits_retention() && update_mask.is_empty() {
+        if !limits.is_empty() {
             let topic = self.find_confirmed(name, deadline).await?.topic;
             let topic = topic.ok_or_else(|| status::not_found(format!("there is no topic {name}")))?;
-            let (old, new) = (topic.options.unwrap_or_default(), options.clone());
-            limits.apply(&mut options, |field| differs(field, &old, &new))?;
-        } else {
-            limits.apply(&mut options, |field| update_mask.iter().any(|path| path == field))?;
+            let (current, options) =
+                (topic.options.unwrap_or_default(), request.options.get_or_insert_default());
+            if let Some(partitions) = limits.apply_to_update(&current, options, &mut request.update_mask)? {
+                let locks = Box::pin(self.reserve(&limits, name, partitions, deadline)).await?;
+                let committed_at = |response: &OrderUpdateTopicResponse| response.index;
+                return self.call_locked(locks, name, UPDATE_TOPIC, request, committed_at, deadline).await;
+            }
         }
-        let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
-        let request =
-            OrderUpdateTopicRequest { envelope, name: name.as_str().to_owned(), options, update_mask };
         let response = self.peers.call_voters(self.group(name), UPDATE_TOPIC, &request, deadline).await?;
         self.last_written.record(response.group, response.index);
         Ok(response)
@@ -589,7 +682,8 @@ impl TopicClient {
         self.peers.call_voters(self.group_of_id(topic), RESTORE_PRODUCERS, &request, deadline).await.map(drop)
     }
 
-    /// Completes a restore, and waits until the servers of this datacenter see that. Returns the topic.
+    /// Completes the restore of all partitions, and waits until the servers of this datacenter see that. Returns the
+    /// topic. `topic` must be the ID of partition 0.
     ///
     /// # Errors
     /// `NOT_FOUND`, or `FAILED_PRECONDITION` if messages are missing or the topic does not come from a restore.

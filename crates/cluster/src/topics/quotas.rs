@@ -11,7 +11,7 @@ use trunkline_api::v1::TopicOptions;
 use trunkline_api::{Status, status};
 use trunkline_types::TopicName;
 use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
-use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX};
+use trunkline_types::limits::{RETENTION_AGE_DEFAULT, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN};
 use trunkline_wire::convert::duration::{self, to_std};
 
 /// The suggested retry delay. It is long, because only an administrator or a deletion can remove the cause.
@@ -24,12 +24,22 @@ pub(super) enum PrefixQuotaError {
         "topic {topic} cannot be created, because prefix \"{prefix}\" has reached its quota of {limit} topics"
     )]
     Topics { topic: TopicName, prefix: TopicPrefix, limit: u64 },
+    #[error(
+        "topic {topic} cannot have {partitions} partitions, because each counts toward the quota of {limit} topics of \
+         prefix \"{prefix}\", and other topics use {others}"
+    )]
+    Partitions { topic: TopicName, partitions: u32, prefix: TopicPrefix, limit: u64, others: u64 },
     #[error("options.{field} is {}, but the quota of prefix \"{prefix}\" allows at most {}", duration::format(*.value), duration::format(*.limit))]
     Age { field: &'static str, value: Duration, prefix: TopicPrefix, limit: Duration },
     #[error(
         "options.retention_bytes is {value}, but the quota of prefix \"{prefix}\" allows at most {limit}"
     )]
     Bytes { value: u64, prefix: TopicPrefix, limit: u64 },
+    #[error(
+        "options.retention_bytes applies to each of {partitions} partitions, and the quota of prefix \"{prefix}\" allows \
+         {limit} for all of them; use fewer partitions, or set it to at most {share} (its minimum is {RETENTION_BYTES_MIN})"
+    )]
+    PartitionBytes { partitions: u32, share: u64, prefix: TopicPrefix, limit: u64 },
     #[error(
         "options.retain_until_acknowledged cannot be set without retain_within_limits, because it overrides \
          retention_bytes, which the quota of prefix \"{prefix}\" limits to {limit}"
@@ -46,11 +56,11 @@ impl From<PrefixQuotaError> for Status {
 /// The limits that apply to one topic, each with the prefix whose quota sets it.
 #[derive(Debug)]
 pub(super) struct TopicLimits {
-    /// The limits on the number of topics, sorted by prefix.
+    /// The limits on the number of topics, sorted by prefix. Each partition counts as a topic.
     pub(super) counts: Vec<(u64, TopicPrefix)>,
     /// The lowest limit on the retention age.
     age: Option<(Duration, TopicPrefix)>,
-    /// The lowest limit on the retained bytes.
+    /// The lowest limit on the retained bytes of all partitions together.
     bytes: Option<(u64, TopicPrefix)>,
 }
 
@@ -63,15 +73,49 @@ impl TopicLimits {
         }
     }
 
-    pub(super) fn limits_retention(&self) -> bool {
-        self.age.is_some() || self.bytes.is_some()
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts.is_empty() && self.age.is_none() && self.bytes.is_none()
     }
 
-    /// Checks the retention options whose names `is_changed` accepts. If such an option is unset and its default
-    /// exceeds the limit, sets it to the limit. With `retain_within_limits`, also lowers `retain_until_acknowledged`.
+    /// Like [`Self::apply`], for an update of a topic that has the `current` options. Returns the new number of partitions
+    /// if the update raises it.
+    pub(super) fn apply_to_update(
+        &self,
+        current: &TopicOptions,
+        options: &mut TopicOptions,
+        mask: &mut Vec<String>,
+    ) -> Result<Option<u32>, PrefixQuotaError> {
+        let sets = |field: &str| mask.is_empty() || mask.iter().any(|path| path == field);
+        let before = current.partition_count().get();
+        let partitions =
+            if sets("partitions") && options.partitions > 0 { options.partitions } else { before };
+        if !sets("retention_bytes") {
+            options.retention_bytes = current.retention_bytes;
+        }
+        let requested = options.clone();
+        let is_changed = |field: &str| match field {
+            "partitions" => partitions > before,
+            _ if mask.is_empty() => differs(field, current, &requested),
+            _ => sets(field),
+        };
+        self.apply(options, partitions, is_changed)?;
+        if self.bytes.is_some() && (is_changed("partitions") || is_changed("retention_bytes")) {
+            // The update sets both factors. Otherwise two concurrent updates could each raise one, and exceed the limit.
+            options.partitions = partitions;
+            if !mask.is_empty() {
+                mask.extend(["partitions", "retention_bytes"].map(str::to_owned));
+            }
+        }
+        Ok((partitions > before).then_some(partitions))
+    }
+
+    /// Checks the retention options whose names `is_changed` accepts, for a topic with this many `partitions`. If
+    /// such an option is unset and its default exceeds the limit, sets it to the limit. With `retain_within_limits`, also
+    /// lowers `retain_until_acknowledged`.
     pub(super) fn apply(
         &self,
         options: &mut TopicOptions,
+        partitions: u32,
         is_changed: impl Fn(&str) -> bool,
     ) -> Result<(), PrefixQuotaError> {
         if let Some((limit, prefix)) = self.age.clone() {
@@ -98,12 +142,17 @@ impl TopicLimits {
             }
         }
         if let Some((limit, prefix)) = self.bytes.clone() {
-            if is_changed("retention_bytes") {
-                match options.retention_bytes {
-                    0 => options.retention_bytes = limit.min(RETENTION_BYTES_MAX),
-                    value if value > limit => return Err(PrefixQuotaError::Bytes { value, prefix, limit }),
-                    _ => {}
-                }
+            let share = limit / u64::from(partitions);
+            if is_changed("retention_bytes") && options.retention_bytes == 0 {
+                options.retention_bytes = share.clamp(RETENTION_BYTES_MIN, RETENTION_BYTES_MAX);
+            }
+            // New partitions never lower the option, because that would delete messages.
+            let value = options.retention_bytes;
+            if (is_changed("retention_bytes") || is_changed("partitions")) && !(1..=share).contains(&value) {
+                return Err(match partitions {
+                    1 => PrefixQuotaError::Bytes { value, prefix, limit },
+                    _ => PrefixQuotaError::PartitionBytes { partitions, share, prefix, limit },
+                });
             }
             let overrides = options.retain_until_acknowledged.is_some() && !options.retain_within_limits;
             if is_changed("retain_until_acknowledged") && overrides {
@@ -126,7 +175,7 @@ fn limits<'a, T: 'a>(
 }
 
 /// Returns whether the retention option named `field` has different values in `old` and `new`.
-pub(super) fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bool {
+fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bool {
     match field {
         "retention_age" => old.retention_age != new.retention_age,
         "retention_bytes" => old.retention_bytes != new.retention_bytes,

@@ -15,17 +15,15 @@ use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::v1::{AckLevel, Compression, Message, Topic, TopicOptions};
-use trunkline_api::{Message as _, Status, status};
+use trunkline_api::{Message as _, Status, partitions, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
 };
-use trunkline_types::{Bucket, TopicId, TopicName};
+use trunkline_types::{Bucket, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
-use trunkline_wire::internal::{
-    MetadataChange, StoreFindTopicRequest, StoreFindTopicResponse, store_service,
-};
+use trunkline_wire::internal::{StoreFindTopicRequest, StoreFindTopicResponse, store_service};
 
 use super::client::{Reach, TopicClient};
 use crate::access::{Authorizer, QuotaTracker, topic_denial};
@@ -81,6 +79,8 @@ pub struct TopicInfo {
     pub retention_age: Duration,
     /// The compression of batches that their producer has not compressed.
     pub compression: Compression,
+    /// The number of partitions. It can be too low for a short time after partitions were added.
+    pub partitions: PartitionCount,
 }
 
 impl TopicInfo {
@@ -95,8 +95,8 @@ impl TopicInfo {
         };
         let retention_age = options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
         let default_ttl = options.default_ttl.and_then(to_std);
-        let compression = options.compression();
-        Self { id, default_level, message_bytes_max, default_ttl, retention_age, compression }
+        let (compression, partitions) = (options.compression(), options.partition_count());
+        Self { id, default_level, message_bytes_max, default_ttl, retention_age, compression, partitions }
     }
 
     /// Returns the TTL that applies to a validated message: its own, or else the topic's default.
@@ -159,27 +159,11 @@ impl CachedTopic {
     fn updated(self, log: &ChangeLog) -> Self {
         let update =
             log.latest(self.topic.id, "").filter(|change| change.index > self.index && !change.topic_deleted);
-        let Some(&MetadataChange {
-            index,
-            default_ack_level,
-            compression,
-            message_bytes_max,
-            default_ttl,
-            retention_age,
-            ..
-        }) = update
-        else {
-            return self;
-        };
-        let options = TopicOptions {
-            default_ack_level,
-            compression,
-            message_bytes_max,
-            default_ttl,
-            retention_age,
-            ..TopicOptions::default()
-        };
-        Self { topic: TopicInfo::new(self.topic.id, &options), index }
+        let Some(update) = update else { return self };
+        let mut topic = TopicInfo::new(self.topic.id, &update.options());
+        // The entry of a replica can be newer than its index.
+        topic.partitions = topic.partitions.max(self.topic.partitions);
+        Self { topic, index: update.index }
     }
 }
 
@@ -395,6 +379,74 @@ impl TopicResolver {
         }
     }
 
+    /// Returns the number of partitions of the topic `name`, or `None` if that name no longer has the ID `topic`. Like
+    /// [`Self::for_push`], it uses the cache if possible, and calls no other datacenter for a topic that this one knows.
+    ///
+    /// # Errors
+    /// See [`TopicResolver`].
+    pub async fn partition_count(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        deadline: Instant,
+    ) -> Result<Option<PartitionCount>, Status> {
+        match self.check_cache(name).await {
+            CacheState::Fresh(cached) if cached.id == topic => Ok(Some(cached.partitions)),
+            CacheState::Stale(cached) if cached.id == topic => {
+                let until = deadline.min(Instant::now() + REFRESH_WAIT);
+                let refreshed = Box::pin(self.find_partitions(name, topic, 0, until)).await;
+                Ok(refreshed.unwrap_or(Some(cached.partitions)))
+            }
+            _ => Box::pin(self.find_partitions(name, topic, 0, deadline)).await,
+        }
+    }
+
+    /// Returns the topic ID of the partition `number` of `topic`, which a request names in `field`. See
+    /// [`partitions::named`].
+    ///
+    /// # Errors
+    /// - `FAILED_PRECONDITION` with reason `WRONG_PARTITION`. That a partition does not exist is confirmed by a
+    ///   linearizable read, because the caller may have learned of it in another datacenter.
+    /// - `NOT_FOUND` if `name` no longer has the ID `topic`. Also see [`TopicResolver`].
+    pub async fn partition_id(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        field: &str,
+        number: Option<u32>,
+        deadline: Instant,
+    ) -> Result<TopicId, Status> {
+        let mut count = self.partition_count(name, topic, deadline).await?;
+        if let Some(number) = number
+            && count.is_some_and(|count| number >= count.get())
+        {
+            count = Box::pin(self.find_partitions(name, topic, number, deadline)).await?;
+        }
+        let count = count.ok_or_else(|| status::not_found(format!("topic {name} has been deleted")))?;
+        Ok(self.client.layout().partition_id(topic, partitions::named(field, number, count)?))
+    }
+
+    /// Like [`Self::partition_count`], but bypasses the cache. The read is linearizable unless this datacenter knows the
+    /// partition `wanted`.
+    async fn find_partitions(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        wanted: u32,
+        deadline: Instant,
+    ) -> Result<Option<PartitionCount>, Status> {
+        if self.is_tombstoned(topic) {
+            return Ok(None);
+        }
+        let nearby = self.find_local(name, Reach::Datacenter, deadline).await;
+        let found =
+            match nearby.filter(|entry| entry.topic.id == topic && wanted < entry.topic.partitions.get()) {
+                Some(entry) => Some(self.insert(name, entry)),
+                None => self.find_confirmed(name, deadline).await?,
+            };
+        Ok(found.filter(|found| found.id == topic).map(|found| found.partitions))
+    }
+
     /// Caches a topic that the caller has obtained in another way, for example by creating it. `index` is the Raft
     /// index of its ordering group at which `topic` was read.
     pub fn remember(&self, name: &TopicName, topic: &Topic, index: u64) {
@@ -408,11 +460,12 @@ impl TopicResolver {
         self.state().cache.pop(name);
     }
 
-    /// Records that a store has reported the topic `id` as deleted, and removes it from the cache.
+    /// Records that a store has reported the topic or partition `id` as deleted, and removes the topic from the cache.
     ///
-    /// A lagging voter or replica may still return this ID for `name`. Later lookups ignore such a response and ask
+    /// A lagging voter or replica may still return that topic for `name`. Later lookups ignore such a response and ask
     /// a quorum instead.
     pub fn mark_deleted(&self, name: &TopicName, id: TopicId) {
+        let id = self.client.layout().topic_of(id);
         let mut state = self.state();
         if state.cache.peek(name).is_some_and(|cached| cached.topic.id == id) {
             state.cache.pop(name);
@@ -455,8 +508,13 @@ impl TopicResolver {
 
     /// Caches `entry` with the topic's latest known update applied, and returns the result.
     fn insert(&self, name: &TopicName, entry: CachedTopic) -> TopicInfo {
-        let entry = self.client.recent_changes(entry.topic.id, |log| entry.updated(log));
-        self.state().cache.put(name.clone(), entry);
+        let mut entry = self.client.recent_changes(entry.topic.id, |log| entry.updated(log));
+        let mut state = self.state();
+        if let Some(cached) = state.cache.peek(name).filter(|cached| cached.topic.id == entry.topic.id) {
+            // Partitions are never removed, so a lower number comes from a node that lags.
+            entry.topic.partitions = entry.topic.partitions.max(cached.topic.partitions);
+        }
+        state.cache.put(name.clone(), entry);
         entry.topic
     }
 

@@ -15,14 +15,17 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
 use trunkline_types::clock::TimeRange;
 use trunkline_types::limits::DEADLINE_MARGIN;
-use trunkline_types::{ClusterMap, GroupId, ProducerSeq, TopicId, TopicName, checksum};
+use trunkline_types::{
+    ClusterMap, GroupId, Partition, PartitionCount, ProducerSeq, TopicId, TopicName, checksum,
+};
 use trunkline_wire::convert::{StoredMessage, from_producer_seq};
 use trunkline_wire::internal::{
     ChunkedPayload, CommitTimeRow, DescribeTopicsResponse, MeasureStorageResponse, MetadataChange,
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicResponse, OrderFindTopicRequest,
     OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse, OrderUpdateTopicRequest,
-    OrderUpdateTopicResponse, Range, ReadRequest, ReadResponse, RecordProperties, SelectedBatch,
-    StoreFindTimeRequest, StoreFindTimeResponse, StoredBatch, TopicDescription, TopicQuery, order_service,
+    OrderUpdateTopicResponse, PartitionRange, Range, ReadRequest, ReadResponse, RecordProperties,
+    SelectedBatch, StoreFindTimeRequest, StoreFindTimeResponse, StoredBatch, TopicDescription, TopicQuery,
+    order_service,
 };
 
 /// The chunk size of the large payloads that a [`FakeStore`](super::FakeStore) serves.
@@ -30,7 +33,7 @@ pub const CHUNK_BYTES: usize = 10;
 /// How long a voter takes to create a topic.
 const CREATE_DELAY: Duration = Duration::from_millis(40);
 
-/// The ordered messages of one topic. Message `id` has index `id - 1`.
+/// The ordered messages of one partition. Message `id` has index `id - 1`.
 #[derive(Debug, Default)]
 struct Messages {
     /// The batch of each message, and its offset there.
@@ -50,8 +53,10 @@ struct Messages {
 struct State {
     /// The topics that exist.
     ids: BTreeMap<String, TopicId>,
-    /// All topics that were ever created.
+    /// All partitions that were ever created.
     messages: BTreeMap<TopicId, Messages>,
+    /// The number of partitions of each topic that was ever created.
+    partitions: BTreeMap<TopicId, PartitionCount>,
     options: TopicOptions,
     /// The options that a request has set for one topic. They take precedence over `options`.
     own_options: BTreeMap<TopicId, TopicOptions>,
@@ -63,7 +68,8 @@ struct State {
 
 /// The state that all fake voters and stores of a cluster share. Clones share it too.
 ///
-/// Methods that take the name of an existing topic panic if there is none.
+/// Methods that take the name of an existing topic panic if there is none. Those that add, trim or return messages use
+/// partition 0, unless [`Self::partition`] has selected another.
 #[derive(Clone, Debug)]
 pub struct FakeTopics {
     map: Arc<ClusterMap>,
@@ -73,6 +79,7 @@ pub struct FakeTopics {
     /// The applied Raft index of every ordering group.
     index: watch::Sender<u64>,
     feed: Feed,
+    partition: Partition,
 }
 
 impl FakeTopics {
@@ -84,23 +91,57 @@ impl FakeTopics {
             changed: watch::Sender::new(()),
             index: watch::Sender::new(0),
             feed: Feed::default(),
+            partition: Partition::FIRST,
         }
+    }
+
+    /// Returns a clone whose methods use the partition `number`, as in `topics.partition(2).push("orders", 10)`.
+    pub fn partition(&self, number: u32) -> Self {
+        Self { partition: Partition::new(number).expect("a valid partition"), ..self.clone() }
     }
 
     /// Creates the topic unless it exists, and returns its ID.
     pub fn create(&self, name: &str) -> TopicId {
+        self.find(name).unwrap_or_else(|| {
+            let partitions = self.state().options.partitions;
+            self.create_partitioned(name, partitions)
+        })
+    }
+
+    /// Like [`Self::create`], and gives the topic at least `partitions`. Reports nothing in the change feed.
+    pub fn create_partitioned(&self, name: &str, partitions: u32) -> TopicId {
         let bucket = TopicName::new(name).expect("a valid name").bucket(self.map.buckets);
+        let count = PartitionCount::new(partitions).expect("a valid number of partitions");
         let mut state = self.state();
-        let new_id = TopicId::new(state.messages.len() as u64 + 1, bucket);
+        let new_id = TopicId::new(state.partitions.len() as u64 + 1, bucket);
         let id = *state.ids.entry(name.to_owned()).or_insert(new_id);
-        state.messages.entry(id).or_default();
+        state.partitions.entry(id).and_modify(|old| *old = count.max(*old)).or_insert(count);
+        for partition in count.partitions() {
+            state.messages.entry(self.map.partition_layout().partition_id(id, partition)).or_default();
+        }
         id
+    }
+
+    /// Raises the number of a topic's partitions, and reports that in the change feed.
+    pub fn grow(&self, name: &str, partitions: u32) {
+        let topic = self.create_partitioned(name, partitions);
+        let options = self.describe(name, topic).options.unwrap_or_default();
+        let index = *self.index.borrow() + 1;
+        self.report(topic, MetadataChange::of_options(index, topic, &options));
+    }
+
+    /// Returns the topic ID of the selected partition. Creates the topic unless it exists, and panics if it lacks that
+    /// partition.
+    pub fn partition_id(&self, name: &str) -> TopicId {
+        self.partition_ids(self.create(name))[self.partition.index()]
     }
 
     /// Deletes a topic at the voters and at the stores, and reports that in the change feed.
     pub fn delete(&self, name: &str) {
         let topic = self.state().ids.remove(name).expect("the topic exists");
-        self.change(topic, |messages| messages.is_deleted = true);
+        for partition in self.partition_ids(topic) {
+            self.change(partition, |messages| messages.is_deleted = true);
+        }
         let index = *self.index.borrow() + 1;
         self.report(topic, MetadataChange { index, topic_deleted: true, ..MetadataChange::default() });
     }
@@ -124,7 +165,7 @@ impl FakeTopics {
         self.groups().for_each(|group| self.feed.restored(group, index));
     }
 
-    /// Sets the options of every topic.
+    /// Sets the options of every topic. `partitions` applies only to the topics that are created later.
     pub fn set_options(&self, options: TopicOptions) {
         let mut state = self.state();
         state.options = options;
@@ -138,7 +179,7 @@ impl FakeTopics {
 
     /// Returns the number of topics that were ever created.
     pub fn created(&self) -> usize {
-        self.state().messages.len()
+        self.state().partitions.len()
     }
 
     /// Returns the number of lookups by name that the voters have served.
@@ -158,7 +199,7 @@ impl FakeTopics {
 
     /// Like [`Self::push_keys`], with the given push time.
     pub fn push_dated(&self, name: &str, keys: &[&str], push_time_ms: u64) {
-        let topic = self.create(name);
+        let topic = self.partition_id(name);
         for &key in keys {
             let payload = self.next_id(topic).to_string().into();
             let content = Message { payload, key: key.to_owned(), ..Message::default() };
@@ -169,7 +210,7 @@ impl FakeTopics {
 
     /// Appends `count` copies of a message without its deduplication key, each in a batch of its own.
     pub fn push_bodies(&self, name: &str, message: &StoredMessage, count: usize) {
-        let batch = alone(self.create(name), message.content.clone(), message.properties.clone());
+        let batch = alone(self.partition_id(name), message.content.clone(), message.properties.clone());
         for batch in std::iter::repeat_n(batch, count) {
             self.order(batch, None);
         }
@@ -178,7 +219,7 @@ impl FakeTopics {
     /// Appends one message with a large payload.
     pub fn push_large(&self, name: &str, payload: &[u8]) {
         let properties = RecordProperties { large: Some(chunked(payload)), ..RecordProperties::default() };
-        self.order(alone(self.create(name), Message::default(), properties), Some(payload.to_vec()));
+        self.order(alone(self.partition_id(name), Message::default(), properties), Some(payload.to_vec()));
     }
 
     /// Advances the commit time by `ms`.
@@ -188,7 +229,7 @@ impl FakeTopics {
 
     /// Expires all messages below ID `earliest`.
     pub fn trim(&self, name: &str, earliest: u64) {
-        let topic = self.state().ids[name];
+        let topic = self.find_partition(name).expect("the topic exists");
         self.change(topic, |messages| messages.earliest = earliest);
     }
 
@@ -199,8 +240,9 @@ impl FakeTopics {
 
     /// Returns the messages of a topic in ID order, or none if the topic does not exist.
     pub fn records(&self, name: &str) -> Vec<StoredMessage> {
+        let Some(topic) = self.find_partition(name) else { return Vec::new() };
         let state = self.state();
-        let records = state.ids.get(name).map_or(&[][..], |topic| &state.messages[topic].records[..]);
+        let records = &state.messages[&topic].records;
         let batches = records.chunk_by(in_same_batch).map(select);
         batches.flat_map(|batch| batch.messages().expect("a valid batch")).collect()
     }
@@ -212,7 +254,7 @@ impl FakeTopics {
 
     /// Returns the payload of large message `id`.
     pub fn payload(&self, name: &str, id: u64) -> Vec<u8> {
-        let topic = self.state().ids[name];
+        let topic = self.find_partition(name).expect("the topic exists");
         self.large_payload(topic, id).expect("the message is large")
     }
 
@@ -247,19 +289,21 @@ impl FakeTopics {
     }
 
     fn serve_find(&self, request: &OrderFindTopicRequest) -> OrderFindTopicResponse {
-        let found = self
-            .state()
-            .ids
-            .iter()
-            .find(|&(name, id)| *name == request.name || id.0 == request.topic_id)
-            .map(|(name, &id)| (name.clone(), id));
-        let next_id = found.as_ref().map_or(0, |&(_, id)| self.next_id(id));
-        let earliest_id = found.as_ref().map_or(0, |(_, id)| self.state().messages[id].earliest.max(1));
-        let topic = found.map(|(name, id)| self.describe(&name, id));
+        let (requested, ids) = (TopicId(request.topic_id), self.ids());
+        let topic_id = self.map.partition_layout().topic_of(requested);
+        let live = ids.iter().find(|&(name, id)| *name == request.name || *id == topic_id);
+        let partition_ids = live.map_or(Vec::new(), |(_, id)| self.partition_ids(*id));
+        let range = |id: &TopicId| {
+            let earliest_id = self.state().messages[id].earliest.max(1);
+            PartitionRange { earliest_id, next_id: self.next_id(*id), delayed_messages: 0 }
+        };
+        let found = live.zip(partition_ids.get(requested.partition().index()));
+        let PartitionRange { earliest_id, next_id, .. } = found.map(|(_, id)| range(id)).unwrap_or_default();
+        let topic = found.map(|((name, _), id)| self.describe(name, *id));
+        let partitions = partition_ids.iter().filter(|_| request.with_partitions).map(range).collect();
         let mut state = self.state();
         state.lookups += u64::from(!request.name.is_empty());
-        let keys =
-            state.messages.get(&TopicId(request.topic_id)).into_iter().flat_map(|topic| &topic.dedup_keys);
+        let keys = state.messages.get(&requested).into_iter().flat_map(|topic| &topic.dedup_keys);
         let keys = keys.filter(|(producer, _)| *producer == request.producer_id);
         OrderFindTopicResponse {
             producer_sequences: keys.map(|&(_, from)| Range { from, to: from + 1 }).collect(),
@@ -267,10 +311,11 @@ impl FakeTopics {
             topic,
             next_id,
             earliest_id,
-            deleted: request.topic_id > 0 && state.ids.values().all(|id| id.0 != request.topic_id),
+            deleted: request.topic_id > 0 && live.is_none(),
             index: *self.index.borrow(),
             commit_time_ms: state.commit_time_ms,
             delayed_messages: 0,
+            partitions,
         }
     }
 
@@ -285,13 +330,16 @@ impl FakeTopics {
         }
         let created = self.find(&request.name).is_none();
         let id = self.create(&request.name);
-        self.state().own_options.extend(request.options.filter(|_| created).map(|options| (id, options)));
+        if let Some(options) = request.options.filter(|_| created) {
+            self.create_partitioned(&request.name, options.partitions);
+            self.state().own_options.insert(id, options);
+        }
         let topic = Some(self.describe(&request.name, id));
         sleep(CREATE_DELAY).await;
         Ok(OrderCreateTopicResponse { topic, created, index: *self.index.borrow(), ..Default::default() })
     }
 
-    /// Updates a topic. In a mask, supports only `labels`, `retention_age` and `retention_bytes`.
+    /// Updates a topic. In a mask, supports only `labels`, `partitions`, `retention_age` and `retention_bytes`.
     fn serve_update(&self, request: OrderUpdateTopicRequest) -> Result<OrderUpdateTopicResponse, Status> {
         let id = self.find(&request.name).ok_or_else(|| status::not_found("there is no such topic"))?;
         let requested = request.options.unwrap_or_default();
@@ -300,11 +348,13 @@ impl FakeTopics {
         for field in &request.update_mask {
             match field.as_str() {
                 "labels" => options.labels.clone_from(&requested.labels),
+                "partitions" => options.partitions = requested.partitions,
                 "retention_age" => options.retention_age = requested.retention_age,
                 "retention_bytes" => options.retention_bytes = requested.retention_bytes,
                 _ => return Err(status::invalid("update_mask", "is not supported by the fake voter")),
             }
         }
+        self.create_partitioned(&request.name, options.partitions);
         self.state().own_options.insert(id, options);
         let topic = Some(self.describe(&request.name, id));
         Ok(OrderUpdateTopicResponse { topic, index: *self.index.borrow(), ..Default::default() })
@@ -331,6 +381,15 @@ impl FakeTopics {
 
     fn find(&self, name: &str) -> Option<TopicId> {
         self.state().ids.get(name).copied()
+    }
+
+    fn find_partition(&self, name: &str) -> Option<TopicId> {
+        Some(self.partition_ids(self.find(name)?)[self.partition.index()])
+    }
+
+    fn partition_ids(&self, topic: TopicId) -> Vec<TopicId> {
+        let count = self.state().partitions[&topic];
+        self.map.partition_layout().partition_ids(topic, count).collect()
     }
 
     pub(super) fn is_deleted(&self, topic: TopicId) -> bool {
@@ -436,9 +495,13 @@ impl FakeTopics {
                 })
                 .sum::<u64>()
         };
-        for (name, &topic) in
-            state.ids.iter().filter(|(_, topic)| buckets.contains(&u32::from(topic.bucket().0)))
-        {
+        let partitions = state.ids.iter().flat_map(|(name, topic)| {
+            self.map
+                .partition_layout()
+                .partition_ids(*topic, state.partitions[topic])
+                .map(move |id| (name, id))
+        });
+        for (name, topic) in partitions.filter(|(_, id)| buckets.contains(&u32::from(id.bucket().0))) {
             let delayed = bytes_of(topic.delay_log());
             response.delay_logs.insert(topic.0, delayed);
             for length in 0..=name.len() {
@@ -482,7 +545,12 @@ impl FakeTopics {
 
     fn describe(&self, name: &str, id: TopicId) -> Topic {
         let state = self.state();
-        let options = state.own_options.get(&id).unwrap_or(&state.options).clone();
+        let topic = self.map.partition_layout().topic_of(id);
+        let options = state.own_options.get(&topic).unwrap_or(&state.options).clone();
+        let count = state.partitions[&topic];
+        let partitions = if count == PartitionCount::ONE { 0 } else { count.get() };
+        let options =
+            TopicOptions { partitions, ..options }.per_partition().swap_remove(id.partition().index());
         Topic { name: name.to_owned(), topic_id: id.0, options: Some(options) }
     }
 

@@ -159,3 +159,43 @@ async fn quota_applies_only_to_changed_options_of_an_older_topic() {
     assert_eq!(limited, TopicOptions { retention_bytes: 2 * MIB, ..labeled });
     assert_eq!(update(&session, retention(0, 0), &[]).await.expect("unset"), retention(60, 2 * MIB));
 }
+
+fn partitioned(partitions: u32, retention_bytes: u64) -> TopicOptions {
+    TopicOptions { partitions, retention_bytes, ..TopicOptions::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_partition_counts_as_a_topic() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("a.", topics_quota(5))]);
+    assert_exceeded(create(&session, "a.1", partitioned(6, 0)).await.err(), "cannot have 6 partitions");
+    create(&session, "a.1", partitioned(2, 0)).await.expect("2 of 5");
+    create(&session, "a.2", partitioned(2, 0)).await.expect("4 of 5");
+    for mask in [&["partitions"][..], &[]] {
+        assert_exceeded(update(&session, partitioned(4, 0), mask).await.err(), "other topics use 2");
+    }
+    assert_eq!(update(&session, partitioned(3, 0), &["partitions"]).await.expect("5 of 5").partitions, 3);
+    assert_exceeded(session.push("a.3", &[1]).await.err(), "has reached its quota of 5 topics");
+    set_quotas(&cluster, &[("a.", topics_quota(1))]);
+    update(&session, partitioned(3, 0), &["partitions"]).await.expect("a retry adds nothing");
+    let other = create(&session, "a.1", partitioned(1, 0)).await.expect_err("it has 3");
+    assert!(other.message().contains("its option partitions differs"), "{other:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn partitions_share_the_retention_bytes() {
+    let (cluster, session) = start().await;
+    create(&session, "a.1", partitioned(1, 0)).await.expect("no quota yet");
+    set_quotas(&cluster, &[("a.", PrefixQuota { retention_bytes: Some(8 * MIB), ..PrefixQuota::default() })]);
+    assert_eq!(create(&session, "a.2", partitioned(4, 0)).await.expect("shared"), partitioned(4, 2 * MIB));
+    for options in [partitioned(4, 3 * MIB), partitioned(9, 0)] {
+        assert_exceeded(create(&session, "a.3", options).await.err(), "allows 8388608 for all of them");
+    }
+    let (grow, both) = (&["partitions"][..], &["partitions", "retention_bytes"][..]);
+    assert_exceeded(update(&session, partitioned(2, 0), grow).await.err(), "at most 4194304");
+    assert_eq!(update(&session, partitioned(2, 0), both).await.expect("shared"), partitioned(2, 4 * MIB));
+    assert_exceeded(update(&session, partitioned(3, MIB), grow).await.err(), "each of 3 partitions");
+    assert_exceeded(update(&session, partitioned(0, 5 * MIB), &["retention_bytes"]).await.err(), "each of 2");
+    assert_eq!(update(&session, partitioned(0, MIB), &[]).await.expect("lower"), partitioned(2, MIB));
+    assert_eq!(update(&session, partitioned(8, 0), grow).await.expect("it fits"), partitioned(8, MIB));
+}

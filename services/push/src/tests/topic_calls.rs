@@ -1,18 +1,25 @@
 //! Tests of `TopicService` and the topic cache.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trunkline_api::Code;
+use trunkline_api::cause::Cause;
 use trunkline_api::status::{is_not_stored, reason, reason_of};
 use trunkline_api::v1::{
     AckLevel, CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, ListTopicsRequest, TopicOptions,
     TopicRestore, topic_service,
 };
-use trunkline_rpc::CallOptions;
+use trunkline_api::{Code, Message as _};
+use trunkline_cluster::metadata::Watcher;
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::storage_quotas::{NewMessage, StorageFull, StorageQuotas};
+use trunkline_cluster::topics::{TopicClient, TopicResolver};
+use trunkline_rpc::{CallOptions, Router};
 use trunkline_testkit::network::Side;
-use trunkline_types::{Receipt, TopicId};
-use trunkline_wire::internal::MetadataChange;
+use trunkline_types::access::{AccessPolicy, PrefixQuota};
+use trunkline_types::{GroupId, PartitionCount, Receipt, TopicId, TopicName};
+use trunkline_wire::internal::{MetadataChange, StoreFindTopicResponse, store_service};
 
 use super::{Cluster, single_result};
 
@@ -204,4 +211,100 @@ async fn incomplete_topic_rejects_pushes() {
         let pushed = cluster.push("orders", AckLevel::Local, Duration::from_secs(5)).await;
         assert_eq!(pushed.expect("the restore is complete").results[0].error, None);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_and_list_cover_all_partitions() {
+    let cluster = Cluster::start().await;
+    cluster.topics.create_partitioned("orders", 3);
+    cluster.topics.push("orders", 2);
+    cluster.topics.partition(2).push("orders", 7);
+    cluster.topics.partition(2).trim("orders", 4);
+    cluster.topics.push("refunds", 1);
+    let get = GetTopicRequest { topic: "orders".to_owned() };
+    let found = cluster.client.call(&cluster.peer(), topic_service::GET_TOPIC, &get, call_options()).await;
+    let found = found.expect("found");
+    let ranges = found.partitions.iter().map(|partition| (partition.earliest, partition.watermark));
+    assert_eq!(Vec::from_iter(ranges), [(1, 2), (1, 0), (4, 7)]);
+    assert_eq!((found.watermark, found.stats.expect("statistics").retained_messages), (2, 6));
+    let list = ListTopicsRequest { with_stats: true, ..Default::default() };
+    let page = cluster.client.call(&cluster.peer(), topic_service::LIST_TOPICS, &list, call_options()).await;
+    let stats = page.expect("a page").stats;
+    assert_eq!((stats["orders"].retained_messages, stats["refunds"].retained_messages), (6, 1));
+}
+
+/// Returns a resolver with an empty cache on the push server's node, and the name `orders`.
+fn new_resolver(cluster: &Cluster) -> (Arc<TopicResolver>, TopicName) {
+    let ctx = &cluster.server.ctx;
+    let changes = Watcher::start(ctx, (0..cluster.map.ordering_groups).map(GroupId::ordering), |_| {});
+    let client = TopicClient::new(PeerSelector::new(ctx.clone()), changes);
+    (TopicResolver::new(client, 10, false), TopicName::new("orders").expect("a valid name"))
+}
+
+fn soon() -> Instant {
+    Instant::now() + Duration::from_secs(5)
+}
+
+#[tokio::test(start_paused = true)]
+async fn resolver_follows_the_number_of_partitions() {
+    let cluster = Cluster::start().await;
+    let ((resolver, name), topic) = (new_resolver(&cluster), cluster.topics.create("orders"));
+    let count = async || {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        resolver.partition_count(&name, topic, soon()).await.expect("resolved").map(PartitionCount::get)
+    };
+    assert_eq!(count().await, Some(1));
+    let lookups = cluster.topics.lookups();
+    cluster.topics.grow("orders", 2);
+    assert_eq!((count().await, cluster.topics.lookups()), (Some(2), lookups));
+
+    // The change feed is late.
+    cluster.topics.create_partitioned("orders", 4);
+    let last = resolver.partition_id(&name, topic, "partition", Some(3), soon()).await.expect("looked up");
+    assert_eq!(last, cluster.topics.partition(3).partition_id("orders"));
+    for number in [None, Some(4)] {
+        let error =
+            resolver.partition_id(&name, topic, "partition", number, soon()).await.expect_err("wrong");
+        assert_eq!(Cause::of(&error), Cause::WrongPartition(PartitionCount::new(4).expect("a count")));
+    }
+
+    cluster.topics.delete("orders");
+    cluster.topics.create("orders");
+    assert_eq!(count().await, None);
+    assert!(resolver.client().is_known_deleted(last));
+    assert_eq!(resolver.client().partition_ranges(last, false, soon()).await.expect("asked"), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn number_of_partitions_comes_from_a_replica_without_a_voter() {
+    let cluster = Cluster::start().await;
+    let topic = cluster.topics.create_partitioned("orders", 3);
+    let options = TopicOptions { partitions: 3, ..TopicOptions::default() }.encode_to_vec().into();
+    let found = StoreFindTopicResponse { found: true, topic_id: topic.0, options, name: "orders".to_owned() };
+    let router =
+        Router::default().unary(store_service::FIND_TOPIC, move |_, _| std::future::ready(Ok(found.clone())));
+    cluster.ranked("orders")[0].node.listen(router);
+    cluster.voters.iter().for_each(|voter| voter.process.pause());
+    let (resolver, name) = new_resolver(&cluster);
+    let last = resolver.partition_id(&name, topic, "partition", Some(2), soon()).await;
+    assert_eq!(last.expect("no voter is needed"), cluster.topics.partition(2).partition_id("orders"));
+    let unknown = resolver.partition_id(&name, topic, "partition", Some(3), soon()).await;
+    assert_eq!(unknown.expect_err("it may have been added").code(), Code::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_logs_of_all_partitions_share_their_quota() {
+    let cluster = Cluster::start().await;
+    cluster.topics.create_partitioned("orders", 2);
+    let quota = PrefixQuota { retention_bytes: Some(1 << 20), ..PrefixQuota::default() };
+    let prefix_quotas = [("ord".parse().expect("a prefix"), quota)].into();
+    cluster.server.set_policy(AccessPolicy { prefix_quotas, ..AccessPolicy::default() });
+    let (quotas, name) =
+        (StorageQuotas::start(&cluster.server.ctx), TopicName::new("orders").expect("a name"));
+    let admit = |partition: u32| {
+        let id = cluster.topics.partition(partition).partition_id("orders");
+        quotas.admit(&name, id, [NewMessage { bytes: 1 << 20, is_delayed: true }])
+    };
+    assert_eq!(admit(1), Ok(()));
+    assert!(matches!(admit(0), Err(StorageFull::Delayed { .. })));
 }

@@ -5,10 +5,11 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use trunkline_api::retry::is_retryable_elsewhere;
 use trunkline_api::status::{reason, unavailable};
-use trunkline_api::v1::{Topic, TopicOptions, TopicStats};
+use trunkline_api::v1::{PartitionInfo, Topic, TopicOptions, TopicStats};
 use trunkline_api::{Code, Message as _, Status};
 use trunkline_cluster::topics::TopicClient;
 use trunkline_placement::{holders, replicas_in};
@@ -16,7 +17,9 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
 use trunkline_types::limits::EXPIRY_CHECK_INTERVAL;
 use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::{ReadRequest, StoreFindTopicRequest, TopicQuery, store_service};
+use trunkline_wire::internal::{
+    PartitionRange, ReadRequest, StoreFindTopicRequest, TopicDescription, TopicQuery, store_service,
+};
 
 /// Time to wait for one store, in addition to the round trip.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,9 +31,44 @@ const UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time for a trim to reach the stores of a dispatcher in another datacenter, in addition to the round trip.
 const TRIM_MARGIN: Duration = Duration::from_millis(50);
+/// Maximum number of partitions for which one call asks the stores separately at a time.
+const CONCURRENT_PARTITIONS_MAX: usize = 16;
+
+/// Returns the readable IDs, the size and the rates of each partition of `topic`. `ranges` has the voter's state of them.
+pub(super) async fn partitions(
+    ctx: &NodeContext,
+    client: &TopicClient,
+    topic: &Topic,
+    ranges: &[PartitionRange],
+    deadline: Instant,
+) -> Result<Vec<PartitionInfo>, Status> {
+    let described = describe(client, std::slice::from_ref(topic), deadline).await;
+    let mut infos = Vec::new();
+    for ((id, found), &range) in partition_ids(client, topic).into_iter().zip(described).zip(ranges) {
+        infos.push(partition_info(ctx, id, found, range, deadline));
+    }
+    stream::iter(infos).buffered(CONCURRENT_PARTITIONS_MAX).try_collect().await
+}
+
+/// Combines the state of a partition at a store and at the voter. Asks the stores again, for longer, if none has `found` it.
+async fn partition_info(
+    ctx: &NodeContext,
+    id: TopicId,
+    found: Option<TopicDescription>,
+    range: PartitionRange,
+    deadline: Instant,
+) -> Result<PartitionInfo, Status> {
+    let ids = match found {
+        Some(found) => MessageId(found.earliest).max(MessageId::FIRST)..=MessageId(found.watermark),
+        None => readable_ids(ctx, id, MessageId(range.next_id), deadline).await?,
+    };
+    // The stores learn of a cancellation only after a few seconds.
+    let stats = stats_of(found).map(|stats| TopicStats { delayed_messages: range.delayed_messages, ..stats });
+    Ok(PartitionInfo { watermark: ids.end().0, earliest: ids.start().0, stats })
+}
 
 /// Returns the IDs from the earliest retained message to the watermark, as reported by the nearest replica that responds.
-pub(super) async fn readable_ids(
+async fn readable_ids(
     ctx: &NodeContext,
     topic: TopicId,
     next_id: MessageId,
@@ -55,21 +93,55 @@ pub(super) async fn readable_ids(
     Err(unavailable(reason::UNREACHABLE, format!("no store of topic {topic} can be reached")))
 }
 
-/// Returns the sizes and rates of `topics` by name. Omits the topics for which no store reports them.
+/// Returns the sizes and rates of `topics` by name. Omits a topic if no store reports those of one of its partitions.
 pub(super) async fn stats(
     client: &TopicClient,
     topics: &[Topic],
     deadline: Instant,
 ) -> BTreeMap<String, TopicStats> {
-    let queries: Vec<_> =
-        topics.iter().map(|topic| TopicQuery { topic_id: topic.topic_id, message_id: 0 }).collect();
-    let described = client.describe(&queries, deadline.min(Instant::now() + STATS_TIMEOUT)).await;
-    let stats = topics.iter().zip(described).filter_map(|(topic, found)| {
-        let found = found?;
-        // The stores learn of a new topic just after the voters.
-        Some((topic.name.clone(), found.stats.or(found.unknown_topic.then(TopicStats::default))?))
+    let mut described = describe(client, topics, deadline).await.into_iter().map(stats_of);
+    let stats = topics.iter().filter_map(|topic| {
+        let partitions: Vec<_> = described.by_ref().take(topic.partition_count().get() as usize).collect();
+        Some((topic.name.clone(), sum(partitions)?))
     });
     stats.collect()
+}
+
+/// Returns the sum of the statistics of `partitions`, or `None` if any are unknown.
+pub(super) fn sum(partitions: impl IntoIterator<Item = Option<TopicStats>>) -> Option<TopicStats> {
+    partitions.into_iter().try_fold(TopicStats::default(), |sum, stats| {
+        stats.map(|stats| TopicStats {
+            retained_messages: sum.retained_messages.saturating_add(stats.retained_messages),
+            retained_bytes: sum.retained_bytes.saturating_add(stats.retained_bytes),
+            messages_per_second: sum.messages_per_second + stats.messages_per_second,
+            bytes_per_second: sum.bytes_per_second + stats.bytes_per_second,
+            delayed_messages: sum.delayed_messages.saturating_add(stats.delayed_messages),
+            delayed_bytes: sum.delayed_bytes.saturating_add(stats.delayed_bytes),
+        })
+    })
+}
+
+/// Describes all partitions of `topics`, in order.
+async fn describe(
+    client: &TopicClient,
+    topics: &[Topic],
+    deadline: Instant,
+) -> Vec<Option<TopicDescription>> {
+    let queries: Vec<_> = topics
+        .iter()
+        .flat_map(|topic| partition_ids(client, topic))
+        .map(|id| TopicQuery { topic_id: id.0, message_id: 0 })
+        .collect();
+    client.describe(&queries, deadline.min(Instant::now() + STATS_TIMEOUT)).await
+}
+
+fn partition_ids(client: &TopicClient, topic: &Topic) -> Vec<TopicId> {
+    client.layout().partition_ids(TopicId(topic.topic_id), topic.partition_count()).collect()
+}
+
+fn stats_of(found: Option<TopicDescription>) -> Option<TopicStats> {
+    // The stores learn of a new partition just after the voters.
+    found.and_then(|found| found.stats.or(found.unknown_topic.then(TopicStats::default)))
 }
 
 /// Returns a read that starts after the last message, so that the response contains only the topic's range of IDs.
@@ -83,54 +155,76 @@ fn range_request(ctx: &NodeContext, topic: TopicId, after_last: MessageId) -> Re
     }
 }
 
-/// Returns when reads and pops in this datacenter reflect the update of `topic` at Raft `index`, which expires the messages
-/// below `expired_below`. Also returns after [`UPDATE_WAIT_MAX`], at `deadline`, or when a later change replaces the update.
+/// The state of a partition after an update.
+struct UpdatedPartition {
+    id: TopicId,
+    options: TopicOptions,
+    expired_below: MessageId,
+}
+
+/// Returns when reads and pops in this datacenter reflect the update of `topic` at Raft `index`, which expires each
+/// partition's messages below its entry in `expired_below`. Also returns after [`UPDATE_WAIT_MAX`], at `deadline`, or when
+/// a later change replaces the update.
 pub(super) async fn await_update(
     ctx: &NodeContext,
     topics: &TopicClient,
     topic: &Topic,
     index: u64,
-    expired_below: MessageId,
+    expired_below: &[u64],
     deadline: Instant,
 ) {
     let (map, id) = (ctx.map(), TopicId(topic.topic_id));
     let is_replaced =
         || topics.recent_changes(id, |log| log.latest(id, "").is_some_and(|change| change.index > index));
-    let stores = replicas_in(&map, id.bucket(), &ctx.identity.datacenter);
-    let waits = stores.iter().map(|store| async {
-        let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
-        // A store that does not respond serves no reads either.
-        while !is_replaced() && has_applied(ctx, &peer, topic, expired_below).await == Some(false) {
-            sleep(POLL_INTERVAL).await;
+    let options = topic.options.clone().unwrap_or_default().per_partition();
+    let mut by_store = BTreeMap::<String, Vec<UpdatedPartition>>::new();
+    for (id, options) in partition_ids(topics, topic).into_iter().zip(options) {
+        let expired_below = MessageId(expired_below.get(id.partition().index()).copied().unwrap_or(0));
+        for store in replicas_in(&map, id.bucket(), &ctx.identity.datacenter) {
+            let partition = UpdatedPartition { id, options: options.clone(), expired_below };
+            by_store.entry(store.address.clone()).or_default().push(partition);
+        }
+    }
+    let waits = by_store.into_iter().map(|(address, partitions)| async move {
+        let peer = Peer::new(address.as_str(), TrafficClass::Calls);
+        let mut next = 0;
+        while next < partitions.len() && !is_replaced() {
+            match has_applied(ctx, &peer, &partitions[next]).await {
+                Some(true) => next += 1,
+                Some(false) => sleep(POLL_INTERVAL).await,
+                // A store that does not respond serves no reads either.
+                None => return,
+            }
         }
     });
     let is_applied =
         timeout_at(deadline.min(Instant::now() + UPDATE_WAIT_MAX), join_all(waits)).await.is_ok();
-    if is_applied && expired_below > MessageId::FIRST {
+    if is_applied && expired_below.iter().any(|below| MessageId(*below) > MessageId::FIRST) {
         // Dispatchers may still have the expired messages in memory.
         let checked_at = Instant::now() + EXPIRY_CHECK_INTERVAL + map.round_trip_worst() + TRIM_MARGIN;
         sleep_until(checked_at.min(deadline)).await;
     }
 }
 
-/// Returns `None` if the store does not respond or does not have the topic.
-async fn has_applied(
-    ctx: &NodeContext,
-    store: &Peer,
-    topic: &Topic,
-    expired_below: MessageId,
-) -> Option<bool> {
+/// Returns `None` if the store does not respond. A store that lacks the partition has nothing to apply.
+async fn has_applied(ctx: &NodeContext, store: &Peer, partition: &UpdatedPartition) -> Option<bool> {
     let call_options = || trace::call_options(Instant::now() + STORE_TIMEOUT);
-    let find =
-        StoreFindTopicRequest { envelope: Some(ctx.envelope()), name: topic.name.clone(), topic_id: 0 };
+    let find = StoreFindTopicRequest {
+        envelope: Some(ctx.envelope()),
+        name: String::new(),
+        topic_id: partition.id.0,
+    };
     let found = ctx.network.call(store, store_service::FIND_TOPIC, &find, call_options()).await.ok()?;
-    if found.topic_id != topic.topic_id {
-        return None;
+    if !found.found {
+        return Some(true);
     }
-    if TopicOptions::decode(found.options).ok()? != topic.options.clone().unwrap_or_default() {
+    if TopicOptions::decode(found.options).ok()? != partition.options {
         return Some(false);
     }
-    let read = range_request(ctx, TopicId(topic.topic_id), MessageId(1 << 62));
+    if partition.expired_below <= MessageId::FIRST {
+        return Some(true);
+    }
+    let read = range_request(ctx, partition.id, MessageId(1 << 62));
     let range = ctx.network.call(store, store_service::READ, &read, call_options()).await.ok()?;
-    Some(MessageId(range.earliest) >= expired_below)
+    Some(MessageId(range.earliest) >= partition.expired_below)
 }
