@@ -11,7 +11,7 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 use trunkline_api::v1::TopicStats;
 use trunkline_runtime::metrics::{MetricWriter, collector};
-use trunkline_types::TopicId;
+use trunkline_types::{Partition, TopicId};
 
 /// The time over which rates are averaged.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
@@ -32,12 +32,12 @@ impl AddAssign for Volume {
     }
 }
 
+/// The usage of one partition or delay log.
 #[derive(Debug, Default)]
 struct Usage {
+    /// The topic's name. Empty for a delay log.
     name: Arc<str>,
     retained: Volume,
-    /// The traffic since the store started.
-    total: Volume,
     /// The latest traffic, oldest first, with the time at which it was counted.
     window: VecDeque<(Instant, Volume)>,
 }
@@ -52,9 +52,45 @@ impl Usage {
     }
 }
 
+/// The traffic of a topic since the store started. It outlasts a partition that moves away, because a counter that falls
+/// looks like a restart.
+#[derive(Debug, Default)]
+struct Total {
+    traffic: Volume,
+    /// The number of the topic's partitions in the table.
+    partitions: usize,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    by_id: BTreeMap<TopicId, Usage>,
+    totals: BTreeMap<Arc<str>, Total>,
+}
+
+impl Table {
+    fn forget(&mut self, id: TopicId) {
+        let Some(Usage { name, .. }) = self.by_id.remove(&id) else { return };
+        let total = self.totals.get_mut(&name).expect("each name has a total");
+        total.partitions -= 1;
+        if total.partitions == 0 {
+            self.totals.remove(&name);
+        }
+    }
+}
+
+/// The values of one topic's metrics.
+#[derive(Default)]
+struct Row {
+    name: Arc<str>,
+    retained: Volume,
+    total: Volume,
+    recent_bytes: u64,
+    has_first_partition: bool,
+}
+
 /// The usage of all topics of this store. The worker records it, and clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TopicUsage(Arc<Mutex<BTreeMap<TopicId, Usage>>>);
+pub(crate) struct TopicUsage(Arc<Mutex<Table>>);
 
 impl TopicUsage {
     /// Creates an empty table, and exports up to `topics_max` of its topics through `registry`.
@@ -65,15 +101,19 @@ impl TopicUsage {
         usage
     }
 
-    /// Sets a topic's retained volume, and adds the messages that are new since the last call.
+    /// Sets a partition's retained volume, and adds the messages that are new since the last call.
     pub(crate) fn record(&self, id: TopicId, name: &str, retained: Volume, traffic: Volume) {
-        let (mut topics, now) = (self.lock(), Instant::now());
-        let usage = topics.entry(id).or_default();
-        if *usage.name != *name {
-            usage.name = name.into();
+        let (mut guard, now) = (self.lock(), Instant::now());
+        let table = &mut *guard;
+        if table.by_id.get(&id).is_none_or(|usage| *usage.name != *name) {
+            table.forget(id);
+            let name = Arc::<str>::from(name);
+            table.totals.entry(name.clone()).or_default().partitions += 1;
+            table.by_id.insert(id, Usage { name, ..Usage::default() });
         }
+        table.totals.get_mut(name).expect("each name has a total").traffic += traffic;
+        let usage = table.by_id.get_mut(&id).expect("it was inserted above");
         usage.retained = retained;
-        usage.total += traffic;
         while usage.window.front().is_some_and(|(at, _)| now.duration_since(*at) >= RATE_WINDOW) {
             usage.window.pop_front();
         }
@@ -85,12 +125,13 @@ impl TopicUsage {
     }
 
     pub(crate) fn forget(&self, id: TopicId) {
-        self.lock().remove(&id);
+        self.lock().forget(id);
     }
 
-    /// Returns `None` if nothing has been recorded for the topic.
+    /// Returns `None` if nothing has been recorded for the partition.
     pub(crate) fn stats(&self, id: TopicId) -> Option<TopicStats> {
-        let topics = self.lock();
+        let table = self.lock();
+        let topics = &table.by_id;
         let usage = topics.get(&id)?;
         let recent = usage.recent(Instant::now());
         Some(TopicStats {
@@ -103,47 +144,52 @@ impl TopicUsage {
         })
     }
 
+    /// Returns the sums over each topic's partitions on this store.
+    fn rows(&self) -> Vec<Row> {
+        let (table, now) = (self.lock(), Instant::now());
+        let mut rows = BTreeMap::<&str, Row>::new();
+        for (id, usage) in table.by_id.iter().filter(|(_, usage)| !usage.name.is_empty()) {
+            let row = rows.entry(&*usage.name).or_insert_with(|| Row {
+                name: usage.name.clone(),
+                total: table.totals[&usage.name].traffic,
+                ..Row::default()
+            });
+            row.retained += usage.retained;
+            row.recent_bytes += usage.recent(now).bytes;
+            row.has_first_partition |= id.partition() == Partition::FIRST;
+        }
+        rows.into_values().collect()
+    }
+
     /// Writes the metrics of at most `topics_max` topics: half of them are the busiest, and the rest the largest.
     fn write_metrics(&self, out: &mut MetricWriter<'_>, topics_max: usize) -> fmt::Result {
-        struct Row {
-            name: Arc<str>,
-            retained: Volume,
-            total: Volume,
-            recent_bytes: u64,
-        }
-        let now = Instant::now();
-        let row = |usage: &Usage| Row {
-            name: usage.name.clone(),
-            retained: usage.retained,
-            total: usage.total,
-            recent_bytes: usage.recent(now).bytes,
-        };
-        let mut rows: Vec<Row> =
-            self.lock().values().filter(|usage| !usage.name.is_empty()).map(row).collect();
+        let mut rows = self.rows();
         let (count, retained_bytes) = (rows.len(), rows.iter().map(|row| row.retained.bytes).sum::<u64>());
         rows.sort_by_key(|row| Reverse((row.recent_bytes, row.retained.bytes)));
         rows[topics_max.div_ceil(2).min(count)..].sort_by_key(|row| Reverse(row.retained.bytes));
         rows.truncate(topics_max);
-        // A re-created topic has the name of its predecessor, which is forgotten within a second.
-        let by_name: BTreeMap<&str, &Row> = rows.iter().map(|row| (&*row.name, row)).collect();
+        rows.sort_by(|a, b| a.name.cmp(&b.name));
         let series =
-            |value: fn(&Row) -> u64| by_name.iter().map(move |(name, row)| ([("topic", *name)], value(row)));
+            |value: fn(&Row) -> u64| rows.iter().map(move |row| ([("topic", &*row.name)], value(row)));
 
         let help = "Messages of the topic that became readable on this store";
         out.counters("topic_messages", help, series(|row| row.total.messages))?;
         let help = "Bytes of the topic's messages that became readable on this store";
         out.counters("topic_bytes", help, series(|row| row.total.bytes))?;
-        let help = "Messages of the topic that have not expired";
+        let help = "Unexpired messages in the topic's partitions on this store";
         out.gauges("topic_retained_messages", help, series(|row| row.retained.messages))?;
-        let help = "Size of one copy of the topic's messages that have not expired";
+        let help = "Size of the unexpired messages in the topic's partitions on this store";
         out.gauges("topic_retained_bytes", help, series(|row| row.retained.bytes))?;
+        let help =
+            "1 if this store has the topic's partition 0, and otherwise 0. The sum is the number of copies";
+        out.gauges("topic_copies", help, series(|row| u64::from(row.has_first_partition)))?;
         let help = "Size of the unexpired messages of all topics on this store, including omitted topics";
         out.gauge("topics_retained_bytes", help, retained_bytes)?;
         let help = "Topics on this store that have no series because of `message-store.metrics-topics-max`";
         out.gauge("topics_omitted", help, count - rows.len())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<TopicId, Usage>> {
+    fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().expect("the lock is not poisoned")
     }
 }
@@ -151,6 +197,7 @@ impl TopicUsage {
 #[cfg(test)]
 mod tests {
     use prometheus_client::encoding::text::encode;
+    use trunkline_types::{Bucket, PartitionCount, PartitionLayout};
 
     use super::*;
 
@@ -171,7 +218,27 @@ mod tests {
             let stats = usage.stats(id).unwrap();
             assert_eq!((stats.messages_per_second, stats.bytes_per_second), (rate, 100.0 * rate));
         }
-        assert_eq!(usage.lock()[&id].window.len(), 60);
+        assert_eq!(usage.lock().by_id[&id].window.len(), 60);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn partitions_share_a_series_whose_counters_never_fall() {
+        let (usage, layout) = (TopicUsage::default(), PartitionLayout { buckets: 4, groups: 1 });
+        let ids =
+            Vec::from_iter(layout.partition_ids(TopicId::new(1, Bucket(0)), PartitionCount::new(2).unwrap()));
+        usage.record(ids[0], "t", volume(1), volume(10));
+        usage.record(ids[1], "t", volume(2), volume(20));
+        let rows = || {
+            let rows = usage.rows().into_iter();
+            Vec::from_iter(
+                rows.map(|row| (row.retained.messages, row.total.messages, row.has_first_partition)),
+            )
+        };
+        assert_eq!(rows(), [(3, 30, true)]);
+        usage.forget(ids[0]);
+        assert_eq!(rows(), [(2, 30, false)]);
+        usage.forget(ids[1]);
+        assert!(usage.lock().totals.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
