@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use trunkline_backup::{
-    Error, Gap, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport, RestoredTopic,
-    Stage, VerifyReport,
+    Error, Gap, IdRange, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport,
+    RestoredTopic, Stage, VerifyReport,
 };
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, MessageId, Partition, PartitionCount, PartitionedId};
 
 use crate::args::{Admin, Connection, duration, size};
 use crate::confirm::Confirm;
@@ -224,12 +224,16 @@ async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
     Ok(context.out.print_listing(&table)?)
 }
 
+/// One partition of a saved topic.
 #[derive(Debug, Serialize)]
-struct TopicLine {
-    topic: String,
+struct TopicLine<'a> {
+    topic: &'a str,
     topic_id: u64,
-    first_id: u64,
-    last_id: u64,
+    /// `None` if the topic has only one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<Partition>,
+    #[serde(flatten)]
+    ids: IdRange,
 }
 
 async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
@@ -237,17 +241,20 @@ async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Res
     let (summary, topics) =
         trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await?;
     note_gaps(context, backup, &summary.missing);
-    for topic in topics {
-        let (topic_id, first_id, last_id) = (topic.topic_id, topic.first_id, topic.last_id);
-        context.out.add_row(
-            &mut table,
-            &TopicLine { topic: topic.name, topic_id, first_id, last_id },
-            |line| {
-                let id = |id: u64| if line.last_id < line.first_id { "-".to_owned() } else { id.to_string() };
-                let name = output::escape(&line.topic).into_owned();
-                vec![name, line.topic_id.to_string(), id(line.first_id), id(line.last_id)]
-            },
-        )?;
+    for topic in &topics {
+        for (partition, &ids) in PartitionCount::MAX.partitions().zip(&topic.partitions) {
+            let partition = (topic.partitions.len() > 1).then_some(partition);
+            let line = TopicLine { topic: &topic.name, topic_id: topic.topic_id, partition, ids };
+            context.out.add_row(&mut table, &line, |line| {
+                let id = |id: u64| match line.ids.count() {
+                    0 => "-".to_owned(),
+                    _ => PartitionedId { partition: line.partition.unwrap_or_default(), id: MessageId(id) }
+                        .to_string(),
+                };
+                let name = output::escape(line.topic).into_owned();
+                vec![name, line.topic_id.to_string(), id(line.ids.first_id), id(line.ids.last_id)]
+            })?;
+        }
     }
     Ok(context.out.print_listing(&table)?)
 }
@@ -393,8 +400,8 @@ struct RestoredLine<'a> {
     /// `None` in a dry run.
     topic_id: Option<u64>,
     source_topic_id: u64,
-    first_id: u64,
-    last_id: u64,
+    #[serde(flatten)]
+    ids: Ids<'a>,
     has_delayed: bool,
     subscriptions: u64,
     skipped_consumers: &'a [String],
@@ -408,8 +415,7 @@ impl<'a> RestoredLine<'a> {
             backup,
             topic_id: Some(topic.topic_id).filter(|&id| id > 0),
             source_topic_id: topic.source_topic_id,
-            first_id: topic.first_id,
-            last_id: topic.last_id,
+            ids: Ids::new(&topic.partitions),
             has_delayed: topic.has_delayed,
             subscriptions: topic.subscriptions,
             skipped_consumers: &topic.skipped_consumers,
@@ -423,8 +429,8 @@ impl<'a> RestoredLine<'a> {
             return writeln!(out, "{name}: already restored, so nothing was changed");
         }
         let identity = self.topic_id.map(|id| format!(", new topic ID {id}")).unwrap_or_default();
-        let messages = id_range(self.first_id, self.last_id);
-        let messages = match (self.has_delayed, self.last_id < self.first_id) {
+        let messages = self.ids.describe();
+        let messages = match (self.has_delayed, self.ids.message_count() == 0) {
             (true, true) => "only delayed messages".to_owned(),
             (true, false) => messages + " and delayed messages",
             (false, _) => messages,
@@ -433,8 +439,37 @@ impl<'a> RestoredLine<'a> {
     }
 }
 
-fn id_range(first_id: u64, last_id: u64) -> String {
-    if last_id < first_id { "no messages".to_owned() } else { format!("messages {first_id} to {last_id}") }
+/// The JSON form of the message IDs of a whole topic.
+#[derive(Debug, Serialize)]
+struct Ids<'a> {
+    /// Those of partition 0.
+    #[serde(flatten)]
+    first: IdRange,
+    #[serde(skip_serializing_if = "is_single")]
+    partitions: &'a [IdRange],
+}
+
+fn is_single(partitions: &[IdRange]) -> bool {
+    partitions.len() == 1
+}
+
+impl<'a> Ids<'a> {
+    fn new(partitions: &'a [IdRange]) -> Self {
+        Self { first: partitions[0], partitions }
+    }
+
+    fn message_count(&self) -> u64 {
+        self.partitions.iter().map(|range| range.count()).sum()
+    }
+
+    /// Returns a phrase such as `messages 1 to 900` or `900 messages in 3 partitions`.
+    fn describe(&self) -> String {
+        match (self.partitions.len(), self.message_count()) {
+            (1, 0) => "no messages".to_owned(),
+            (1, _) => format!("messages {} to {}", self.first.first_id, self.first.last_id),
+            (partitions, messages) => format!("{} in {partitions} partitions", count(messages, "message")),
+        }
+    }
 }
 
 #[derive(Debug, Serialize)]

@@ -24,9 +24,14 @@ pub trait Cluster {
 
     /// Returns the whole payload of a large message. Fails with `DATA_LOSS` if no intact copy exists. `waiting` is
     /// as in `FetchRequest`.
-    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status>;
+    async fn fetch(
+        &self,
+        topic: &v1::TopicReference,
+        message_id: u64,
+        waiting: bool,
+    ) -> Result<Vec<u8>, Status>;
 
-    /// Calls `BackupService.RestoreLargeMessage` with the chunks of `payload`, and returns the topic's next ID.
+    /// Calls `BackupService.RestoreLargeMessage` with the chunks of `payload`, and returns the partition's next ID.
     async fn restore_large_message(
         &self,
         topic: v1::TopicReference,

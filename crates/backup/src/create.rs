@@ -9,6 +9,9 @@
 //! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
 //! 4. The messages.
 //!
+//! Step 2 concerns a whole topic, and the others each partition. Step 3 also decides how many partitions are saved, so
+//! they include all those in which a saved subscription has made progress.
+//!
 //! These steps are one *pass*. A topic at its retention limit loses its oldest messages before the first pass can copy
 //! them. Another pass then saves the later state of the cluster. It reuses the saved messages, and copies only new ones.
 
@@ -31,8 +34,8 @@ use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, MessageId};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
-    Contents, MessageRange, Messages, ObjectReference, TopicEntry, TopicIndex, id_count, id_of, large_of,
-    sha256,
+    Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, id_count,
+    id_of, large_of, partitioned, progress_in, sha256,
 };
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
@@ -69,7 +72,7 @@ impl Default for CreateOptions {
 /// expired messages or without that topic. The caller must check [`Backup::missing`].
 ///
 /// Omits the cluster's own topics, topics whose restore is incomplete, and topics that are deleted meanwhile. If the
-/// call fails or is dropped, the earlier backups stay valid, and the next call reuses the topics that it finished.
+/// call fails or is dropped, the earlier backups stay valid, and the next call reuses the partitions that it finished.
 ///
 /// # Errors
 /// - [`Error::OtherCluster`] and [`Error::NoCreateOnly`] if the location is not suitable.
@@ -96,16 +99,22 @@ pub async fn create(
     let mut bases = BTreeMap::new();
     if let Some(&previous) = retained.last().filter(|_| !options.full) {
         let contents = Root::read(location, previous).await?.read_contents(location).await?;
-        bases.extend(contents.topics.into_iter().map(|entry| (entry.topic_id, entry.index)));
+        for topic in contents.topics {
+            bases.extend(
+                topic.partitions().map(|(partition, entry)| ((topic.topic_id, partition), entry.index)),
+            );
+        }
     }
-    bases.extend(finished_topics(location, number, cluster_id, options.full).await?);
+    bases.extend(finished_partitions(location, number, cluster_id, options.full).await?);
 
     let policy = serde_json::to_vec(&cluster.policy().await?).expect("a policy has only string keys");
     let transfer = Transfer::start(Stage::Copy, 0, options.rate, progress);
-    let (missing, skipped) = (RefCell::default(), RefCell::default());
-    let mut run = Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped };
+    let (missing, skipped, omitted) = Default::default();
+    let mut run =
+        Run { cluster, location, transfer: &transfer, number, cluster_id, bases, missing, skipped, omitted };
     let (saved, expired) = run.save_all().await?;
-    let topics: Vec<TopicEntry> = saved.iter().map(|topic| topic.entry.clone()).collect();
+    let topics: Vec<TopicEntry> =
+        saved.chunk_by(|a, b| a.topic.topic_id == b.topic.topic_id).map(topic_entry).collect();
     let (mut missing, mut skipped) = (run.missing.take(), run.skipped.take());
     missing.sort_by(|a, b| a.topic.cmp(&b.topic));
     skipped.retain(|name| topics.binary_search_by(|entry| entry.name.cmp(name)).is_err());
@@ -131,14 +140,21 @@ pub async fn create(
     Ok(summary)
 }
 
-/// Returns the most complete index of each topic that an interrupted run with the same number has written, by
-/// topic ID. An index is written after its objects, and no prune deletes them before that number is taken.
-async fn finished_topics(
+/// The ID of a topic, and the number of one of its partitions.
+type PartitionKey = (u64, u32);
+
+fn key(topic: &v1::TopicReference) -> PartitionKey {
+    (topic.topic_id, topic.partition)
+}
+
+/// Returns the most complete index of each partition that an interrupted run with the same number has written.
+/// An index is written after its objects, and no prune deletes them before that number is taken.
+async fn finished_partitions(
     location: &Location,
     number: u64,
     cluster_id: u64,
     full: bool,
-) -> Result<BTreeMap<u64, ObjectReference>, Error> {
+) -> Result<BTreeMap<PartitionKey, ObjectReference>, Error> {
     let mut found = Vec::new();
     let objects = location.list(&format!("data/{number:020}")).await?;
     for object in objects.into_iter().filter(|object| object.name.ends_with(".topic")) {
@@ -148,19 +164,20 @@ async fn finished_topics(
         };
         let is_full = index.objects().all(|object| object.number() == Some(number));
         if index.cluster_id == cluster_id && (is_full || !full) {
-            found.push((index.last_id, index.topic.topic_id, object));
+            found.push((index.last_id, (index.topic.topic_id, index.partition), object));
         }
     }
     found.sort_by_key(|(last_id, ..)| *last_id);
-    Ok(found.into_iter().map(|(_, topic_id, object)| (topic_id, object)).collect())
+    Ok(found.into_iter().map(|(_, key, object)| (key, object)).collect())
 }
 
-/// The result of a pass for one topic.
+/// The result of a pass for one partition.
 struct Saved {
-    entry: TopicEntry,
+    topic: v1::TopicReference,
+    entry: PartitionEntry,
     /// The first ID that the pass should have saved. It is below `entry.first_id` if messages have expired meanwhile.
     wanted_id: u64,
-    /// The total size of the topic's objects.
+    /// The total size of the partition's objects.
     bytes: u64,
     /// The size of those that have the current number.
     new_bytes: u64,
@@ -172,7 +189,22 @@ impl Saved {
     }
 }
 
-/// The part of a topic that has been read so far.
+/// Combines all partitions of one topic, which are in order.
+fn topic_entry(partitions: &[Saved]) -> TopicEntry {
+    let (topic, PartitionEntry { first_id, last_id, index }) =
+        (&partitions[0].topic, partitions[0].entry.clone());
+    let further_partitions = partitions[1..].iter().map(|saved| saved.entry.clone()).collect();
+    TopicEntry {
+        name: topic.name.clone(),
+        topic_id: topic.topic_id,
+        first_id,
+        last_id,
+        index,
+        further_partitions,
+    }
+}
+
+/// The part of a partition that has been read so far.
 #[derive(Default)]
 struct Draft {
     topic: v1::TopicReference,
@@ -180,8 +212,20 @@ struct Draft {
     producers: Producers,
     /// The producer state covers the messages up to this ID, apart from producers that have been forgotten.
     covered_id: u64,
-    /// The due time of each saved waiting message, and its position in the topic's delay log.
+    /// The due time of each saved waiting message, and its position in the partition's delay log.
     waiting_keys: Vec<DueKey>,
+    /// The lowest position of a saved subscription in the partition.
+    lowest_position: Option<u64>,
+}
+
+impl Draft {
+    fn new(topic: &v1::Topic, partition: u32) -> Self {
+        Self { topic: reference_to(topic, partition), ..Self::default() }
+    }
+}
+
+fn lowest_position(subscriptions: &[v1::SavedSubscription], partition: u32) -> Option<u64> {
+    subscriptions.iter().map(|saved| progress_in(saved, partition).0).min()
 }
 
 /// One attempt to take the backup `number`.
@@ -191,24 +235,28 @@ struct Run<'a, C> {
     transfer: &'a Transfer<'a>,
     number: u64,
     cluster_id: u64,
-    /// The indexes whose objects can be reused, by topic ID.
-    bases: BTreeMap<u64, ObjectReference>,
+    /// The indexes whose objects can be reused.
+    bases: BTreeMap<PartitionKey, ObjectReference>,
     missing: RefCell<Vec<Gap>>,
     /// The names of the topics that were found deleted, or in the middle of a restore.
     skipped: RefCell<BTreeSet<String>>,
+    /// The IDs of the topics of which the current pass cannot save a partition. It then saves none.
+    omitted: RefCell<BTreeSet<u64>>,
 }
 
 impl<C: Cluster> Run<'_, C> {
-    /// Runs passes until one loses no message, or more than half as many as the previous one. Returns the topics of the
-    /// last pass, sorted by name, and [`Backup::expired`].
+    /// Runs passes until one loses no message, or more than half as many as the previous one. Returns the partitions of
+    /// the last pass, sorted by name and number, and [`Backup::expired`].
     async fn save_all(&mut self) -> Result<(Vec<Saved>, Vec<Gap>), Error> {
-        // By topic ID: the first ID and the number of the messages that the first pass with a loss should have saved.
+        // By partition: the first ID and the number of the messages that the first pass with a loss should have saved.
         let mut wanted = BTreeMap::new();
         let mut expired_before = u64::MAX;
         let mut saved = loop {
             let saved = self.pass().await?;
-            for Saved { entry, wanted_id, .. } in saved.iter().filter(|topic| topic.expired_count() > 0) {
-                wanted.entry(entry.topic_id).or_insert((*wanted_id, id_count(*wanted_id, entry.last_id)));
+            for Saved { topic, entry, wanted_id, .. } in
+                saved.iter().filter(|saved| saved.expired_count() > 0)
+            {
+                wanted.entry(key(topic)).or_insert((*wanted_id, id_count(*wanted_id, entry.last_id)));
             }
             let expired: u64 = saved.iter().map(Saved::expired_count).sum();
             if expired == 0 || expired > expired_before / 2 {
@@ -216,40 +264,58 @@ impl<C: Cluster> Run<'_, C> {
             }
             expired_before = expired;
             self.missing.get_mut().clear();
-            for Saved { entry, .. } in saved {
-                self.bases.insert(entry.topic_id, entry.index);
+            self.omitted.get_mut().clear();
+            for Saved { topic, entry, .. } in saved {
+                self.bases.insert(key(&topic), entry.index);
                 // The name is removed again if the last pass has the topic.
-                self.skipped.get_mut().insert(entry.name);
+                self.skipped.get_mut().insert(topic.name);
             }
         };
-        saved.sort_by(|a, b| a.entry.name.cmp(&b.entry.name));
+        saved.sort_by(|a, b| (&a.topic.name, key(&a.topic)).cmp(&(&b.topic.name, key(&b.topic))));
         let mut replaced = Vec::new();
-        for topic in &saved {
-            let Some(&(wanted_id, count)) = wanted.get(&topic.entry.topic_id) else { continue };
-            let last_id = topic.entry.first_id - 1;
-            let problem = format!("messages {wanted_id} to {last_id} expired during the backup");
-            // The later state of a topic that has run empty is no substitute for the state that was to be saved.
-            let is_replaced = topic.expired_count() == 0 && 2 * topic.entry.message_count() >= count;
+        for one in &saved {
+            let Some(&(wanted_id, count)) = wanted.get(&key(&one.topic)) else { continue };
+            let [first, last] =
+                [wanted_id, one.entry.first_id - 1].map(|id| partitioned(one.topic.partition, id));
+            let problem = format!("messages {first} to {last} expired during the backup");
+            // The later state of a partition that has run empty is no substitute for the state that was to be saved.
+            let is_replaced = one.expired_count() == 0 && 2 * one.entry.range().count() >= count;
             let gaps = if is_replaced { &mut replaced } else { self.missing.get_mut() };
-            gaps.push(Gap { topic: topic.entry.name.clone(), problem });
+            gaps.push(Gap { topic: one.topic.name.clone(), problem });
         }
         Ok((saved, replaced))
     }
 
     /// Runs the steps that the module's documentation lists.
     async fn pass(&self) -> Result<Vec<Saved>, Error> {
-        let (mut seen, mut drafts) = (BTreeSet::new(), Vec::new());
+        // The drafts of each topic's partition 0, and those of the other partitions.
+        let (mut seen, mut topics, mut others) = (BTreeSet::new(), Vec::new(), BTreeMap::new());
         // A subscription can have passed a message whose dead letter is in a topic that the first listing lacks.
         for _ in 0..2 {
             let new = self.new_topics(&mut seen).await?;
-            let new = self.each(new, |draft| self.read_producers_and_waiting(draft)).await?;
-            drafts.extend(self.each(new, |draft| self.read_subscriptions(draft)).await?);
+            let mut new = self.each(new, |draft| self.read_producers_and_waiting(draft)).await?;
+            let further = new.extract_if(.., |draft| draft.topic.partition > 0);
+            others.extend(further.map(|draft| (key(&draft.topic), draft)));
+            topics.extend(self.each(new, |draft| self.read_subscriptions(draft)).await?);
         }
-        let drafts = self.each(drafts, |draft| self.read_last_id(draft)).await?;
-        self.each(drafts, |draft| self.copy_messages(draft)).await
+        let mut drafts = self.each(topics, |draft| self.read_last_id(draft)).await?;
+        let mut further = Vec::new();
+        for TopicIndex { topic, subscriptions, .. } in drafts.iter().map(|draft| &draft.index) {
+            for partition in 1..topic.partition_count().get() {
+                // A partition that was added meanwhile gets its producer state from its messages.
+                let draft = others
+                    .remove(&(topic.topic_id, partition))
+                    .unwrap_or_else(|| Draft::new(topic, partition));
+                further.push(Draft { lowest_position: lowest_position(subscriptions, partition), ..draft });
+            }
+        }
+        drafts.extend(self.each(further, |draft| self.read_last_id(draft)).await?);
+        let mut saved = self.each(drafts, |draft| self.copy_messages(draft)).await?;
+        saved.retain(|saved| !self.omitted.borrow().contains(&saved.topic.topic_id));
+        Ok(saved)
     }
 
-    /// Returns the topics to save whose IDs are not in `seen`, and adds their IDs.
+    /// Returns the partitions of the topics to save whose IDs are not in `seen`, and adds those IDs.
     async fn new_topics(&self, seen: &mut BTreeSet<u64>) -> Result<Vec<Draft>, Error> {
         let mut drafts = Vec::new();
         for topic in self.cluster.list_topics().await? {
@@ -257,13 +323,15 @@ impl<C: Cluster> Run<'_, C> {
             if topic.is_restoring() {
                 self.skipped.borrow_mut().insert(topic.name);
             } else if !is_own && seen.insert(topic.topic_id) {
-                drafts.push(Draft { topic: reference_to(&topic), ..Draft::default() });
+                drafts.extend(
+                    (0..topic.partition_count().get()).map(|partition| Draft::new(&topic, partition)),
+                );
             }
         }
         Ok(drafts)
     }
 
-    /// Runs one step for all topics, and returns the results of those that the backup can still save.
+    /// Runs one step for all `drafts`, and returns the results of those that the backup can still save.
     async fn each<T, F>(&self, drafts: Vec<Draft>, step: impl Fn(Draft) -> F) -> Result<Vec<T>, Error>
     where
         F: Future<Output = Result<T, Error>>,
@@ -273,12 +341,16 @@ impl<C: Cluster> Run<'_, C> {
         Ok(results.into_iter().flatten().collect())
     }
 
-    /// Runs `step`. If it fails for a reason that concerns only `topic`, records that and returns `None`.
+    /// Runs `step`, unless `topic` is omitted. If it fails for a reason that concerns only that topic, omits the topic and
+    /// returns `None`.
     async fn unless_omitted<T>(
         &self,
         topic: v1::TopicReference,
         step: impl Future<Output = Result<T, Error>>,
     ) -> Result<Option<T>, Error> {
+        if self.omitted.borrow().contains(&topic.topic_id) {
+            return Ok(None);
+        }
         match step.await {
             // A node that lags behind can also return NOT_FOUND, so a linearizable read must confirm it.
             Err(Error::Cluster(status)) if status.code() == Code::NotFound => {
@@ -289,11 +361,17 @@ impl<C: Cluster> Run<'_, C> {
                 self.skipped.borrow_mut().insert(topic.name);
             }
             Err(Error::Cluster(status)) if status.code() == Code::DataLoss => {
-                let problem = format!("the whole topic is missing, because {}", status.message());
+                let place = if topic.partition > 0 {
+                    format!(" in partition {}", topic.partition)
+                } else {
+                    String::new()
+                };
+                let problem = format!("the whole topic is missing, because{place} {}", status.message());
                 self.missing.borrow_mut().push(Gap { topic: topic.name, problem });
             }
             other => return other.map(Some),
         }
+        self.omitted.borrow_mut().insert(topic.topic_id);
         Ok(None)
     }
 
@@ -309,6 +387,7 @@ impl<C: Cluster> Run<'_, C> {
 
     async fn read_subscriptions(&self, mut draft: Draft) -> Result<Draft, Error> {
         draft.index.subscriptions = subscriptions(self.cluster, &draft.topic).await?;
+        draft.lowest_position = lowest_position(&draft.index.subscriptions, 0);
         Ok(draft)
     }
 
@@ -319,17 +398,21 @@ impl<C: Cluster> Run<'_, C> {
         let range = self.cluster.get_topic_range(request).await?;
         let index = &mut draft.index;
         // A message that has expired since the first step is still needed if a saved subscription has not passed it.
-        let unfinished = index.subscriptions.iter().map(|saved| saved.position + 1);
-        index.first_id = unfinished.fold(range.first_id, u64::min).max(index.first_id);
+        let unfinished = draft.lowest_position.map_or(u64::MAX, |position| position + 1);
+        index.first_id = range.first_id.min(unfinished).max(index.first_id);
         index.last_id = range.last_id;
         index.released = released_numbers(&keys, &range.released.unwrap_or_default());
         (index.cluster_id, index.topic) = (self.cluster_id, range.topic.unwrap_or_default());
+        index.partition = draft.topic.partition;
+        if index.partition > 0 {
+            index.topic.options = None;
+        }
         Ok(draft)
     }
 
     async fn copy_messages(&self, draft: Draft) -> Result<Saved, Error> {
         let Draft { topic, mut index, mut producers, covered_id, .. } = draft;
-        let (base, wanted_id) = (self.bases.get(&topic.topic_id), index.first_id);
+        let (base, wanted_id) = (self.bases.get(&key(&topic)), index.first_id);
         if let Some(base) = base {
             reuse(&mut index, self.location.decode(base).await?);
         }
@@ -381,7 +464,7 @@ impl<C: Cluster> Run<'_, C> {
                 let _room = self.transfer.reserve(bytes.unwrap_or(0)).await;
                 let mut payload = None;
                 if let Some(bytes) = bytes {
-                    match fetch_payload(self.cluster, &topic.name, &message).await {
+                    match fetch_payload(self.cluster, topic, &message).await {
                         Ok(content) => payload = Some(content),
                         Err(status) => {
                             let again = read(position, position).await?;
@@ -403,7 +486,7 @@ impl<C: Cluster> Run<'_, C> {
             if page.waiting_next > from {
                 (from, since) = (page.waiting_next, Instant::now());
             } else if from <= last {
-                pause(since, &topic.name, from).await?;
+                pause(since, topic, from).await?;
             }
         }
         ranges.extend(self.put_batch(batch).await?);
@@ -469,10 +552,8 @@ impl<C: Cluster> Run<'_, C> {
         let bytes = objects().map(|object| object.bytes).sum();
         let new_bytes =
             objects().filter(|object| object.number() == Some(self.number)).map(|object| object.bytes).sum();
-        let TopicIndex { topic, first_id, last_id, .. } = index;
-        let entry =
-            TopicEntry { name: topic.name, topic_id: topic.topic_id, first_id, last_id, index: object };
-        Ok(Saved { entry, wanted_id, bytes, new_bytes })
+        let entry = PartitionEntry { first_id: index.first_id, last_id: index.last_id, index: object };
+        Ok(Saved { topic: reference_to(&index.topic, index.partition), entry, wanted_id, bytes, new_bytes })
     }
 }
 
@@ -500,7 +581,7 @@ fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64
     (1_u64..).zip(keys).filter(|(_, key)| is_gone(**key)).map(|(number, _)| number).collect()
 }
 
-/// Gives `index` those objects of `base`, an earlier index of the same topic, whose messages have not all expired.
+/// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired.
 fn reuse(index: &mut TopicIndex, base: TopicIndex) {
     // A topic never shrinks, unless the whole cluster was reset to a copy of its disks.
     if base.last_id > index.last_id || base.topic.name != index.topic.name {

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 use trunkline_api::Status;
+use trunkline_types::PartitionedId;
 
 /// The reason why an operation failed. Every operation can safely be repeated.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +94,7 @@ pub enum Error {
         /// The name of the topic.
         topic: String,
         /// The ID of the message.
-        message_id: u64,
+        message_id: PartitionedId,
     },
     /// The input of an import is not a complete export.
     #[error("line {line}: {problem}")]

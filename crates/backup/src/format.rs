@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use trunkline_api::v1;
+use trunkline_types::{MessageId, Partition, PartitionedId};
 
 /// The version of the manifests, the data objects and the JSON Lines. Each version only adds fields to the previous one,
 /// so all earlier ones are readable. Raise it for a new field, because an older release would drop that field silently.
@@ -53,7 +54,7 @@ pub(crate) struct Contents {
     pub(crate) topics: Vec<TopicEntry>,
 }
 
-/// The summary of one topic in [`Contents`].
+/// The summary of one topic in [`Contents`]. The IDs and the index are those of partition 0.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TopicEntry {
     #[prost(string, tag = "1")]
@@ -67,22 +68,72 @@ pub(crate) struct TopicEntry {
     pub(crate) last_id: u64,
     #[prost(message, required, tag = "5")]
     pub(crate) index: ObjectReference,
+    /// The partitions from 1 on, in order.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) further_partitions: Vec<PartitionEntry>,
 }
 
 impl TopicEntry {
-    pub(crate) fn message_count(&self) -> u64 {
-        id_count(self.first_id, self.last_id)
+    /// Returns all partitions in order, with their numbers.
+    pub(crate) fn partitions(&self) -> impl Iterator<Item = (u32, PartitionEntry)> {
+        let first =
+            PartitionEntry { first_id: self.first_id, last_id: self.last_id, index: self.index.clone() };
+        (0_u32..).zip(std::iter::once(first).chain(self.further_partitions.iter().cloned()))
     }
 
-    /// Returns whether `topic` is a restore of this topic, up to at least the same last ID.
+    /// Returns the saved IDs of each partition.
+    pub(crate) fn ranges(&self) -> Vec<IdRange> {
+        self.partitions().map(|(_, partition)| partition.range()).collect()
+    }
+
+    pub(crate) fn message_count(&self) -> u64 {
+        self.ranges().into_iter().map(IdRange::count).sum()
+    }
+
+    /// Returns whether `topic` is a restore of this topic, up to at least the same last IDs.
     pub(crate) fn is_restored_in(&self, topic: &v1::Topic) -> bool {
-        topic.restore().is_some_and(|restore| {
-            restore.source_topic_id == self.topic_id && restore.last_id >= self.last_id
-        })
+        let restored = topic.options.as_ref().map(v1::TopicOptions::restored_ranges).unwrap_or_default();
+        topic.restore().is_some_and(|restore| restore.source_topic_id == self.topic_id)
+            && restored.len() > self.further_partitions.len()
+            && restored.iter().zip(self.ranges()).all(|(restored, saved)| restored.last_id >= saved.last_id)
     }
 }
 
-/// A `.topic` object: everything about one topic except its messages.
+/// The summary of one partition. The fields are as in [`TopicEntry`].
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct PartitionEntry {
+    #[prost(uint64, tag = "1")]
+    pub(crate) first_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) last_id: u64,
+    #[prost(message, required, tag = "3")]
+    pub(crate) index: ObjectReference,
+}
+
+impl PartitionEntry {
+    pub(crate) fn range(&self) -> IdRange {
+        IdRange { first_id: self.first_id, last_id: self.last_id }
+    }
+}
+
+/// The IDs of the saved or restored messages of one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct IdRange {
+    /// The ID of the first message.
+    pub first_id: u64,
+    /// The ID of the last message, or `first_id - 1` if there is none.
+    pub last_id: u64,
+}
+
+impl IdRange {
+    /// Returns the number of messages.
+    pub fn count(self) -> u64 {
+        id_count(self.first_id, self.last_id)
+    }
+}
+
+/// A `.topic` object: everything about one partition except its messages. Only that of partition 0 has the topic's
+/// options and subscriptions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TopicIndex {
     #[prost(fixed64, tag = "1")]
@@ -107,6 +158,8 @@ pub(crate) struct TopicIndex {
     /// saved. In ascending order. A restore omits them.
     #[prost(uint64, repeated, tag = "15")]
     pub(crate) released: Vec<u64>,
+    #[prost(uint32, tag = "16")]
+    pub(crate) partition: u32,
 }
 
 impl TopicIndex {
@@ -153,6 +206,20 @@ pub(crate) fn sha256(content: &[u8]) -> String {
 /// Returns the number of IDs from `first_id` to `last_id`, both inclusive.
 pub(crate) fn id_count(first_id: u64, last_id: u64) -> u64 {
     last_id.saturating_add(1).saturating_sub(first_id)
+}
+
+/// Returns an ID in the form in which users see it.
+pub(crate) fn partitioned(partition: u32, id: u64) -> PartitionedId {
+    PartitionedId { partition: Partition::new(partition).unwrap_or_default(), id: MessageId(id) }
+}
+
+/// Returns a subscription's position in a partition, and its acknowledged IDs above that.
+pub(crate) fn progress_in(saved: &v1::SavedSubscription, partition: u32) -> (u64, &[v1::MessageIdRange]) {
+    let Some(index) = partition.checked_sub(1) else { return (saved.position, &saved.acknowledged[..]) };
+    match saved.further_partitions.get(index as usize) {
+        Some(progress) => (progress.position, &progress.acknowledged[..]),
+        None => (0, &[]),
+    }
 }
 
 /// Returns the ID of `message`, or 0 if it has none.

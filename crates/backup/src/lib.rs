@@ -9,9 +9,9 @@
 //!
 //! ```text
 //! manifests/<N>.json           commit number N: a backup or a prune
-//! data/<N>/<sha256>.contents   the access policy, and a reference to each topic's index
-//! data/<N>/<sha256>.topic      a topic's index, which refers to the two kinds below
-//! data/<N>/<sha256>.messages   consecutive messages of one topic
+//! data/<N>/<sha256>.contents   the access policy, and a reference to each partition's index
+//! data/<N>/<sha256>.topic      a partition's index, which refers to the two kinds below
+//! data/<N>/<sha256>.messages   consecutive messages of one partition
 //! data/<N>/<sha256>.payload    one large payload
 //! ```
 //!
@@ -40,6 +40,7 @@ mod writer;
 pub use cluster::Cluster;
 pub use create::{CreateOptions, create};
 pub use error::{Damage, Error};
+pub use format::IdRange;
 pub use lines::{ExportReport, ImportReport, export, import};
 pub use location::Location;
 pub use manifest::{Backup, Gap, SavedTopic, list, list_topics};

@@ -5,19 +5,23 @@ mod json;
 use std::fmt::Display;
 use std::io::{BufRead, Read as _, Write};
 
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use trunkline_api::partitions::named;
 use trunkline_api::status::{failed_precondition, reason};
 use trunkline_api::v1;
+use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
 use self::json::{Header, Line, MessageLine};
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{FORMAT, id_count, id_of, placeholder};
+use crate::format::{FORMAT, IdRange, id_of, partitioned, placeholder};
 use crate::manifest::SavedTopic;
 use crate::producers::Producers;
 use crate::reader::{Item, Reader, reference_to, topic_range};
-use crate::transfer::{OnProgress, Stage, Transfer};
-use crate::writer::{RestoredTopic, Writer};
+use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
+use crate::writer::{RestoredTopic, TopicWriter};
 
 /// The size limit of a line: the largest payload in base64, and room for the other fields.
 const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX / 3 * 4 + (1 << 20);
@@ -25,7 +29,7 @@ const LINE_BYTES_MAX: u64 = PAYLOAD_BYTES_MAX / 3 * 4 + (1 << 20);
 /// The result of [`export`].
 #[derive(Clone, Debug)]
 pub struct ExportReport {
-    /// The topic and the range of its lines.
+    /// The topic and the ranges of its lines.
     pub topic: SavedTopic,
     /// The number of messages that expired before they were read. The export is complete only if this is 0.
     pub expired: u64,
@@ -40,32 +44,67 @@ pub struct ImportReport {
     pub lost: u64,
 }
 
-/// Writes a header line for `topic` to `output`, and then one line per message, up to `last_id` or to the topic's
-/// current end. A message that expires meanwhile or is declared lost gets a line with `"lost":true`. Delayed
-/// messages that have no ID yet are omitted.
+/// Writes a header line for `topic` to `output`, and then one line per message, partition by partition. Each partition
+/// ends at its entry in `last_ids`, or else at its current end. A message that expires meanwhile or is declared lost gets
+/// a line with `"lost":true`. Delayed messages that have no ID yet are omitted.
 ///
 /// # Errors
 /// [`Error::Cluster`], [`Error::Stalled`] and [`Error::Io`]. [`import`] rejects the incomplete output.
 pub async fn export(
     cluster: &impl Cluster,
     topic: &str,
-    last_id: Option<u64>,
+    last_ids: &[PartitionedId],
     mut output: impl Write,
     progress: OnProgress<'_>,
 ) -> Result<ExportReport, Error> {
-    let range = topic_range(cluster, &v1::TopicReference { name: topic.to_owned(), topic_id: 0 }).await?;
-    let topic = range.topic.unwrap_or_default();
+    let found =
+        topic_range(cluster, &v1::TopicReference { name: topic.to_owned(), ..Default::default() }).await?;
+    let topic = found.topic.unwrap_or_default();
     if topic.is_restoring() {
         let problem =
             format!("topic {} is being restored; export it after the restore has finished", topic.name);
         return Err(failed_precondition(reason::TOPIC_RESTORING, problem).into());
     }
-    let first_id = range.first_id;
-    let last_id = last_id.unwrap_or(u64::MAX).max(first_id.saturating_sub(1)).min(range.last_id);
-    write_line(&mut output, &Line::Topic(Header::new(range.cluster_id, &topic, first_id, last_id)))?;
+    let mut partitions = vec![IdRange { first_id: found.first_id, last_id: found.last_id }];
+    partitions.extend(further_ranges(cluster, &topic).await?);
+    for last in last_ids {
+        let partition =
+            named("the partition of a last ID", Some(last.partition.get()), topic.partition_count())?;
+        let range = &mut partitions[partition.index()];
+        range.last_id = last.id.0.max(range.first_id.saturating_sub(1)).min(range.last_id);
+    }
+    write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
 
-    let transfer = Transfer::start(Stage::Copy, 0, None, progress);
-    let mut reader = Reader::new(cluster, &transfer, reference_to(&topic), first_id, last_id);
+    let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
+    let readers = (0_u32..).zip(&partitions).map(|(partition, range)| {
+        (
+            partition,
+            Reader::new(cluster, &transfer, reference_to(&topic, partition), range.first_id, range.last_id),
+        )
+    });
+    // Each new reader reports its messages, so the progress starts with their total.
+    for (partition, reader) in Vec::from_iter(readers) {
+        expired += export_partition(partition, reader, &mut output).await?;
+    }
+    output.flush()?;
+    Ok(ExportReport { topic: SavedTopic { name: topic.name, topic_id: topic.topic_id, partitions }, expired })
+}
+
+/// Returns the current IDs of the partitions from 1 on.
+async fn further_ranges(cluster: &impl Cluster, topic: &v1::Topic) -> Result<Vec<IdRange>, Error> {
+    let ranges = stream::iter(1..topic.partition_count().get()).map(|partition| async move {
+        let range = topic_range(cluster, &reference_to(topic, partition)).await?;
+        Ok::<_, Error>(IdRange { first_id: range.first_id, last_id: range.last_id })
+    });
+    ranges.buffered(CONCURRENT_TOPICS).try_collect().await
+}
+
+/// Writes the lines of one partition, and returns the number of its messages that have expired meanwhile.
+async fn export_partition<C: Cluster>(
+    partition: u32,
+    mut reader: Reader<'_, C>,
+    output: &mut impl Write,
+) -> Result<u64, Error> {
     // An expired message gets the time of its predecessor, so that commit times never decrease.
     let (mut commit_time, mut expired) = (None, 0);
     while let Some(item) = reader.next().await? {
@@ -73,24 +112,20 @@ pub async fn export(
             Item::Message(message, payload) => {
                 commit_time = message.commit_time;
                 let payload = payload.as_ref().map(|payload| &payload.content[..]);
-                write_line(&mut output, &Line::Message(MessageLine::new(*message, payload)))?;
+                write_line(output, &Line::Message(MessageLine::new(partition, *message, payload)))?;
             }
             Item::Expired(ids) => {
                 expired += ids.end - ids.start;
                 for id in ids {
                     write_line(
-                        &mut output,
-                        &Line::Message(MessageLine::new(placeholder(id, commit_time), None)),
+                        output,
+                        &Line::Message(MessageLine::new(partition, placeholder(id, commit_time), None)),
                     )?;
                 }
             }
         }
     }
-    output.flush()?;
-    Ok(ExportReport {
-        topic: SavedTopic { name: topic.name, topic_id: topic.topic_id, first_id, last_id },
-        expired,
-    })
+    Ok(expired)
 }
 
 fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
@@ -98,7 +133,7 @@ fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
     output.write_all(b"\n")
 }
 
-/// Creates `topic` from the output of [`export`], with the same message IDs and timestamps. The producer state is
+/// Creates `topic` from the output of [`export`], with the same partitions, message IDs and timestamps. The producer state is
 /// rebuilt from the messages. Repeating the call resumes an interrupted import.
 ///
 /// # Errors
@@ -119,45 +154,39 @@ pub async fn import(
     if header.format > FORMAT {
         return Err(Error::UnknownFormat(header.format));
     }
-    let (options, restore) = header.into_parts().map_err(|problem| lines.invalid(problem))?;
-    let transfer =
-        Transfer::start(Stage::Restore, id_count(restore.first_id, restore.last_id), None, progress);
-    let mut writer = Writer::begin(cluster, &transfer, topic, options, restore).await?;
-    // The header does not cover the messages, so a topic that is complete already must be compared with them.
-    let mut stored = writer
-        .completed()
-        .map(|existing| Reader::new(cluster, &transfer, existing.clone(), restore.first_id, restore.last_id));
-    let (mut producers, mut lost) = (Producers::default(), 0);
-    for id in restore.first_id..=restore.last_id {
-        let Some(Line::Message(line)) = lines.next()? else {
-            return Err(lines
-                .invalid(format!("message {id} is missing; import the complete file, or delete the topic")));
-        };
-        let (message, payload) = line.into_parts().map_err(|problem| lines.invalid(problem))?;
-        if id_of(&message) != id {
-            return Err(lines.invalid(format!("message_id must be {id}, because IDs are consecutive")));
+    let (options, source) = header.into_parts().map_err(|problem| lines.invalid(problem))?;
+    let messages = source.partitions.iter().map(|range| range.count()).fold(0, u64::saturating_add);
+    let transfer = Transfer::start(Stage::Restore, messages, None, progress);
+    let writer = TopicWriter::begin(cluster, &transfer, topic, options, &source).await?;
+    let mut lost = 0;
+    for (partition, &range) in (0_u32..).zip(&source.partitions) {
+        let mut writer = writer.partition(partition, range).await?;
+        // The header does not cover the messages, so a topic that is complete already must be compared with them.
+        let mut stored = writer
+            .completed()
+            .map(|existing| Reader::new(cluster, &transfer, existing.clone(), range.first_id, range.last_id));
+        let mut producers = Producers::default();
+        for id in range.first_id..=range.last_id {
+            let (message, payload) = lines.message(partition, id)?;
+            if let Some(reader) = &mut stored
+                && !matches!(reader.next().await?, Some(Item::Message(found, _)) if has_same_content(&found, &message))
+            {
+                return Err(Error::TopicChanged(topic.to_owned()));
+            }
+            lost += u64::from(message.lost);
+            producers.add_message(&message);
+            writer.append(message, payload).await?;
         }
-        if let Some(reader) = &mut stored
-            && !matches!(reader.next().await?, Some(Item::Message(found, _)) if has_same_content(&found, &message))
-        {
-            return Err(Error::TopicChanged(topic.to_owned()));
-        }
-        lost += u64::from(message.lost);
-        producers.add_message(&message);
-        writer.append(message, payload).await?;
+        writer.flush().await?;
+        producers.forget_idle();
+        writer.add_producers(&producers.into_saved()).await?;
     }
     if lines.next()?.is_some() {
-        return Err(
-            lines.invalid(format!("the file continues after the header's last_id, {}", restore.last_id))
-        );
+        return Err(lines.invalid("the file continues after the last message that its header names"));
     }
-    producers.forget_idle();
-    writer.add_producers(&producers.into_saved()).await?;
-    let (topic_id, already_restored) = (writer.finish().await?, stored.is_some());
-    Ok(ImportReport {
-        topic: RestoredTopic { topic_id, already_restored, ..RestoredTopic::new(topic, &restore, 0) },
-        lost,
-    })
+    let (already_restored, topic_id) = (writer.is_complete(), writer.finish().await?);
+    let topic = RestoredTopic::new(topic, source.topic_id, source.partitions);
+    Ok(ImportReport { topic: RestoredTopic { topic_id, already_restored, ..topic }, lost })
 }
 
 fn has_same_content(a: &v1::SavedMessage, b: &v1::SavedMessage) -> bool {
@@ -189,6 +218,23 @@ impl<R: BufRead> Lines<R> {
                 _ => return serde_json::from_slice(&text).map(Some).map_err(|problem| self.invalid(problem)),
             }
         }
+    }
+
+    /// Reads the line of the message that must come next. Also returns its payload if that is large.
+    fn message(&mut self, partition: u32, id: u64) -> Result<(v1::SavedMessage, Option<Bytes>), Error> {
+        let Some(Line::Message(line)) = self.next()? else {
+            let id = partitioned(partition, id);
+            return Err(self
+                .invalid(format!("message {id} is missing; import the complete file, or delete the topic")));
+        };
+        if line.partition != partition {
+            return Err(self.invalid(format!("partition must be {partition}, which lacks message {id}")));
+        }
+        let (message, payload) = line.into_parts().map_err(|problem| self.invalid(problem))?;
+        if id_of(&message) != id {
+            return Err(self.invalid(format!("message_id must be {id}, because IDs are consecutive")));
+        }
+        Ok((message, payload))
     }
 
     fn invalid(&self, problem: impl Display) -> Error {

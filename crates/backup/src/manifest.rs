@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
-use crate::format::{Contents, FORMAT, ObjectReference, as_text, sha256};
+use crate::format::{Contents, FORMAT, IdRange, ObjectReference, as_text, sha256};
 use crate::location::Location;
 
 /// The summary of one backup.
@@ -63,10 +63,8 @@ pub struct SavedTopic {
     pub name: String,
     /// The ID that the topic had.
     pub topic_id: u64,
-    /// The ID of the first saved message.
-    pub first_id: u64,
-    /// The ID of the last saved message, or `first_id - 1` if there is none.
-    pub last_id: u64,
+    /// The saved IDs of each partition, in order.
+    pub partitions: Vec<IdRange>,
 }
 
 /// A backup and the object from which all its data is reachable.
@@ -217,10 +215,9 @@ pub async fn list_topics(
     let root = Root::find(location, backup).await?;
     let contents = root.read_contents(location).await?;
     let topics = contents.topics.into_iter().map(|entry| SavedTopic {
+        partitions: entry.ranges(),
         name: entry.name,
         topic_id: entry.topic_id,
-        first_id: entry.first_id,
-        last_id: entry.last_id,
     });
     Ok((root.summary, topics.collect()))
 }

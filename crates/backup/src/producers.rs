@@ -1,4 +1,4 @@
-//! The deduplication state of one topic.
+//! The deduplication state of one partition.
 
 use std::collections::BTreeMap;
 

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde::Serialize;
 
 use crate::error::Error;
-use crate::format::TopicIndex;
+use crate::format::{TopicEntry, TopicIndex};
 use crate::location::Location;
 use crate::manifest::{Manifest, Root};
 use crate::transfer::CONCURRENT_TOPICS;
@@ -87,10 +87,11 @@ async fn referenced_objects(location: &Location, backups: &[u64]) -> Result<BTre
     let mut names = BTreeSet::new();
     for &number in backups {
         let root = Root::read(location, number).await?;
-        let mut topics = root.read_contents(location).await?.topics;
+        let topics = root.read_contents(location).await?.topics;
         names.insert(root.contents.name);
-        topics.retain(|entry| names.insert(entry.index.name.clone()));
-        let reads = stream::iter(&topics).map(|entry| location.decode::<TopicIndex>(&entry.index));
+        let mut partitions = Vec::from_iter(topics.iter().flat_map(TopicEntry::partitions));
+        partitions.retain(|(_, entry)| names.insert(entry.index.name.clone()));
+        let reads = stream::iter(&partitions).map(|(_, entry)| location.decode::<TopicIndex>(&entry.index));
         let mut indexes = reads.buffer_unordered(CONCURRENT_TOPICS);
         while let Some(index) = indexes.try_next().await? {
             names.extend(index.objects().map(|object| object.name.clone()));

@@ -11,7 +11,7 @@ use trunkline_api::{Code, Status, v1};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{describe_payload, id_count, id_of, large_of, placeholder};
+use crate::format::{describe_payload, id_count, id_of, large_of, partitioned, placeholder};
 use crate::transfer::{Transfer, pause};
 
 /// The next part of a range. The items of a [`Reader`] cover its range without a gap.
@@ -28,7 +28,7 @@ pub(crate) struct Payload<'a> {
     _room: SemaphorePermit<'a>,
 }
 
-/// Reads the messages of one topic in ID order.
+/// Reads the messages of one partition in ID order.
 pub(crate) struct Reader<'a, C> {
     cluster: &'a C,
     transfer: &'a Transfer<'a>,
@@ -72,6 +72,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 .zip(from.max(response.earliest)..)
                 .all(|(message, id)| id_of(message) == id)
             {
+                let from = partitioned(self.topic.partition, from);
                 let problem = format!("topic {} returned messages from {from} with a gap", self.topic.name);
                 return Err(Status::internal(problem).into());
             }
@@ -83,7 +84,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
             if self.page.is_empty() {
                 // This read needs a quorum, so it moves the client out of a datacenter that is cut off.
                 topic_range(self.cluster, &self.topic).await?;
-                pause(since, &self.topic.name, from).await?;
+                pause(since, &self.topic, from).await?;
             }
         }
         Ok(None)
@@ -93,7 +94,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
         let (id, mut payload) = (self.next_id, None);
         if let Some(large) = large_of(&message) {
             let room = self.transfer.reserve(large.bytes).await;
-            let fetched = fetch_payload(self.cluster, &self.topic.name, &message).await;
+            let fetched = fetch_payload(self.cluster, &self.topic, &message).await;
             match fetched {
                 Ok(content) => payload = Some(Payload { content, _room: room }),
                 Err(status) => {
@@ -103,7 +104,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
                         return Ok(self.skip_to(range.first_id).await);
                     }
                     let options = range.topic.and_then(|topic| topic.options).unwrap_or_default();
-                    if status.code() != Code::DataLoss || id >= options.declared_lost_below {
+                    if status.code() != Code::DataLoss || id >= lost_below(&options, self.topic.partition) {
                         return Err(status.into());
                     }
                     message = placeholder(id, message.commit_time);
@@ -127,18 +128,19 @@ impl<'a, C: Cluster> Reader<'a, C> {
 /// Downloads and verifies the large payload of `message`.
 pub(crate) async fn fetch_payload(
     cluster: &impl Cluster,
-    topic: &str,
+    topic: &v1::TopicReference,
     message: &v1::SavedMessage,
 ) -> Result<Bytes, Status> {
     let id = id_of(message);
     let content = cluster.fetch(topic, id, message.waiting).await?;
     if Some(describe_payload(&content)) != large_of(message) {
-        return Err(Status::internal(format!("message {id} of topic {topic} has the wrong checksum")));
+        let (id, name) = (partitioned(topic.partition, id), &topic.name);
+        return Err(Status::internal(format!("message {id} of topic {name} has the wrong checksum")));
     }
     Ok(content.into())
 }
 
-/// Returns the options and the ID range of `topic`, by a linearizable read.
+/// Returns the options of `topic` and the ID range of its partition, by a linearizable read.
 pub(crate) async fn topic_range(
     cluster: &impl Cluster,
     topic: &v1::TopicReference,
@@ -165,6 +167,14 @@ pub(crate) async fn subscriptions(
     }
 }
 
-pub(crate) fn reference_to(topic: &v1::Topic) -> v1::TopicReference {
-    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id }
+/// Returns the ID below which the messages of a partition are declared lost.
+pub(crate) fn lost_below(options: &v1::TopicOptions, partition: u32) -> u64 {
+    match partition {
+        0 => options.declared_lost_below,
+        _ => options.partitions_lost_below.get(&partition).copied().unwrap_or(0),
+    }
+}
+
+pub(crate) fn reference_to(topic: &v1::Topic, partition: u32) -> v1::TopicReference {
+    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition }
 }

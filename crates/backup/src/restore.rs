@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::sync::Semaphore;
 use trunkline_api::v1;
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, hash64};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{MessageRange, Messages, TopicEntry, TopicIndex, id_of};
+use crate::format::{MessageRange, Messages, PartitionEntry, TopicEntry, TopicIndex, id_of, progress_in};
 use crate::location::Location;
 use crate::manifest::Gap;
 use crate::policy::{self, PolicyPlan};
@@ -17,7 +18,7 @@ use crate::reader::{reference_to, subscriptions, topic_range};
 use crate::selection::Selection;
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 use crate::verify::verify_topics;
-use crate::writer::{RestoredTopic, Writer};
+use crate::writer::{PartitionWriter, RestoredTopic, Source, TopicWriter};
 
 /// The options of [`restore`].
 #[derive(Clone, Debug, Default)]
@@ -117,9 +118,8 @@ pub async fn restore(
     };
     if options.dry_run {
         for entry in topics {
-            let index: TopicIndex = location.decode(&entry.index).await?;
             let already_restored = completed(entry, &existing).is_some();
-            report.topics.push(RestoredTopic { already_restored, ..summary(entry, &index) });
+            report.topics.push(RestoredTopic { already_restored, ..summary(location, entry).await? });
         }
         return Ok(report);
     }
@@ -129,15 +129,21 @@ pub async fn restore(
     let transfer = &Transfer::start(Stage::Restore, messages, options.rate, progress);
     let begins = stream::iter(topics).map(|entry| async move {
         let options = location.decode::<TopicIndex>(&entry.index).await?.topic.options.unwrap_or_default();
-        let writer =
-            Writer::begin(cluster, transfer, &entry.name, options, describe(entry, cluster_id)).await?;
+        let source = Source {
+            restore_id: restore_id(entry),
+            cluster_id,
+            topic_id: entry.topic_id,
+            partitions: entry.ranges(),
+        };
+        let writer = TopicWriter::begin(cluster, transfer, &entry.name, options, &source).await?;
         Ok::<_, Error>((entry, writer))
     });
     let writers: Vec<_> = begins.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     if let Some(policy) = &plan.add {
         cluster.add_policy(policy).await?;
     }
-    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, entry, writer));
+    let slots = Semaphore::new(CONCURRENT_TOPICS);
+    let fills = stream::iter(writers).map(|(entry, writer)| fill(location, transfer, &slots, entry, writer));
     report.topics = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     report.topics.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(report)
@@ -188,16 +194,21 @@ async fn check_repetition(
     existing: &Existing,
 ) -> Result<(), Error> {
     let complete: Option<Vec<&v1::Topic>> = topics.iter().map(|entry| completed(entry, existing)).collect();
-    let progress = |all: Vec<v1::SavedSubscription>| -> Vec<_> {
-        all.into_iter().map(|one| (one.consumer, one.position, one.acknowledged)).collect()
-    };
     for (entry, topic) in topics.iter().zip(complete.unwrap_or_default()) {
-        let (topic, index) = (reference_to(topic), location.decode::<TopicIndex>(&entry.index).await?);
-        let range = topic_range(cluster, &topic).await?;
-        if (range.first_id, range.last_id) != (entry.first_id, entry.last_id)
-            || progress(subscriptions(cluster, &topic).await?) != progress(index.subscriptions)
-        {
-            return Err(Error::TopicChanged(topic.name));
+        let saved = location.decode::<TopicIndex>(&entry.index).await?.subscriptions;
+        let current = subscriptions(cluster, &reference_to(topic, 0)).await?;
+        let mut is_same = topic.partition_count().get() as usize == entry.further_partitions.len() + 1
+            && saved.iter().map(|one| &one.consumer).eq(current.iter().map(|one| &one.consumer));
+        for (partition, entry) in entry.partitions() {
+            let range = topic_range(cluster, &reference_to(topic, partition)).await?;
+            is_same &= (range.first_id, range.last_id) == (entry.first_id, entry.last_id)
+                && saved
+                    .iter()
+                    .zip(&current)
+                    .all(|(a, b)| progress_in(a, partition) == progress_in(b, partition));
+        }
+        if !is_same {
+            return Err(Error::TopicChanged(topic.name.clone()));
         }
     }
     Ok(())
@@ -211,10 +222,12 @@ async fn has_progress(
 ) -> Result<bool, Error> {
     for entry in topics {
         let Some(topic) = existing.get(&entry.name) else { continue };
-        if !topic.is_restoring()
-            || topic_range(cluster, &reference_to(topic)).await?.last_id >= entry.first_id
-        {
-            return Ok(true);
+        for (partition, entry) in entry.partitions() {
+            if !topic.is_restoring()
+                || topic_range(cluster, &reference_to(topic, partition)).await?.last_id >= entry.first_id
+            {
+                return Ok(true);
+            }
         }
     }
     Ok(false)
@@ -239,7 +252,7 @@ async fn absent_dead_letter_topics(
     for entry in selection.others.iter().filter(|entry| names.contains(&entry.name)) {
         let is_present = match existing.get(&entry.name) {
             Some(topic) if topic.topic_id == entry.topic_id => {
-                topic_range(cluster, &reference_to(topic)).await?.cluster_id == selection.backup.cluster_id
+                topic_range(cluster, &reference_to(topic, 0)).await?.cluster_id == selection.backup.cluster_id
             }
             other => other.is_some_and(|topic| entry.is_restored_in(topic)),
         };
@@ -250,52 +263,80 @@ async fn absent_dead_letter_topics(
     Ok(absent)
 }
 
-/// Returns the start of the index's hash, which covers all content of the topic.
+/// Returns a hash of the topic's indexes, which cover all its content. For one partition, it is the start of that index's
+/// hash.
 fn restore_id(entry: &TopicEntry) -> u64 {
-    let start = entry.index.hash().and_then(|hash| hash.get(..16));
-    start.and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or(0)
+    let ids = entry.partitions().map(|(_, partition)| {
+        let start = partition.index.hash().and_then(|hash| hash.get(..16));
+        start.and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or(0)
+    });
+    ids.reduce(|all, next| hash64([all, next].map(u64::to_be_bytes).as_flattened())).unwrap_or(0)
 }
 
-fn describe(entry: &TopicEntry, source_cluster_id: u64) -> v1::TopicRestore {
-    v1::TopicRestore {
-        restore_id: restore_id(entry),
-        source_cluster_id,
-        source_topic_id: entry.topic_id,
-        first_id: entry.first_id,
-        last_id: entry.last_id,
-        complete: false,
+/// Returns the result of a restore of `entry`, without the parts that depend on the cluster.
+async fn summary(location: &Location, entry: &TopicEntry) -> Result<RestoredTopic, Error> {
+    let indexes = stream::iter(entry.partitions())
+        .map(|(_, partition)| async move { location.decode::<TopicIndex>(&partition.index).await });
+    let (mut indexes, mut topic) = (
+        indexes.buffer_unordered(CONCURRENT_TOPICS),
+        RestoredTopic::new(&entry.name, entry.topic_id, entry.ranges()),
+    );
+    while let Some(index) = indexes.try_next().await? {
+        topic.subscriptions += index.subscriptions.len() as u64;
+        topic.has_delayed |= index.waiting_count() > 0;
     }
+    Ok(topic)
 }
 
-fn summary(entry: &TopicEntry, index: &TopicIndex) -> RestoredTopic {
-    let topic =
-        RestoredTopic::new(&entry.name, &describe(entry, index.cluster_id), index.subscriptions.len());
-    RestoredTopic { has_delayed: index.waiting_count() > 0, ..topic }
-}
-
+/// Fills and completes a topic. Each partition takes one of the `slots`, which all topics share.
 async fn fill<C: Cluster>(
     location: &Location,
     transfer: &Transfer<'_>,
+    slots: &Semaphore,
     entry: &TopicEntry,
-    mut writer: Writer<'_, C>,
+    writer: TopicWriter<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let mut index: TopicIndex = location.decode(&entry.index).await?;
-    if index.topic.name != entry.name {
+    let TopicIndex { topic, mut subscriptions, .. } = location.decode::<TopicIndex>(&entry.index).await?;
+    if topic.name != entry.name {
         // A copy under another name must not send old messages to the endpoints of the original.
-        for options in index.subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
+        for options in subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
             options.webhook = None;
         }
     }
-    let restored = RestoredTopic { already_restored: writer.completed().is_some(), ..summary(entry, &index) };
-    writer.add_subscriptions(index.subscriptions.clone()).await?;
+    writer.add_subscriptions(subscriptions.clone()).await?;
+    let fills = stream::iter(entry.partitions())
+        .map(|(partition, entry)| fill_partition(location, transfer, slots, &writer, partition, entry));
+    let have_delayed: Vec<bool> = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
+    // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
+    let (saved, skipped_consumers) = (subscriptions.len(), writer.add_subscriptions(subscriptions).await?);
+    Ok(RestoredTopic {
+        subscriptions: (saved - skipped_consumers.len()) as u64,
+        has_delayed: have_delayed.contains(&true),
+        skipped_consumers,
+        already_restored: writer.is_complete(),
+        topic_id: writer.finish().await?,
+        ..RestoredTopic::new(&entry.name, entry.topic_id, entry.ranges())
+    })
+}
+
+/// Restores the producers and the messages of one partition. Returns whether it has waiting messages.
+async fn fill_partition<C: Cluster>(
+    location: &Location,
+    transfer: &Transfer<'_>,
+    slots: &Semaphore,
+    topic: &TopicWriter<'_, C>,
+    partition: u32,
+    entry: PartitionEntry,
+) -> Result<bool, Error> {
+    let _slot = slots.acquire().await.expect("the semaphore is never closed");
+    let index: TopicIndex = location.decode(&entry.index).await?;
+    let mut writer = topic.partition(partition, entry.range()).await?;
     writer.add_producers(&index.producers).await?;
     append(location, transfer, &index.ranges, &[], &mut writer).await?;
     writer.begin_waiting(index.waiting_count()).await?;
     append(location, transfer, &index.waiting, &index.released, &mut writer).await?;
-    // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
-    let skipped_consumers = writer.add_subscriptions(index.subscriptions).await?;
-    let subscriptions = restored.subscriptions - skipped_consumers.len() as u64;
-    Ok(RestoredTopic { topic_id: writer.finish().await?, subscriptions, skipped_consumers, ..restored })
+    writer.flush().await?;
+    Ok(index.waiting_count() > 0)
 }
 
 /// Appends the messages of `ranges`, except those with the ascending IDs in `omitted`. The later ones take their IDs.
@@ -304,7 +345,7 @@ async fn append<C: Cluster>(
     transfer: &Transfer<'_>,
     ranges: &[MessageRange],
     omitted: &[u64],
-    writer: &mut Writer<'_, C>,
+    writer: &mut PartitionWriter<'_, C>,
 ) -> Result<(), Error> {
     let new_id = |id: u64| id.saturating_sub(omitted.partition_point(|other| *other <= id) as u64);
     for range in ranges {

@@ -3,6 +3,7 @@
 mod cluster;
 mod completeness;
 mod formats;
+mod partitions;
 mod store;
 
 use std::cell::Cell;
@@ -17,10 +18,11 @@ use trunkline_api::convert::timestamp;
 use trunkline_api::{Status, v1};
 use trunkline_types::access::{Grant, Permission};
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
-use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
+use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, PartitionedId};
 
 use self::cluster::{Content, FakeCluster};
 use self::store::Store;
+use crate::format::partitioned;
 use crate::{
     Backup, Cluster as _, CreateOptions, Error, Location, OnProgress, Progress, PruneOptions, RestoreOptions,
     create, export, import, list, list_topics, prune, restore, verify,
@@ -95,7 +97,10 @@ async fn directory_round_trip() {
     let options = v1::TopicOptions { restore: None, ..target.topic("orders").options.clone() };
     assert_eq!(options, cluster.topic("orders").options);
     let orders = &report.topics[1];
-    assert_eq!((orders.topic_id, orders.last_id, orders.subscriptions), (target.topic("orders").id, 8, 2));
+    assert_eq!(
+        (orders.topic_id, orders.partitions[0].last_id, orders.subscriptions),
+        (target.topic("orders").id, 8, 2)
+    );
 }
 
 #[tokio::test]
@@ -336,7 +341,7 @@ async fn trim_overtakes_backup() {
         let missing = back_up(&cluster, &location).await.unwrap().missing;
         let expected = format!("topic orders: messages 1 to {} expired during the backup", earliest - 1);
         assert_eq!(Vec::from_iter(missing.iter().map(ToString::to_string)), [expected]);
-        assert_eq!(list_topics(&location, None).await.unwrap().1[1].first_id, earliest);
+        assert_eq!(list_topics(&location, None).await.unwrap().1[1].partitions[0].first_id, earliest);
         assert_eq!(restored(&location, None).await, cluster.contents());
     }
 }
@@ -421,7 +426,7 @@ async fn missing_messages_stall_the_backup() {
     let cluster = source();
     cluster.topic("orders").content.next_id += 1;
     let result = back_up(&cluster, &Store::default().location()).await;
-    assert!(matches!(result, Err(Error::Stalled { message_id: 9, .. })));
+    assert!(matches!(result, Err(Error::Stalled { message_id, .. }) if message_id == partitioned(0, 9)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -445,15 +450,20 @@ async fn rate_is_limited_and_progress_adds_up() {
 #[tokio::test]
 async fn interrupted_restore_resumes() {
     let (cluster, _, location) = backed_up().await;
+    check_interrupted_restores(&cluster, &location).await;
+}
+
+/// Fails a restore of the backup of `cluster` at each of its calls, and repeats it.
+async fn check_interrupted_restores(cluster: &FakeCluster, location: &Location) {
     for calls in 0_usize.. {
         let (target, mut left) = (FakeCluster::new(2), calls);
         target.before_calls(move |_, _| {
             left = left.checked_sub(1).ok_or_else(|| Status::unavailable("injected failure"))?;
             Ok(())
         });
-        let is_done = restore(&target, &location, &RestoreOptions::default(), QUIET).await.is_ok();
+        let is_done = restore(&target, location, &RestoreOptions::default(), QUIET).await.is_ok();
         target.before_calls(|_, _| Ok(()));
-        restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+        restore(&target, location, &RestoreOptions::default(), QUIET).await.unwrap();
         assert_eq!(target.contents(), cluster.contents(), "{calls} calls");
         assert!(!target.list_topics().await.unwrap().iter().any(v1::Topic::is_restoring));
         if is_done {
@@ -532,6 +542,7 @@ fn provenance(kind: v1::ProvenanceKind, topic_id: u64, instance: u64) -> Box<v1:
         topic_id,
         consumer: "billing".into(),
         subscription_instance: instance,
+        partition: 2,
         original_id: 1,
         replaced_attributes: [("a".to_owned(), "b".to_owned())].into(),
         previous_id: 1,
@@ -540,9 +551,9 @@ fn provenance(kind: v1::ProvenanceKind, topic_id: u64, instance: u64) -> Box<v1:
     })
 }
 
-async fn exported(cluster: &FakeCluster, last_id: Option<u64>) -> String {
+async fn exported(cluster: &FakeCluster, last_id: Option<PartitionedId>) -> String {
     let mut output = Vec::new();
-    export(cluster, "orders", last_id, &mut output, QUIET).await.unwrap();
+    export(cluster, "orders", last_id.as_slice(), &mut output, QUIET).await.unwrap();
     String::from_utf8(output).unwrap()
 }
 
@@ -561,6 +572,9 @@ async fn export_and_import_round_trip() {
         default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
         retain_within_limits: true,
         compression: v1::Compression::Zstd.into(),
+        partitions: 0,
+        partitions_lost_below: BTreeMap::new(),
+        restored_partitions: Vec::new(),
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;
@@ -578,7 +592,7 @@ async fn export_and_import_round_trip() {
 async fn export_format_is_stable() {
     let cluster = source();
     cluster.before("read", 1, |cluster| cluster.topic("orders").trim(2));
-    let text = exported(&cluster, Some(2)).await;
+    let text = exported(&cluster, Some(partitioned(0, 2))).await;
     let lines: Vec<serde_json::Value> =
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let message = serde_json::json!({
@@ -605,7 +619,10 @@ async fn invalid_import_stays_incomplete_and_resumes() {
         let result = import(&target, "copy", input.as_bytes(), QUIET).await;
         assert!(matches!(result, Err(Error::InvalidLine { line, .. }) if line == expected), "{result:?}");
         assert!(target.list_topics().await.unwrap()[0].is_restoring());
-        assert_eq!(import(&target, "copy", text.as_bytes(), QUIET).await.unwrap().topic.last_id, 8);
+        assert_eq!(
+            import(&target, "copy", text.as_bytes(), QUIET).await.unwrap().topic.partitions[0].last_id,
+            8
+        );
         assert_eq!(
             target.topic("copy").content.producers[0].sequences,
             [v1::SequenceRange { from: 1, to: 9 }]

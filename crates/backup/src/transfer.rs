@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
+use trunkline_api::v1;
 use trunkline_types::{ByteSize, RateLimiter};
 
 use crate::error::Error;
+use crate::format::partitioned;
 
-/// The number of topics that are processed concurrently. Each buffers one message object.
+/// The number of topics or partitions that are processed concurrently. Each buffers one message object.
 pub(crate) const CONCURRENT_TOPICS: usize = 16;
 /// The total size of the large payloads that are in memory at a time.
 const PAYLOAD_BUFFER_BYTES: u32 = 256 << 20;
@@ -103,9 +105,10 @@ impl<'a> Transfer<'a> {
 }
 
 /// Pauses before another attempt at `message_id`, or fails if the first attempt at `since` was too long ago.
-pub(crate) async fn pause(since: Instant, topic: &str, message_id: u64) -> Result<(), Error> {
+pub(crate) async fn pause(since: Instant, topic: &v1::TopicReference, message_id: u64) -> Result<(), Error> {
     if since.elapsed() > STALL_TIMEOUT {
-        return Err(Error::Stalled { topic: topic.to_owned(), message_id });
+        let message_id = partitioned(topic.partition, message_id);
+        return Err(Error::Stalled { topic: topic.name.clone(), message_id });
     }
     tokio::time::sleep(STALL_PAUSE).await;
     Ok(())

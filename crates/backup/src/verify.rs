@@ -6,7 +6,8 @@ use trunkline_api::v1;
 
 use crate::error::{Damage, Error};
 use crate::format::{
-    MessageRange, Messages, TopicEntry, TopicIndex, describe_payload, id_count, id_of, large_of,
+    MessageRange, Messages, PartitionEntry, TopicEntry, TopicIndex, describe_payload, id_count, id_of,
+    large_of, progress_in,
 };
 use crate::location::Location;
 use crate::manifest::{Gap, Root};
@@ -30,7 +31,7 @@ pub struct VerifyReport {
 }
 
 /// Reads every object of the backup with the number `backup`, or of the newest one. Checks the sizes and hashes, and
-/// that each topic's messages cover its ID range without a gap.
+/// that each partition's messages cover its ID range without a gap.
 ///
 /// # Errors
 /// [`Error::NoBackup`], [`Error::BackupNotFound`] and [`Error::Store`]. [`Error::Damaged`] only if the manifest is
@@ -64,20 +65,26 @@ pub(crate) async fn verify_topics(
 ) -> Result<Vec<Damage>, Error> {
     let transfer =
         Transfer::start(Stage::Verify, topics.iter().map(TopicEntry::message_count).sum(), None, progress);
-    let checks = stream::iter(topics).map(|entry| verify_topic(location, &transfer, entry));
+    let partitions =
+        topics.iter().flat_map(|topic| topic.partitions().map(move |partition| (topic, partition)));
+    let checks = stream::iter(partitions)
+        .map(|(topic, (partition, entry))| verify_partition(location, &transfer, topic, partition, entry));
     let mut damaged: Vec<Damage> = checks.buffer_unordered(CONCURRENT_TOPICS).try_concat().await?;
     damaged.sort_by(|a, b| a.object.cmp(&b.object));
     damaged.dedup();
     Ok(damaged)
 }
 
-async fn verify_topic(
+async fn verify_partition(
     location: &Location,
     transfer: &Transfer<'_>,
-    entry: &TopicEntry,
+    topic: &TopicEntry,
+    partition: u32,
+    entry: PartitionEntry,
 ) -> Result<Vec<Damage>, Error> {
     let mut damaged = Vec::new();
-    let index = location.decode(&entry.index).await.and_then(|index| check_index(entry, index));
+    let index =
+        location.decode(&entry.index).await.and_then(|index| check_index(topic, partition, &entry, index));
     let Some(index) = collect(index, &mut damaged)? else { return Ok(damaged) };
     if let Some(last) = index.waiting.last() {
         transfer.found(last.last_id);
@@ -102,21 +109,28 @@ async fn verify_topic(
     Ok(damaged)
 }
 
-fn check_index(entry: &TopicEntry, index: TopicIndex) -> Result<TopicIndex, Error> {
+fn check_index(
+    topic: &TopicEntry,
+    partition: u32,
+    entry: &PartitionEntry,
+    index: TopicIndex,
+) -> Result<TopicIndex, Error> {
     let start = index.ranges.first().map_or(index.first_id, |range| range.first_id.min(index.first_id));
     let follow = |next, range: &MessageRange| {
         (range.first_id == next && range.last_id >= next).then(|| range.last_id.saturating_add(1))
     };
     let end = index.ranges.iter().try_fold(start, follow);
-    let problem = if (entry.topic_id, entry.first_id, entry.last_id)
-        != (index.topic.topic_id, index.first_id, index.last_id)
+    let problem = if (topic.topic_id, partition, entry.first_id, entry.last_id)
+        != (index.topic.topic_id, index.partition, index.first_id, index.last_id)
+        || (partition == 0
+            && index.topic.partition_count().get() as usize != topic.further_partitions.len() + 1)
     {
         "the index does not match the list of topics"
     } else if index.first_id == 0 || end != index.last_id.checked_add(1) {
-        "the message objects do not cover the topic's ID range"
+        "the message objects do not cover the partition's ID range"
     } else if index.waiting.iter().try_fold(1, follow).is_none() {
         "the objects of the waiting messages have a gap"
-    } else if index.subscriptions.iter().any(|saved| last_acknowledged(saved) > index.last_id) {
+    } else if index.subscriptions.iter().any(|saved| acknowledges_too_much(saved, topic)) {
         "a subscription has acknowledged a message above the last ID"
     } else {
         return Ok(index);
@@ -124,8 +138,12 @@ fn check_index(entry: &TopicEntry, index: TopicIndex) -> Result<TopicIndex, Erro
     Err(Error::damaged(&entry.index.name, problem))
 }
 
-fn last_acknowledged(saved: &v1::SavedSubscription) -> u64 {
-    saved.acknowledged.last().map_or(saved.position, |range| range.to.saturating_sub(1))
+fn acknowledges_too_much(saved: &v1::SavedSubscription, topic: &TopicEntry) -> bool {
+    let is_above = |(partition, entry): (u32, PartitionEntry)| {
+        let (position, acknowledged) = progress_in(saved, partition);
+        acknowledged.last().map_or(position, |range| range.to.saturating_sub(1)) > entry.last_id
+    };
+    saved.further_partitions.len() > topic.further_partitions.len() || topic.partitions().any(is_above)
 }
 
 fn check_messages(range: &MessageRange, first_id: u64, object: Messages) -> Result<Messages, Error> {

@@ -9,8 +9,8 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::id_of;
-use crate::reader::reference_to;
+use crate::format::{IdRange, id_of};
+use crate::reader::{reference_to, topic_range};
 use crate::transfer::{Transfer, pause};
 
 /// The maximum number of messages in a request.
@@ -32,10 +32,8 @@ pub struct RestoredTopic {
     pub topic_id: u64,
     /// The ID of the topic that was saved.
     pub source_topic_id: u64,
-    /// The ID of the first message.
-    pub first_id: u64,
-    /// The ID of the last message, or `first_id - 1` if there is none. Higher IDs are issued again.
-    pub last_id: u64,
+    /// The restored IDs of each partition, in order. Higher IDs are issued again.
+    pub partitions: Vec<IdRange>,
     /// The number of subscriptions.
     pub subscriptions: u64,
     /// Whether the topic also has delayed messages, which have no IDs yet.
@@ -46,15 +44,24 @@ pub struct RestoredTopic {
     pub already_restored: bool,
 }
 
+/// The identity of a restore or an import, and the IDs that it restores.
+pub(crate) struct Source {
+    /// Equal in all attempts that can resume each other.
+    pub(crate) restore_id: u64,
+    pub(crate) cluster_id: u64,
+    pub(crate) topic_id: u64,
+    /// Not empty.
+    pub(crate) partitions: Vec<IdRange>,
+}
+
 impl RestoredTopic {
-    pub(crate) fn new(name: &str, restore: &v1::TopicRestore, subscriptions: usize) -> Self {
+    pub(crate) fn new(name: &str, source_topic_id: u64, partitions: Vec<IdRange>) -> Self {
         Self {
             name: name.to_owned(),
             topic_id: 0,
-            source_topic_id: restore.source_topic_id,
-            first_id: restore.first_id,
-            last_id: restore.last_id,
-            subscriptions: subscriptions as u64,
+            source_topic_id,
+            partitions,
+            subscriptions: 0,
             has_delayed: false,
             skipped_consumers: Vec::new(),
             already_restored: false,
@@ -62,59 +69,77 @@ impl RestoredTopic {
     }
 }
 
-/// Fills an incomplete topic. Skips the messages that an earlier attempt has restored.
-pub(crate) struct Writer<'a, C> {
+/// Creates a topic, and completes it once a [`PartitionWriter`] has filled each partition.
+pub(crate) struct TopicWriter<'a, C> {
     cluster: &'a C,
     transfer: &'a Transfer<'a>,
+    /// Refers to partition 0.
     topic: v1::TopicReference,
     is_complete: bool,
-    /// The topic's next ID, as last reported by the cluster.
-    next_id: u64,
-    /// Consecutive messages that have not been sent yet.
-    batch: Vec<v1::SavedMessage>,
-    batch_bytes: usize,
-    batch_entries: usize,
 }
 
-impl<'a, C: Cluster> Writer<'a, C> {
+impl<'a, C: Cluster> TopicWriter<'a, C> {
     /// Creates the topic, or finds the one that an earlier attempt of the same restore has created.
     pub(crate) async fn begin(
         cluster: &'a C,
         transfer: &'a Transfer<'a>,
         name: &str,
         options: v1::TopicOptions,
-        restore: v1::TopicRestore,
+        source: &Source,
     ) -> Result<Self, Error> {
-        let options = Some(v1::TopicOptions { restore: None, ..options });
-        let request = v1::BeginRestoreRequest { topic: name.to_owned(), options, restore: Some(restore) };
+        let further = source.partitions[1..].iter();
+        let request = v1::BeginRestoreRequest {
+            topic: name.to_owned(),
+            options: Some(v1::TopicOptions { restore: None, restored_partitions: Vec::new(), ..options }),
+            restore: Some(v1::TopicRestore {
+                restore_id: source.restore_id,
+                source_cluster_id: source.cluster_id,
+                source_topic_id: source.topic_id,
+                first_id: source.partitions[0].first_id,
+                last_id: source.partitions[0].last_id,
+                complete: false,
+            }),
+            further_partitions: further
+                .map(|&IdRange { first_id, last_id }| v1::RestoredPartition { first_id, last_id })
+                .collect(),
+        };
         let response = cluster.begin_restore(request).await.map_err(|status| match status.code() {
             Code::AlreadyExists => Error::TopicExists(name.to_owned()),
             _ => status.into(),
         })?;
         let topic = response.topic.unwrap_or_default();
-        let is_complete = !topic.is_restoring();
-        let next_id = if is_complete { restore.last_id + 1 } else { response.next_id };
-        transfer.done(next_id.saturating_sub(restore.first_id), 0).await;
-        Ok(Self {
+        Ok(Self { cluster, transfer, topic: reference_to(&topic, 0), is_complete: !topic.is_restoring() })
+    }
+
+    /// Returns whether an earlier attempt has completed the topic. Writing then changes nothing.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Returns the writer of a partition that gets the IDs in `range`.
+    pub(crate) async fn partition(
+        &self,
+        partition: u32,
+        range: IdRange,
+    ) -> Result<PartitionWriter<'a, C>, Error> {
+        let Self { cluster, transfer, is_complete, .. } = *self;
+        let topic = v1::TopicReference { partition, ..self.topic.clone() };
+        let last_id = if is_complete || range.count() == 0 {
+            range.last_id
+        } else {
+            topic_range(cluster, &topic).await?.last_id
+        };
+        transfer.done(IdRange { last_id, ..range }.count(), 0).await;
+        Ok(PartitionWriter {
             cluster,
             transfer,
-            topic: reference_to(&topic),
+            topic,
             is_complete,
-            next_id,
+            next_id: last_id + 1,
             batch: Vec::new(),
             batch_bytes: 0,
             batch_entries: 0,
         })
-    }
-
-    /// Returns the topic if an earlier attempt has completed it. The other methods then change nothing.
-    pub(crate) fn completed(&self) -> Option<&v1::TopicReference> {
-        self.is_complete.then_some(&self.topic)
-    }
-
-    /// Returns whether the topic still lacks the message `id`.
-    pub(crate) fn needs(&self, id: u64) -> bool {
-        id >= self.next_id
     }
 
     /// Creates the subscriptions.
@@ -140,6 +165,39 @@ impl<'a, C: Cluster> Writer<'a, C> {
             }
         }
         Ok(skipped)
+    }
+
+    /// Makes the topic available to clients, and returns its ID.
+    pub(crate) async fn finish(self) -> Result<u64, Error> {
+        let topic_id = self.topic.topic_id;
+        self.cluster.finish_restore(v1::FinishRestoreRequest { topic: Some(self.topic) }).await?;
+        Ok(topic_id)
+    }
+}
+
+/// Fills one partition of an incomplete topic. Skips the messages that an earlier attempt has restored.
+pub(crate) struct PartitionWriter<'a, C> {
+    cluster: &'a C,
+    transfer: &'a Transfer<'a>,
+    topic: v1::TopicReference,
+    is_complete: bool,
+    /// The partition's next ID, as last reported by the cluster.
+    next_id: u64,
+    /// Consecutive messages that have not been sent yet.
+    batch: Vec<v1::SavedMessage>,
+    batch_bytes: usize,
+    batch_entries: usize,
+}
+
+impl<C: Cluster> PartitionWriter<'_, C> {
+    /// Returns the partition if an earlier attempt has completed its topic.
+    pub(crate) fn completed(&self) -> Option<&v1::TopicReference> {
+        self.is_complete.then_some(&self.topic)
+    }
+
+    /// Returns whether the partition still lacks the message `id`.
+    pub(crate) fn needs(&self, id: u64) -> bool {
+        id >= self.next_id
     }
 
     /// Adds sequence numbers to the deduplication state.
@@ -208,15 +266,8 @@ impl<'a, C: Cluster> Writer<'a, C> {
         Ok(())
     }
 
-    /// Sends the remaining messages, makes the topic available to clients, and returns its ID.
-    pub(crate) async fn finish(mut self) -> Result<u64, Error> {
-        self.flush().await?;
-        let topic_id = self.topic.topic_id;
-        self.cluster.finish_restore(v1::FinishRestoreRequest { topic: Some(self.topic) }).await?;
-        Ok(topic_id)
-    }
-
-    async fn flush(&mut self) -> Result<(), Error> {
+    /// Sends the remaining messages.
+    pub(crate) async fn flush(&mut self) -> Result<(), Error> {
         let (mut messages, mut since) = (std::mem::take(&mut self.batch), Instant::now());
         (self.batch_bytes, self.batch_entries) = (0, 0);
         loop {
@@ -241,7 +292,7 @@ impl<'a, C: Cluster> Writer<'a, C> {
         let restored = next_id.saturating_sub(self.next_id);
         self.next_id += restored;
         self.transfer.done(restored, bytes as u64).await;
-        if restored == 0 { pause(since, &self.topic.name, self.next_id).await } else { Ok(()) }
+        if restored == 0 { pause(since, &self.topic, self.next_id).await } else { Ok(()) }
     }
 }
 

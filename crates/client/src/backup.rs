@@ -47,7 +47,7 @@ impl Backup {
         self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, request).await
     }
 
-    /// Returns one page of the sequence numbers that a topic's producers have used.
+    /// Returns one page of the sequence numbers that producers have used in a partition.
     ///
     /// # Errors
     /// Returns the status of the failed call.
@@ -58,7 +58,7 @@ impl Backup {
         self.call(backup_service::LIST_SAVED_PRODUCERS, request).await
     }
 
-    /// Returns a topic's options and its first and last ID, from a linearizable read.
+    /// Returns a topic's options and the first and last ID of one partition, from a linearizable read.
     ///
     /// # Errors
     /// Returns the status of the failed call.

@@ -12,8 +12,8 @@ use trunkline_api::status::is_wrong_address;
 use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Status, api};
 use trunkline_rpc::Network;
-use trunkline_types::ClusterMap;
 use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
+use trunkline_types::{ClusterMap, Partition};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
     AccessGrant, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest,
@@ -190,8 +190,15 @@ impl Cluster for RemoteCluster {
         Ok(())
     }
 
-    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status> {
-        let (mut fetch, mut payload) = (self.client.fetch(topic, message_id).waiting(waiting), Vec::new());
+    async fn fetch(
+        &self,
+        topic: &api::TopicReference,
+        message_id: u64,
+        waiting: bool,
+    ) -> Result<Vec<u8>, Status> {
+        let partition = Partition::try_from(topic.partition).map_err(Status::internal)?;
+        let mut fetch = self.client.fetch(&topic.name, message_id).partition(partition).waiting(waiting);
+        let mut payload = Vec::new();
         while let Some(chunk) = fetch.next().await? {
             payload.extend_from_slice(&chunk);
         }

@@ -6,9 +6,10 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 use trunkline_backup::{ExportReport, ImportReport};
+use trunkline_types::PartitionedId;
 
 use super::cluster::RemoteCluster;
-use super::{RestoredLine, id_range, progress};
+use super::{Ids, RestoredLine, progress};
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -20,7 +21,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline import orders-copy --from orders.jsonl
   trunkline export orders | gzip >orders.jsonl.gz
 
-The first line has the topic's options and ID range, and each further line has one message. Subscriptions are not included. Both commands need the admin permission.";
+The first line has the topic's options and ID ranges, and each further line has one message, partition by partition. Subscriptions are not included. Both commands need the admin permission.";
 
 /// The arguments of `trunkline export`.
 #[derive(Clone, Debug, clap::Args)]
@@ -30,9 +31,9 @@ pub struct ExportArgs {
     /// The file to write [default: standard output]
     #[arg(long, value_name = "FILE")]
     to: Option<PathBuf>,
-    /// Stop after the message with this ID [default: the last message when the export starts]
+    /// End a partition after this message, such as 17 or 3:17. Repeat it for other partitions [default: the last message when the export starts]
     #[arg(long, value_name = "ID")]
-    last_id: Option<u64>,
+    last_id: Vec<PartitionedId>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -53,15 +54,15 @@ pub struct ImportArgs {
 struct ExportLine<'a> {
     topic: &'a str,
     topic_id: u64,
-    first_id: u64,
-    last_id: u64,
+    #[serde(flatten)]
+    ids: Ids<'a>,
     expired: u64,
     file: String,
 }
 
 pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::new(context, &args.connection)?;
-    let (topic, last_id) = (args.topic.as_str(), args.last_id);
+    let (topic, last_ids) = (args.topic.as_str(), &args.last_id[..]);
     // If the topic cannot be read, the export reports that.
     let stats = cluster.client().topic(topic).await.ok().and_then(|found| found.stats);
     if stats.is_some_and(|stats| stats.delayed_messages > 0) {
@@ -69,19 +70,24 @@ pub(crate) async fn export(args: ExportArgs, context: &mut Context) -> Result<()
     }
     let Some(path) = &args.to else {
         // A progress bar would mix with the lines on a terminal.
-        let report = trunkline_backup::export(&cluster, topic, last_id, context.out.raw(), &|_| {}).await?;
+        let report = trunkline_backup::export(&cluster, topic, last_ids, context.out.raw(), &|_| {}).await?;
         return check_complete(report.expired);
     };
     let file = Output::create(path).map_err(|error| file_error(path, &error))?;
     let ExportReport { topic: saved, expired } =
-        trunkline_backup::export(&cluster, topic, last_id, BufWriter::new(file.file()), &progress(context))
+        trunkline_backup::export(&cluster, topic, last_ids, BufWriter::new(file.file()), &progress(context))
             .await?;
     file.finish().map_err(|error| file_error(path, &error))?;
-    let (topic_id, first_id, last_id) = (saved.topic_id, saved.first_id, saved.last_id);
-    let line = ExportLine { topic, topic_id, first_id, last_id, expired, file: path.display().to_string() };
+    let line = ExportLine {
+        topic,
+        topic_id: saved.topic_id,
+        ids: Ids::new(&saved.partitions),
+        expired,
+        file: path.display().to_string(),
+    };
     let printed = context.out.print(&line, |line, out| {
         let rest = if line.expired > 0 { ", except the expired ones," } else { "" };
-        writeln!(out, "{}{rest} written to {}", id_range(line.first_id, line.last_id), line.file)
+        writeln!(out, "{}{rest} written to {}", line.ids.describe(), line.file)
     });
     check_complete(expired)?;
     Ok(printed?)

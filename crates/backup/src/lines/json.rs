@@ -12,7 +12,9 @@ use trunkline_api::v1;
 use trunkline_types::hash64;
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 
-use crate::format::{FORMAT, as_text, describe_payload, placeholder};
+use crate::format::{FORMAT, IdRange, as_text, describe_payload, placeholder};
+use crate::reader::lost_below;
+use crate::writer::Source;
 
 #[derive(Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
@@ -35,8 +37,20 @@ pub(super) struct Header {
     name: String,
     #[serde(default)]
     options: Options,
+    /// With `last_id`, the messages of partition 0.
     first_id: u64,
     last_id: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    further_partitions: Vec<FurtherPartition>,
+}
+
+/// A partition after the first.
+#[derive(Serialize, Deserialize)]
+struct FurtherPartition {
+    first_id: u64,
+    last_id: u64,
+    #[serde(default)]
+    declared_lost_below: u64,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -58,13 +72,19 @@ struct Options {
 }
 
 impl Header {
-    pub(super) fn new(cluster_id: u64, topic: &v1::Topic, first_id: u64, last_id: u64) -> Self {
+    pub(super) fn new(cluster_id: u64, topic: &v1::Topic, partitions: &[IdRange]) -> Self {
         let options = topic.options.clone().unwrap_or_default();
         let compression = Some(options.compression()).filter(|used| *used != v1::Compression::Unspecified);
-        let identity = [cluster_id, topic.topic_id, first_id, last_id].map(u64::to_be_bytes);
+        let ids = partitions.iter().flat_map(|range| [range.first_id, range.last_id]);
+        let identity =
+            Vec::from_iter([cluster_id, topic.topic_id].into_iter().chain(ids).flat_map(u64::to_be_bytes));
+        let further = (1_u32..).zip(&partitions[1..]).map(|(partition, &IdRange { first_id, last_id })| {
+            FurtherPartition { first_id, last_id, declared_lost_below: lost_below(&options, partition) }
+        });
+        let further_partitions = further.collect();
         Self {
             format: FORMAT,
-            restore_id: hash64(identity.as_flattened()),
+            restore_id: hash64(&identity),
             cluster_id,
             topic_id: topic.topic_id,
             name: topic.name.clone(),
@@ -80,13 +100,15 @@ impl Header {
                 default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
                 compression: compression.map(|used| used.as_str_name().to_owned()),
             },
-            first_id,
-            last_id,
+            first_id: partitions[0].first_id,
+            last_id: partitions[0].last_id,
+            further_partitions,
         }
     }
 
-    pub(super) fn into_parts(self) -> Result<(v1::TopicOptions, v1::TopicRestore), String> {
-        let options = self.options;
+    pub(super) fn into_parts(self) -> Result<(v1::TopicOptions, Source), String> {
+        let (options, further) = (self.options, self.further_partitions);
+        let lost = (1_u32..).zip(further.iter().map(|partition| partition.declared_lost_below));
         let level = options.default_ack_level.map(|name| {
             v1::AckLevel::from_str_name(&name).ok_or(format!("default_ack_level: {name} is not an ack level"))
         });
@@ -105,16 +127,23 @@ impl Header {
             restore: None,
             default_ttl: parse("default_ttl", options.default_ttl)?,
             compression: compression.transpose()?.unwrap_or_default().into(),
+            partitions: if further.is_empty() {
+                0
+            } else {
+                u32::try_from(further.len() + 1).unwrap_or(u32::MAX)
+            },
+            partitions_lost_below: lost.filter(|(_, below)| *below > 0).collect(),
+            restored_partitions: Vec::new(),
         };
-        let restore = v1::TopicRestore {
+        let mut partitions = vec![IdRange { first_id: self.first_id, last_id: self.last_id }];
+        partitions.extend(further.iter().map(|one| IdRange { first_id: one.first_id, last_id: one.last_id }));
+        let source = Source {
             restore_id: self.restore_id,
-            source_cluster_id: self.cluster_id,
-            source_topic_id: self.topic_id,
-            first_id: self.first_id,
-            last_id: self.last_id,
-            complete: false,
+            cluster_id: self.cluster_id,
+            topic_id: self.topic_id,
+            partitions,
         };
-        Ok((options, restore))
+        Ok((options, source))
     }
 }
 
@@ -122,6 +151,8 @@ impl Header {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct MessageLine {
+    #[serde(skip_serializing_if = "is_first_partition")]
+    pub(super) partition: u32,
     message_id: u64,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
@@ -176,6 +207,8 @@ struct Provenance {
     consumer: String,
     #[serde(with = "as_text")]
     subscription_instance: u64,
+    #[serde(default, skip_serializing_if = "is_first_partition")]
+    partition: u32,
     original_id: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     replaced_attributes: BTreeMap<String, String>,
@@ -189,12 +222,13 @@ struct Provenance {
 
 impl MessageLine {
     /// `large_payload` is set if the payload is stored outside `saved`.
-    pub(super) fn new(saved: v1::SavedMessage, large_payload: Option<&[u8]>) -> Self {
+    pub(super) fn new(partition: u32, saved: v1::SavedMessage, large_payload: Option<&[u8]>) -> Self {
         let received = saved.received.unwrap_or_default();
         let message = received.message.unwrap_or_default();
         let producer_id = <[u8; 16]>::try_from(&message.producer_id[..]).ok().map(u128::from_be_bytes);
         let has_payload = !saved.lost && !message.null_payload;
         Self {
+            partition,
             message_id: received.message_id,
             lost: saved.lost,
             push_time: received.push_time.map(|time| time.to_string()),
@@ -257,7 +291,7 @@ impl MessageLine {
                 .transpose()?
                 .map(Box::new),
             expire_time: parse("expire_time", self.expire_time)?,
-            records: Bytes::new(),
+            ..v1::ReceivedMessage::default()
         };
         Ok((
             v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false },
@@ -284,6 +318,7 @@ impl Provenance {
             topic_id: provenance.topic_id,
             consumer: provenance.consumer,
             subscription_instance: provenance.subscription_instance,
+            partition: provenance.partition,
             original_id: provenance.original_id,
             replaced_attributes: provenance.replaced_attributes,
             previous_id: (provenance.previous_id > 0).then_some(provenance.previous_id),
@@ -300,6 +335,7 @@ impl Provenance {
             topic_id: self.topic_id,
             consumer: self.consumer,
             subscription_instance: self.subscription_instance,
+            partition: self.partition,
             original_id: self.original_id,
             replaced_attributes: self.replaced_attributes,
             previous_id: self.previous_id.unwrap_or(0),
@@ -307,6 +343,10 @@ impl Provenance {
             previous_publish_time: parse("provenance.previous_publish_time", self.previous_publish_time)?,
         })
     }
+}
+
+fn is_first_partition(partition: &u32) -> bool {
+    *partition == 0
 }
 
 fn parse<T: FromStr<Err: Display>>(field: &str, text: Option<String>) -> Result<Option<T>, String> {

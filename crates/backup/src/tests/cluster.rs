@@ -1,4 +1,6 @@
 //! A cluster in memory. Its pages are short, and it accepts only a part of each batch.
+//!
+//! Partition 2 of `orders` is kept like a topic named `orders:2`. Only partition 0 has options and subscriptions.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -142,6 +144,10 @@ impl Topic {
     }
 }
 
+fn partition_name(topic: &str, partition: u32) -> String {
+    if partition == 0 { topic.to_owned() } else { format!("{topic}:{partition}") }
+}
+
 /// Runs before each call, with the name of the method. It can change the cluster or fail the call.
 type Hook = Box<dyn FnMut(&FakeCluster, &str) -> Result<(), Status>>;
 
@@ -172,7 +178,14 @@ impl FakeCluster {
         })
     }
 
-    /// Returns the content of every topic, without the subscriptions' instances, which a restore changes.
+    /// Gives a topic this many partitions.
+    pub(super) fn grow(&self, name: &str, partitions: u32) {
+        self.topic(name).options.partitions = partitions;
+        let id = self.topic(name).id;
+        (1..partitions).for_each(|partition| self.topic(&partition_name(name, partition)).id = id);
+    }
+
+    /// Returns the content of every partition, without the subscriptions' instances, which a restore changes.
     pub(super) fn contents(&self) -> BTreeMap<String, Content> {
         let mut topics = self.topics.borrow().clone();
         let subscriptions = topics.values_mut().flat_map(|topic| &mut topic.content.subscriptions);
@@ -202,17 +215,17 @@ impl FakeCluster {
 
     fn find(&self, method: &str, topic: Option<&v1::TopicReference>) -> Result<RefMut<'_, Topic>, Status> {
         self.call(method)?;
-        let v1::TopicReference { name, topic_id } = topic.unwrap();
+        let v1::TopicReference { name, topic_id, partition } = topic.unwrap();
         let found = RefMut::filter_map(self.topics.borrow_mut(), |topics| {
-            topics.get_mut(name).filter(|topic| [0, topic.id].contains(topic_id))
+            let exists = topics.get(name).is_some_and(|topic| [0, topic.id].contains(topic_id));
+            topics.get_mut(&partition_name(name, *partition)).filter(|_| exists)
         });
         found.map_err(|_| Status::not_found("no such topic"))
     }
 
     fn find_incomplete(&self, topic: Option<&v1::TopicReference>) -> Result<RefMut<'_, Topic>, Status> {
-        let topic = self.find("restore", topic)?;
-        assert!(!topic.options.restore.unwrap().complete, "a complete topic was changed");
-        Ok(topic)
+        assert!(self.topic(&topic.unwrap().name).options.is_restoring(), "a complete topic was changed");
+        self.find("restore", topic)
     }
 }
 
@@ -229,7 +242,12 @@ impl Cluster for FakeCluster {
     }
 
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status> {
-        Ok(self.topics.borrow().iter().map(|(name, topic)| topic.describe(name)).collect())
+        let topics = self.topics.borrow();
+        Ok(topics
+            .iter()
+            .filter(|(name, _)| !name.contains(':'))
+            .map(|(name, topic)| topic.describe(name))
+            .collect())
     }
 
     async fn policy(&self) -> Result<AccessPolicy, Status> {
@@ -242,8 +260,13 @@ impl Cluster for FakeCluster {
         Ok(())
     }
 
-    async fn fetch(&self, topic: &str, message_id: u64, waiting: bool) -> Result<Vec<u8>, Status> {
-        let topic = self.find("fetch", Some(&v1::TopicReference { name: topic.into(), topic_id: 0 }))?;
+    async fn fetch(
+        &self,
+        topic: &v1::TopicReference,
+        message_id: u64,
+        waiting: bool,
+    ) -> Result<Vec<u8>, Status> {
+        let topic = self.find("fetch", Some(&v1::TopicReference { topic_id: 0, ..topic.clone() }))?;
         if waiting {
             let found = topic.content.waiting.iter().flatten().find(|(saved, _)| id_of(saved) == message_id);
             return found
@@ -280,7 +303,9 @@ impl Cluster for FakeCluster {
         &self,
         request: v1::GetTopicRangeRequest,
     ) -> Result<v1::GetTopicRangeResponse, Status> {
-        let topic = self.find("range", request.topic.as_ref())?;
+        let topic = self.find("range", request.topic.as_ref())?.clone();
+        let name = request.topic.unwrap().name;
+        let described = self.topic(&name).describe(&name);
         let waiting = topic.content.waiting.iter().flatten().map(|(saved, _)| id_of(saved));
         let all = v1::ReleasedCutoff { end: u64::MAX, last_due_ms: u64::MAX, last_position: u64::MAX };
         Ok(v1::GetTopicRangeResponse {
@@ -289,7 +314,7 @@ impl Cluster for FakeCluster {
                 pending: waiting.collect(),
                 ..Default::default()
             }),
-            topic: Some(topic.describe(&request.topic.unwrap().name)),
+            topic: Some(described),
             first_id: topic.earliest(),
             last_id: topic.content.next_id - 1,
             cluster_id: self.id,
@@ -322,11 +347,19 @@ impl Cluster for FakeCluster {
         self.call("begin")?;
         let (is_new, restore) =
             (!self.topics.borrow().contains_key(&request.topic), request.restore.unwrap());
-        let mut topic = self.topic(&request.topic);
         if is_new {
-            topic.options = v1::TopicOptions { restore: Some(restore), ..request.options.unwrap() };
-            topic.content.next_id = restore.first_id;
-        } else if topic.options.restore.map(|existing| existing.restore_id) != Some(restore.restore_id) {
+            let restored_partitions = request.further_partitions;
+            let options =
+                v1::TopicOptions { restore: Some(restore), restored_partitions, ..request.options.unwrap() };
+            assert_eq!(options.restored_ranges().len(), options.partition_count().get() as usize);
+            self.grow(&request.topic, options.partitions);
+            for (partition, range) in (0_u32..).zip(options.restored_ranges()) {
+                self.topic(&partition_name(&request.topic, partition)).content.next_id = range.first_id;
+            }
+            self.topic(&request.topic).options = options;
+        }
+        let topic = self.topic(&request.topic);
+        if topic.options.restore.map(|existing| existing.restore_id) != Some(restore.restore_id) {
             return Err(Status::already_exists("the topic exists"));
         }
         Ok(v1::BeginRestoreResponse {
@@ -382,9 +415,13 @@ impl Cluster for FakeCluster {
         &self,
         request: v1::FinishRestoreRequest,
     ) -> Result<v1::FinishRestoreResponse, Status> {
-        let mut topic = self.find("finish", request.topic.as_ref())?;
-        assert_eq!(topic.content.next_id, topic.options.restore.unwrap().last_id + 1);
+        let ranges = self.find("finish", request.topic.as_ref())?.options.restored_ranges();
+        let name = request.topic.unwrap().name;
+        for (partition, range) in (0_u32..).zip(ranges) {
+            assert_eq!(self.topic(&partition_name(&name, partition)).content.next_id, range.last_id + 1);
+        }
+        let mut topic = self.topic(&name);
         topic.options.restore.as_mut().unwrap().complete = true;
-        Ok(v1::FinishRestoreResponse { topic: Some(topic.describe(&request.topic.unwrap().name)) })
+        Ok(v1::FinishRestoreResponse { topic: Some(topic.describe(&name)) })
     }
 }

@@ -203,7 +203,7 @@ async fn name_of_several_topics_needs_a_backup_number() {
     );
     let report =
         restore(&cluster, &location, &RestoreOptions { backup: Some(2), ..only("orders") }, QUIET).await;
-    assert_eq!(report.unwrap().topics[0].last_id, 8);
+    assert_eq!(report.unwrap().topics[0].partitions[0].last_id, 8);
 }
 
 #[tokio::test]
@@ -266,7 +266,7 @@ async fn restore_undoes_no_known_revocation() {
 async fn export_and_import_count_the_messages_that_they_lack() {
     let (cluster, mut output) = (source(), Vec::new());
     cluster.before("read", 2, |cluster| cluster.topic("orders").trim(6));
-    assert_eq!(export(&cluster, "orders", None, &mut output, QUIET).await.unwrap().expired, 2);
+    assert_eq!(export(&cluster, "orders", &[], &mut output, QUIET).await.unwrap().expired, 2);
     assert_eq!(import(&FakeCluster::new(2), "copy", &output[..], QUIET).await.unwrap().lost, 2);
 }
 
@@ -274,7 +274,7 @@ async fn export_and_import_count_the_messages_that_they_lack() {
 async fn repeated_import_compares_the_messages() {
     let (cluster, target) = (job_queue("dead"), FakeCluster::new(2));
     let mut output = Vec::new();
-    export(&cluster, "jobs", None, &mut output, QUIET).await.unwrap();
+    export(&cluster, "jobs", &[], &mut output, QUIET).await.unwrap();
     for already_restored in [false, true] {
         let report = import(&target, "copy", &output[..], QUIET).await.unwrap();
         assert_eq!(report.topic.already_restored, already_restored);

@@ -1,11 +1,12 @@
 //! The fields of a message in backups and exports, and the versions of their format.
 
 use bytes::Bytes;
+use prost::Message as _;
 use serde_json::{Value, json};
 use trunkline_types::limits::{PEER_NUMBER_MAX, RECORD_HEADERS_MAX, REQUEST_ENTRIES_MAX};
 
 use super::*;
-use crate::format::{FORMAT, sha256};
+use crate::format::{FORMAT, TopicEntry, TopicIndex, sha256};
 
 const EXPORT_IN_FORMAT_1: &str = r#"
 {"kind":"topic","format":1,"restore_id":"9","cluster_id":"1","topic_id":"2","name":"t","first_id":1,"last_id":1}
@@ -83,6 +84,17 @@ async fn only_newer_backups_are_rejected() {
     push(&cluster, "orders", 1);
     back_up(&cluster, &location).await.unwrap();
     assert_eq!(restored(&location, None).await, cluster.contents());
+}
+
+#[test]
+fn topic_in_format_1_has_one_partition() {
+    // The name "t", the topic ID 2, the IDs 3 to 4, and an index named "i".
+    let entry = TopicEntry::decode(&b"\x0a\x01t\x10\x02\x18\x03\x20\x04\x2a\x03\x0a\x01i"[..]).unwrap();
+    let partitions =
+        entry.partitions().map(|(number, one)| (number, one.first_id, one.last_id, one.index.name));
+    assert_eq!(Vec::from_iter(partitions), [(0, 3, 4, "i".to_owned())]);
+    let index = TopicIndex::decode(&b"\x12\x05\x0a\x01t\x10\x02\x18\x03\x20\x04"[..]).unwrap();
+    assert_eq!((index.partition, index.topic.partition_count().get(), index.last_id), (0, 1, 4));
 }
 
 #[tokio::test]

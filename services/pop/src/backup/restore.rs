@@ -1,14 +1,15 @@
 //! The calls that restore a topic.
 //!
 //! A restored record has the producer [`RESTORE`](trunkline_types::ProducerId::RESTORE), and its original ID as the
-//! sequence number. The ordering group discards it unless that number is the topic's next ID. Retries and concurrent
+//! sequence number. The ordering group discards it unless that number is its partition's next ID. Retries and concurrent
 //! restores are therefore harmless.
 //!
-//! Only the ID range in the topic's `restore` option keeps such records out of a topic that is in use: once the restore
-//! is complete, the next ID is above that range. Waiting messages go to the topic's delay log by the same rule. A late
+//! Only the ID ranges in the topic's options keep such records out of a topic that is in use: once the restore
+//! is complete, the next ID is above the range. Waiting messages go to their partition's delay log by the same rule. A late
 //! retry of one is discarded too, because the log's next ID is above its number.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout, timeout_at};
@@ -23,7 +24,7 @@ use trunkline_types::limits::{
     ACKNOWLEDGED_RANGES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_CHUNK_BYTES,
     PAYLOAD_IDLE_MAX,
 };
-use trunkline_types::{Checksum, IntervalSet, MessageId, TopicId};
+use trunkline_types::{Checksum, IntervalSet, MessageId, Partition, PartitionedId, TopicId};
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::ChunkedPayload;
 
@@ -62,10 +63,14 @@ impl Restorer {
     ) -> Result<v1::BeginRestoreResponse, PopError> {
         let name = validate::topic(&request.topic)?;
         let restore = request.restore.ok_or_else(|| invalid("restore", "must be set"))?;
-        let options = v1::TopicOptions { restore: Some(restore), ..request.options.unwrap_or_default() };
+        let options = v1::TopicOptions {
+            restore: Some(restore),
+            restored_partitions: request.further_partitions,
+            ..request.options.unwrap_or_default()
+        };
         let created = self.topics.client().begin_restore(&name, options, deadline).await?;
         let topic_id = created.topic.ok_or(PopError::MalformedResponse("topic"))?.topic_id;
-        let reference = v1::TopicReference { name: request.topic, topic_id };
+        let reference = v1::TopicReference { name: request.topic, topic_id, partition: 0 };
         let found = FoundTopic::confirmed(self.topics.client(), &reference, deadline).await?;
         Ok(v1::BeginRestoreResponse { topic: Some(found.topic), next_id: found.next_id.0 })
     }
@@ -83,25 +88,43 @@ impl Restorer {
             dead_letter: restored_owner("subscription.dead_letter_owner", saved.dead_letter_owner, caller)?,
             webhook: restored_owner("subscription.webhook_owner", saved.webhook_owner, caller)?,
         };
-        let history = History::from_message(saved.history.as_ref())
-            .filter(|history| history.filters.parse(&options.filter).is_ok())
-            .ok_or_else(|| invalid("subscription.history", "must be a value from ListSavedSubscriptions"))?;
         let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
-        let last_id = incomplete_restore(&found)?.last_id;
+        let restored = restored_ranges(&found)?;
         validate::distinct_dead_letter_topic(&found.name, &options)?;
-        if saved.position > last_id {
-            let problem = format!("is {}, must be at most the last restored ID, {last_id}", saved.position);
-            return Err(invalid("subscription.position", problem));
+        let further = saved.further_partitions;
+        validate::at_most("subscription.further_partitions", further.len(), restored.len() - 1, "entries")?;
+        let ranges =
+            saved.acknowledged.len() + further.iter().map(|one| one.acknowledged.len()).sum::<usize>();
+        validate::at_most(
+            "subscription.acknowledged",
+            ranges,
+            ACKNOWLEDGED_RANGES_MAX + further.len(),
+            "ranges",
+        )?;
+        let first = v1::SavedProgress {
+            position: saved.position,
+            acknowledged: saved.acknowledged,
+            history: saved.history,
+        };
+        let (mut partitions, mut acknowledged) = (Vec::new(), IntervalSet::new());
+        for (partition, progress) in
+            found.topic.partition_count().partitions().zip(once(first).chain(further))
+        {
+            let history =
+                check_progress(partition, &progress, restored[partition.index()].last_id, &options.filter)?;
+            partitions.push((MessageId(progress.position + 1), history));
+            for range in progress.acknowledged {
+                acknowledged
+                    .insert(PartitionedId::pack_range(partition, MessageId::range(range.from..range.to)));
+            }
         }
-        let acknowledged = acknowledged_ids(&saved.acknowledged, saved.position, last_id)?;
         let key = validate::key(found.id, &consumer);
         let new = NewSubscription {
             key: key.clone(),
             topic: found.name,
             options: options.into(),
             owners,
-            start_id: MessageId(saved.position + 1),
-            history,
+            partitions,
         };
         let (stored, _) = self.positions.create(new, deadline).await?;
         if !acknowledged.is_empty() {
@@ -110,7 +133,7 @@ impl Restorer {
         Ok(v1::RestoreSubscriptionResponse { instance: stored.instance })
     }
 
-    /// Commits the saved acknowledgements of a new subscription, as a dispatcher would.
+    /// Commits the saved acknowledgements of a new subscription, which are packed IDs, as a dispatcher would.
     async fn acknowledge(
         &self,
         key: &SubscriptionKey,
@@ -124,7 +147,7 @@ impl Restorer {
             counts: BTreeMap::new(),
             errors: Default::default(),
             released: IntervalSet::new(),
-            expired_end: MessageId(0),
+            expired_ends: Vec::new(),
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,
         };
@@ -142,8 +165,8 @@ impl Restorer {
     ) -> Result<v1::RestoreProducersResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
         let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
-        incomplete_restore(&found)?;
-        self.topics.client().restore_producers(found.id, request.producers, deadline).await?;
+        restored_ranges(&found)?;
+        self.topics.client().restore_producers(found.partition_id, request.producers, deadline).await?;
         Ok(v1::RestoreProducersResponse {})
     }
 
@@ -161,7 +184,7 @@ impl Restorer {
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
         let to = destination(&found, "messages", waiting, first, last)?;
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
-        for store in self.peers.stores(found.id.bucket()).iter() {
+        for store in self.peers.stores(to.bucket()).iter() {
             appended = self.append(store, &found, to, &records, None, deadline).await;
             if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
                 break;
@@ -171,7 +194,7 @@ impl Restorer {
         Ok(v1::RestoreMessagesResponse { next_id: next_id.0 })
     }
 
-    /// Restores one message with a large payload, and returns the topic's next ID.
+    /// Restores one message with a large payload, and returns its partition's next ID.
     ///
     /// The chunks are passed on as they arrive, so the client must send them again if the store fails.
     pub(super) async fn large_message(
@@ -191,7 +214,7 @@ impl Restorer {
         if next_id != id {
             return Ok(next_id);
         }
-        let (store, mut upload) = self.open_upload(found.id, &payload).await?;
+        let (store, mut upload) = self.open_upload(found.partition_id, &payload).await?;
         let (mut chunk, mut whole) = (first.chunk, Checksum::default());
         for index in 0..payload.count() {
             if index > 0 || chunk.is_empty() {
@@ -250,7 +273,7 @@ impl Restorer {
         Err(last_error)
     }
 
-    /// Appends records to `topic`, which is `found` or its delay log, at `store`. Waits until the ordering group has
+    /// Appends records to `topic`, which is the partition of `found` or its delay log, at `store`. Waits until the ordering group has
     /// processed them.
     async fn append(
         &self,
@@ -313,7 +336,7 @@ impl Restorer {
         }
     }
 
-    /// Returns the next ID of `to`, which is the topic `found` or its delay log.
+    /// Returns the next ID of `to`, which is the partition of `found` or its delay log.
     async fn current_next_id(
         &self,
         found: &FoundTopic,
@@ -323,7 +346,7 @@ impl Restorer {
         if !to.is_delay_log() {
             return Ok(found.next_id);
         }
-        Ok(self.topics.client().releases(found.id, deadline).await?.1)
+        Ok(self.topics.client().releases(found.partition_id, deadline).await?.1)
     }
 }
 
@@ -338,32 +361,46 @@ fn restored_owner(field: &str, saved: String, caller: &Caller) -> Result<String,
         .map_err(|_| invalid(field, "must be empty or a principal's name"))
 }
 
-/// Validates the acknowledgements that a saved subscription has above its `position`.
-fn acknowledged_ids(
-    ranges: &[v1::MessageIdRange],
-    position: u64,
+/// Validates a subscription's progress in a partition that ends at `last_id`, and returns its history.
+fn check_progress(
+    partition: Partition,
+    progress: &v1::SavedProgress,
     last_id: u64,
-) -> Result<IntervalSet, PopError> {
-    let field = "subscription.acknowledged";
-    validate::at_most(field, ranges.len(), ACKNOWLEDGED_RANGES_MAX, "ranges")?;
+    filter: &str,
+) -> Result<History, PopError> {
+    let field = |name: &str| match partition.get() {
+        0 => format!("subscription.{name}"),
+        number => format!("subscription.further_partitions[{}].{name}", number - 1),
+    };
+    let position = progress.position;
+    if position > last_id {
+        let problem = format!("is {position}, must be at most the last restored ID, {last_id}");
+        return Err(invalid(field("position"), problem));
+    }
     let is_valid = |range: &v1::MessageIdRange| {
         position < range.from && range.from < range.to && range.to - 1 <= last_id
     };
-    if !ranges.iter().all(is_valid) {
+    if !progress.acknowledged.iter().all(is_valid) {
         let problem = format!("must have non-empty ranges of the IDs {} to {last_id}", position + 1);
-        return Err(invalid(field, problem));
+        return Err(invalid(field("acknowledged"), problem));
     }
-    Ok(ranges.iter().map(|range| range.from..range.to).collect())
+    History::from_message(progress.history.as_ref())
+        .filter(|history| history.filters.parse(filter).is_ok())
+        .ok_or_else(|| invalid(field("history"), "must be a value from ListSavedSubscriptions"))
 }
 
-/// Returns the topic's restore, unless there is none or it is complete.
-fn incomplete_restore(found: &FoundTopic) -> Result<&v1::TopicRestore, PopError> {
-    let restore = found.topic.restore().filter(|restore| !restore.complete);
-    restore.ok_or_else(|| PopError::NotRestoring(found.name.clone()))
+/// Returns the restored IDs of each of the topic's partitions. Fails if the topic has no restore, or it is complete.
+fn restored_ranges(found: &FoundTopic) -> Result<Vec<v1::RestoredPartition>, PopError> {
+    let options = found.topic.options.as_ref().filter(|options| options.is_restoring());
+    let ranges = options.ok_or_else(|| PopError::NotRestoring(found.name.clone()))?.restored_ranges();
+    if ranges.len() != found.topic.partition_count().get() as usize {
+        return Err(PopError::MalformedResponse("restored_partitions"));
+    }
+    Ok(ranges)
 }
 
-/// Checks that the topic's restore is incomplete, and includes the IDs from `first` to `last`. Returns the topic,
-/// or its delay log for `waiting` messages.
+/// Checks that the topic's restore is incomplete, and includes the partition's IDs from `first` to `last`. Returns the
+/// partition, or its delay log for `waiting` messages.
 fn destination(
     found: &FoundTopic,
     field: &str,
@@ -371,16 +408,17 @@ fn destination(
     first: MessageId,
     last: MessageId,
 ) -> Result<TopicId, PopError> {
-    let &v1::TopicRestore { first_id, last_id, .. } = incomplete_restore(found)?;
+    let v1::RestoredPartition { first_id, last_id } =
+        restored_ranges(found)?[found.partition_id.partition().index()];
     if waiting && first >= MessageId::FIRST {
-        return Ok(found.id.delay_log());
+        return Ok(found.partition_id.delay_log());
     }
     if first.0 < first_id || last.0 > last_id {
         let problem =
             format!("has the IDs {first} to {last}, but the restore covers {first_id} to {last_id}");
         return Err(invalid(field, problem));
     }
-    Ok(found.id)
+    Ok(found.partition_id)
 }
 
 /// Validates the messages of a `RestoreMessages` call, and returns their records.

@@ -15,7 +15,7 @@ use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTEN
 use trunkline_types::releases::{Cutoff, DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::convert::timestamp;
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
 use super::record;
 use super::topic::{FoundTopic, with_id};
@@ -101,19 +101,20 @@ impl Saver {
     ) -> Result<Option<v1::SavedSubscription>, PopError> {
         let key = validate::key(topic, &validate::consumer(&consumer)?);
         let Some(stored) = self.positions.find_confirmed(&key, deadline).await? else { return Ok(None) };
-        let end = self.first_reserved(&key, &stored, deadline).await.unwrap_or(u64::MAX);
-        let position = position(&stored).min(end.saturating_sub(1));
-        let ranges = stored.acknowledged.iter().filter(|range| range.from < end);
-        let ranges = ranges.map(|range| range.from..range.to.min(end));
-        let mut history = history(&stored)?;
-        history.finish(&ranges.clone().collect());
+        let reserved = self.first_reserved(&key, &stored, deadline).await.unwrap_or_default();
+        let mut partitions = stored.partitions.iter().enumerate().map(|(partition, progress)| {
+            saved_progress(
+                progress,
+                reserved.get(partition).copied().filter(|id| *id > 0).unwrap_or(u64::MAX),
+            )
+        });
+        let first = partitions.next().ok_or(PopError::MalformedResponse("partitions"))??;
+        let further_partitions = partitions.collect::<Result<_, _>>()?;
         Ok(Some(v1::SavedSubscription {
-            position,
-            acknowledged: ranges
-                .filter(|range| position < range.start)
-                .map(|range| v1::MessageIdRange { from: range.start, to: range.end })
-                .collect(),
-            history: Some(history.to_message()),
+            position: first.position,
+            acknowledged: first.acknowledged,
+            history: first.history,
+            further_partitions,
             consumer: stored.consumer,
             options: stored.options.map(StoredOptions::into_known),
             instance: stored.instance,
@@ -122,24 +123,24 @@ impl Saver {
         }))
     }
 
-    /// In ack mode IMMEDIATE, returns the ID from which the committed acknowledgements may be reservations of messages
-    /// that no client has received. Returns `None` if no dispatcher responds, because its reservations end with it.
+    /// In ack mode IMMEDIATE, returns by partition the ID from which the committed acknowledgements may be reservations of
+    /// messages that no client has received, or 0. Returns `None` if no dispatcher responds, because its reservations end with it.
     async fn first_reserved(
         &self,
         key: &SubscriptionKey,
         stored: &StoredSubscription,
         deadline: Instant,
-    ) -> Option<u64> {
+    ) -> Option<Vec<u64>> {
         if stored.options.as_ref()?.ack_mode() != v1::AckMode::Immediate {
             return None;
         }
-        let query = DescribeQuery { watermark: MessageId(0), with_clients: false };
+        let query = DescribeQuery { watermarks: Vec::new(), with_clients: false };
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let Described::Running(status) = self.dispatch.describe(key, stored, query, until).await else {
             return None;
         };
         let is_same = (status.instance, status.generation) == (stored.instance, stored.generation);
-        is_same.then_some(status.oldest_unfinished)
+        is_same.then(|| status.partitions.iter().map(|progress| progress.first_reserved).collect())
     }
 
     /// Returns a page of producers. The page token is the ordering group's number of the previous page's last producer.
@@ -154,7 +155,7 @@ impl Saver {
             token => token.parse().map_err(|_| invalid_page_token())?,
         };
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        let page = self.topics.client().list_producers(found.id, after, deadline).await?;
+        let page = self.topics.client().list_producers(found.partition_id, after, deadline).await?;
         let next_page_token = if page.more { page.last_number.to_string() } else { String::new() };
         Ok(v1::ListSavedProducersResponse { producers: page.producers, next_page_token })
     }
@@ -169,7 +170,7 @@ impl Saver {
         let (mut next_id, mut released) = (found.next_id, None);
         if request.with_released {
             let (releases, current_next_id) =
-                self.topics.client().releases_and_next_id(found.id, deadline).await?;
+                self.topics.client().releases_and_next_id(found.partition_id, deadline).await?;
             if current_next_id < next_id {
                 return Err(PopError::NoTopic(found.name));
             }
@@ -195,7 +196,7 @@ impl Saver {
         if last < from {
             return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
         }
-        let topic = FoundTopic::nearby(self.topics.client(), reference, deadline).await?.id;
+        let topic = FoundTopic::nearby(self.topics.client(), reference, deadline).await?.partition_id;
         if request.waiting {
             return self.waiting_messages(topic, from, last, deadline).await;
         }
@@ -226,8 +227,8 @@ impl Saver {
         Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0, ..Default::default() })
     }
 
-    /// Returns the first messages from `from` to `last` of the topic's delay log, without those that have an ID in the
-    /// topic or are cancelled.
+    /// Returns the first messages from `from` to `last` of a partition's delay log, without those that have an ID in the
+    /// partition or are cancelled.
     async fn waiting_messages(
         &self,
         topic: TopicId,
@@ -289,6 +290,23 @@ impl Saver {
         }
         Ok(())
     }
+}
+
+/// Returns a subscription's progress in one partition, without its acknowledgements from the ID `end` on.
+fn saved_progress(progress: &PartitionProgress, end: u64) -> Result<v1::SavedProgress, PopError> {
+    let position = position(progress).min(end - 1);
+    let ranges = progress.acknowledged.iter().filter(|range| range.from < end);
+    let ranges = ranges.map(|range| range.from..range.to.min(end));
+    let mut history = history(progress)?;
+    history.finish(&ranges.clone().collect());
+    Ok(v1::SavedProgress {
+        position,
+        acknowledged: ranges
+            .filter(|range| position < range.start)
+            .map(|range| v1::MessageIdRange { from: range.start, to: range.end })
+            .collect(),
+        history: Some(history.to_message()),
+    })
 }
 
 fn released_messages(releases: &Releases) -> v1::ReleasedMessages {

@@ -1,19 +1,23 @@
 //! Looks up the topic that a backup call names.
 
 use tokio::time::Instant;
-use trunkline_api::v1;
-use trunkline_cluster::topics::{Reach, TopicClient};
+use trunkline_api::{partitions, v1};
+use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderFindTopicResponse;
 
 use crate::error::{PopError, invalid};
 
-/// A topic as a voter has reported it.
+/// A topic as a voter has reported it, with the partition that the call names.
 pub(super) struct FoundTopic {
     pub(super) name: TopicName,
     pub(super) id: TopicId,
     pub(super) topic: v1::Topic,
+    /// The topic ID of the partition.
+    pub(super) partition_id: TopicId,
+    /// The partition's lowest ID that has not expired.
     pub(super) earliest_id: MessageId,
+    /// The partition's next ID.
     pub(super) next_id: MessageId,
 }
 
@@ -25,8 +29,8 @@ impl FoundTopic {
         deadline: Instant,
     ) -> Result<Self, PopError> {
         let name = topic_name(reference)?;
-        let found = topics.find_confirmed(&name, deadline).await?;
-        Self::new(name, reference.topic_id, found)
+        let found = topics.find_with_partitions(&name, true, deadline).await?;
+        Self::new(topics, name, reference, found)
     }
 
     /// Looks up the topic at the nearest voter, whose state may lag. An error is always confirmed.
@@ -36,20 +40,37 @@ impl FoundTopic {
         deadline: Instant,
     ) -> Result<Self, PopError> {
         let name = topic_name(reference)?;
-        let found = topics.find(&name, Reach::Cluster, deadline).await?;
-        match Self::new(name, reference.topic_id, found) {
+        let found = topics.find_with_partitions(&name, false, deadline).await?;
+        match Self::new(topics, name, reference, found) {
             Ok(topic) => Ok(topic),
             Err(_) => Self::confirmed(topics, reference, deadline).await,
         }
     }
 
-    fn new(name: TopicName, expected_id: u64, found: OrderFindTopicResponse) -> Result<Self, PopError> {
+    fn new(
+        topics: &TopicClient,
+        name: TopicName,
+        reference: &v1::TopicReference,
+        found: OrderFindTopicResponse,
+    ) -> Result<Self, PopError> {
         let Some(topic) = found.topic else { return Err(PopError::NoTopic(name)) };
-        if expected_id != 0 && expected_id != topic.topic_id {
-            return Err(PopError::TopicRecreated(name, TopicId(expected_id)));
+        if reference.topic_id != 0 && reference.topic_id != topic.topic_id {
+            return Err(PopError::TopicRecreated(name, TopicId(reference.topic_id)));
         }
-        let (earliest_id, next_id) = (MessageId(found.earliest_id), MessageId(found.next_id));
-        Ok(Self { name, id: TopicId(topic.topic_id), topic, earliest_id, next_id })
+        let partition =
+            partitions::named("topic.partition", Some(reference.partition), topic.partition_count())?;
+        let range =
+            found.partitions.get(partition.index()).ok_or(PopError::MalformedResponse("partitions"))?;
+        let (earliest_id, next_id) = (MessageId(range.earliest_id), MessageId(range.next_id));
+        let id = TopicId(topic.topic_id);
+        Ok(Self {
+            name,
+            id,
+            topic,
+            partition_id: topics.layout().partition_id(id, partition),
+            earliest_id,
+            next_id,
+        })
     }
 }
 

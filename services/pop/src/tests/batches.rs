@@ -213,7 +213,11 @@ async fn all_fields_survive_dead_letter_redrive_and_restore() {
     assert_eq!((redriven.message_id, redriven.message.as_ref()), (2, Some(&content)));
 
     let reference = |name: &str| {
-        Some(v1::TopicReference { name: name.to_owned(), topic_id: cluster.topics.create(name).0 })
+        Some(v1::TopicReference {
+            name: name.to_owned(),
+            topic_id: cluster.topics.create(name).0,
+            partition: 0,
+        })
     };
     let read =
         v1::ReadSavedMessagesRequest { topic: reference("t"), from: 1, last_id: 2, ..Default::default() };
@@ -229,6 +233,33 @@ async fn all_fields_survive_dead_letter_redrive_and_restore() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn backup_calls_use_the_partition_that_they_name() {
+    let cluster = TestCluster::new().await;
+    let reference = |name: &str, partition: u32| {
+        let topic_id = cluster.topics.create_partitioned(name, 2).0;
+        Some(v1::TopicReference { name: name.to_owned(), topic_id, partition })
+    };
+    let read = v1::ReadSavedMessagesRequest { topic: reference("t", 1), from: 1, last_id: 2, waiting: false };
+    cluster.topics.partition(1).push("t", 2);
+    let messages =
+        cluster.call("nyc", backup_service::READ_SAVED_MESSAGES, &read, TIMEOUT).await.unwrap().messages;
+    cluster.topics.set_options(v1::TopicOptions {
+        restore: Some(v1::TopicRestore { first_id: 1, ..Default::default() }),
+        restored_partitions: vec![v1::RestoredPartition { first_id: 1, last_id: 2 }],
+        ..Default::default()
+    });
+    for (partition, expected) in
+        [(0, Err(Code::InvalidArgument)), (2, Err(Code::FailedPrecondition)), (1, Ok(3))]
+    {
+        let request =
+            v1::RestoreMessagesRequest { topic: reference("copy", partition), messages: messages.clone() };
+        let restored = cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await;
+        assert_eq!(restored.map(|restored| restored.next_id).map_err(|error| error.code()), expected);
+    }
+    assert_eq!([0, 1].map(|partition| cluster.topics.partition(partition).bodies("copy").len()), [0, 2]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn restored_batch_has_one_due_time_and_the_compression_of_its_topic() {
     let cluster = TestCluster::new().await;
     let (restore, compression) = (Some(v1::TopicRestore::default()), v1::Compression::Lz4.into());
@@ -239,7 +270,11 @@ async fn restored_batch_has_one_due_time_and_the_compression_of_its_topic() {
         let received = Some(v1::ReceivedMessage { message_id, message, due_time, ..Default::default() });
         v1::SavedMessage { received, commit_time: due_time, lost: false, waiting: true }
     };
-    let topic = Some(v1::TopicReference { name: "t".to_owned(), topic_id: cluster.topics.create("t").0 });
+    let topic = Some(v1::TopicReference {
+        name: "t".to_owned(),
+        topic_id: cluster.topics.create("t").0,
+        partition: 0,
+    });
     let request =
         v1::RestoreMessagesRequest { topic, messages: [(1, 50), (2, 50), (3, 60)].map(saved).into() };
     cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await.unwrap();
