@@ -47,7 +47,7 @@ pub fn of_message(
 ) -> Result<Partition, Status> {
     let count = partitioner.count();
     match message.partition {
-        None if message.producer_id.is_empty() => Ok(partitioner.choose(message.partition_key())),
+        None if message.producer_id.is_empty() => Ok(partitioner.choose(message.key_bytes())),
         None if count > PartitionCount::ONE => {
             let problem = format!(
                 "{path}.partition must be set, because the message has a producer ID and the topic has {count} partitions; \
@@ -79,13 +79,6 @@ pub(crate) fn check_options(options: &TopicOptions) -> Result<(), Status> {
             Err(invalid("options.partitions_lost_below", problem))
         }
         None => Ok(()),
-    }
-}
-
-impl Message {
-    /// Returns the key as [`Partitioner::choose`] needs it.
-    pub fn partition_key(&self) -> Option<&[u8]> {
-        (!self.key.is_empty()).then_some(self.key.as_bytes())
     }
 }
 
@@ -177,6 +170,17 @@ mod tests {
                 assert_eq!(Cause::of(&error), Cause::WrongPartition(count(partitions)));
                 assert!(is_not_stored(&error) && error.message().starts_with("messages[0].partition "));
             }
+        }
+    }
+
+    #[test]
+    fn empty_and_binary_keys_are_hashed() {
+        let of_key = |key: &'static [u8], now_ms: u64| {
+            let message = Message { binary_key: Some(key.into()), ..Message::default() };
+            of_message("messages[0]", &message, Partitioner::new(count(50), 0, now_ms)).unwrap().get()
+        };
+        for now_ms in [0, 1_000] {
+            assert_eq!((of_key(b"foobar", now_ms), of_key(b"", now_ms)), (16, 31));
         }
     }
 

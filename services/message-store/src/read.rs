@@ -151,8 +151,8 @@ impl Readers {
                 drop(reply.send(checked.map(|()| lookup::locate_message(store, topic, id))))
             }
             ReadInput::FindTopic { request, reply } => drop(reply.send(lookup::find_topic(store, &request))),
-            ReadInput::IsSequenced { topic, key, reply } => {
-                lookup::is_sequenced(store, topic, key, is_copying, reply)
+            ReadInput::CountSequenced { topic, key, reply } => {
+                lookup::count_sequenced(store, topic, key, is_copying, reply)
             }
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {

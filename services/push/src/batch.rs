@@ -1,7 +1,7 @@
 //! Turns the valid messages of a request into the batches that stores keep.
 //!
-//! The undelayed messages form one batch, and therefore get consecutive IDs (I11). Delayed messages go to the topic's
-//! delay log, in one batch for each run of equal due times, because reading one message loads its whole batch.
+//! The undelayed messages of a partition form one batch, and therefore get consecutive IDs (I11). Delayed messages go to
+//! its delay log, in one batch for each run of equal due times, because reading one message loads its whole batch.
 
 use std::sync::Arc;
 
@@ -46,7 +46,7 @@ pub(crate) enum Batch {
     Encoded(StoredBatch),
 }
 
-/// All messages of a request, if they are few and none is delayed.
+/// All messages of a request to one partition, if they are few and none is delayed.
 #[derive(Debug)]
 pub(crate) struct SmallPush {
     pub(crate) messages: Vec<StoredMessage>,
@@ -65,8 +65,8 @@ impl Batch {
         }
     }
 
-    /// Returns where the batch is appended if it is pushed to `topic`: that topic, or its delay log. `topic` differs from
-    /// the one for which the batch was encoded if it was re-created in the meantime.
+    /// Returns where the batch is appended if it is pushed to `topic`: that topic, or its delay log. `topic` is the ID of
+    /// a partition, and so can differ from the one for which the batch was encoded.
     pub(crate) fn destination(&self, topic: TopicId) -> TopicId {
         match self {
             Self::Encoded(batch) if TopicId(batch.topic_id).is_delay_log() => topic.delay_log(),
@@ -108,7 +108,7 @@ pub(crate) struct CheckedBatch {
     records: RecordBatch,
     uncompressed_bytes: usize,
     largest: LargestPayload,
-    /// The TTL and the producer fields.
+    /// The TTL, the partition and the producer fields.
     fields: Message,
 }
 
@@ -135,6 +135,7 @@ impl CheckedBatch {
             producer_id: batch.producer_id.clone(),
             producer_sequence: batch.producer_sequence,
             ttl: batch.ttl,
+            partition: batch.partition,
             ..Message::default()
         };
         let (uncompressed_bytes, largest) =
@@ -161,7 +162,7 @@ impl CheckedBatch {
         self.largest
     }
 
-    /// Returns one message without content, which has the TTL of all messages.
+    /// Returns one message without content, which has the TTL and the partition of all messages.
     pub(crate) fn fields(&self) -> &[Message] {
         std::slice::from_ref(&self.fields)
     }
@@ -199,10 +200,10 @@ impl<'a, 'p> Encoder<'a, 'p> {
         Self { topic, now, producers }
     }
 
-    /// Returns the batches of validated messages in the order in which they must be appended, and the members of each.
-    /// Each message comes with its index in the call.
+    /// Returns the batches of one partition's validated messages in the order in which they must be appended, and the
+    /// members of each. Each message comes with its index in the call.
     pub(crate) fn messages(
-        mut self,
+        &mut self,
         messages: impl Iterator<Item = (u64, Message)>,
     ) -> (Vec<Batch>, Vec<Members>) {
         let mut undelayed = Run::with_capacity(messages.size_hint().1.unwrap_or(0));

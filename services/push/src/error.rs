@@ -22,6 +22,11 @@ pub(crate) enum PushError {
     /// The request is invalid. The status names the field and its limit.
     #[error(transparent)]
     Invalid(Status),
+    /// The request names no partition or a missing one. The status has the number of partitions.
+    #[error(transparent)]
+    WrongPartition(Status),
+    #[error("the topic was created again with another number of partitions; retry")]
+    PartitionsChanged,
     #[error(transparent)]
     Denied(#[from] PermissionDenied),
     #[error(transparent)]
@@ -63,7 +68,7 @@ pub(crate) enum PushError {
     OrderNotKept { accepted: u64 },
     #[error("this push server is shutting down, or its datacenter has been removed; open a new stream")]
     StreamDrained { accepted: u64 },
-    /// The stream cannot continue, because of [a policy error](Self::is_policy_error) or because no store is reachable.
+    /// The stream cannot continue, because of [such an error](Self::stops_stream) or because no store is reachable.
     #[error("{cause}")]
     StreamStopped { cause: Box<Self>, accepted: u64 },
     /// The client's side of the stream has failed.
@@ -109,6 +114,8 @@ impl PushError {
         match self {
             Self::StreamStopped { accepted, .. } => *accepted == 0,
             Self::Invalid(_)
+            | Self::WrongPartition(_)
+            | Self::PartitionsChanged
             | Self::Denied(_)
             | Self::OverQuota(_)
             | Self::StorageFull(_)
@@ -130,11 +137,13 @@ impl PushError {
         }
     }
 
-    /// Returns whether a missing permission or a quota has caused the error.
-    pub(crate) fn is_policy_error(&self) -> bool {
+    /// Returns whether a missing permission, a quota or a wrong partition has caused the error. The client will send the
+    /// message again, so no later one of its stream may be stored.
+    pub(crate) fn stops_stream(&self) -> bool {
         matches!(
             self,
             Self::Denied(_)
+                | Self::WrongPartition(_)
                 | Self::OverQuota(_)
                 | Self::StorageFull(_)
                 | Self::Topic(LookupError::CreationDenied { .. } | LookupError::OverQuota(_))
@@ -155,6 +164,7 @@ impl From<PushError> for Status {
                 status::unavailable(reason::STALE, status.message())
             }
             PushError::Invalid(status)
+            | PushError::WrongPartition(status)
             | PushError::ClientStream(status)
             | PushError::Topic(LookupError::OverQuota(status)) => status,
             PushError::Denied(PermissionDenied { topic, .. })
@@ -169,6 +179,7 @@ impl From<PushError> for Status {
             PushError::Rejected(_, status) | PushError::Topic(LookupError::Failed(status)) => {
                 with_markable_code(status)
             }
+            PushError::PartitionsChanged => unavailable(reason::STALE),
             PushError::Draining => unavailable(reason::DRAINING),
             PushError::Overloaded(_) => status::overloaded(message, RETRY_AFTER),
             PushError::Topic(LookupError::Overloaded(_)) => {

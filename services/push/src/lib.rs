@@ -7,7 +7,8 @@
 //! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
 //! - `validate` checks requests, and `admission` limits the messages in flight.
 //! - `producers` binds producer IDs to the caller.
-//! - `batch` turns a request into batches, and `members` maps their records back to its messages.
+//! - `partitions` splits a request by partition, `batch` turns each part into batches, and `members` maps their records
+//!   back to the request's messages.
 //! - `coordinator` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
 //!   small pushes into shared batches.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
@@ -29,6 +30,7 @@ mod link;
 mod members;
 mod metrics;
 mod options;
+mod partitions;
 mod producers;
 mod progress;
 mod push_service;

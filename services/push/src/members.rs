@@ -33,6 +33,14 @@ impl Members {
         }
     }
 
+    /// Returns whether the message with this index is a member.
+    pub(crate) fn contains(&self, index: u64) -> bool {
+        match self {
+            Self::Listed(list) => list.binary_search_by_key(&index, |(index, _)| *index).is_ok(),
+            Self::Encoded { first, count, .. } => (*first..first + u64::from(*count)).contains(&index),
+        }
+    }
+
     /// Returns the sizes to refund to the caller's quota if the messages at `offsets` are not stored.
     pub(crate) fn refunds(&self, offsets: Range<u32>) -> impl Iterator<Item = u64> {
         offsets.map_while(move |offset| match self {

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use trunkline_api::status;
 use trunkline_api::v1::{AckLevel, PushResult};
-use trunkline_types::{ClusterId, MessageId, Receipt, TopicId};
+use trunkline_types::{ClusterId, MessageId, Partition, PartitionCount, Receipt, TopicId};
 
 use crate::append::{AppendOutcome, AppendUpdate};
 use crate::error::PushError;
@@ -44,16 +44,25 @@ impl MessageResult {
             && self.datacenters == next.datacenters
     }
 
-    /// Returns the client's results for the range `offsets` of `members`, each with its index in the call.
+    /// Returns the client's results for the range `offsets` of `members`, each with its index in the call. The messages were
+    /// pushed to `partition`, in a topic that has `partitions`.
     pub(crate) fn expand(
         self,
         members: &Members,
         offsets: Range<u32>,
+        partition: Partition,
+        partitions: PartitionCount,
     ) -> impl Iterator<Item = (u64, PushResult)> {
         let (start, receipt, id) = (offsets.start, self.receipt, self.message_id);
         let (end, count) =
             if members.is_encoded() { (start + 1, offsets.end - start) } else { (offsets.end, 0) };
-        let shared = PushResult { count, ..PushResult::from(Self { receipt: None, ..self }) };
+        let partitions = if partitions == PartitionCount::ONE { 0 } else { partitions.get() };
+        let shared = PushResult {
+            count,
+            partition: partition.get(),
+            partitions,
+            ..PushResult::from(Self { receipt: None, ..self })
+        };
         (start..end).map(move |offset| {
             let skipped = u64::from(offset - start);
             let result = PushResult {
@@ -86,7 +95,7 @@ impl From<MessageResult> for PushResult {
             reached: result.reached.into(),
             datacenters: result.datacenters,
             duplicate: result.duplicate,
-            count: 0,
+            ..Self::default()
         }
     }
 }

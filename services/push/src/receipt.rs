@@ -62,18 +62,19 @@ pub(crate) async fn get(
     if u32::from(receipt.log.bucket.max(receipt.topic.bucket()).0) >= map.buckets {
         return Err(ReceiptError::Invalid("names a bucket that does not exist".to_owned()));
     }
-    authorize(ctx, caller, receipt.topic.base(), deadline).await?;
+    let topic = map.partition_layout().topic_of(receipt.topic);
+    authorize(ctx, caller, topic, deadline).await?;
     let check_deadline = deadline.min(Instant::now() + DELETION_CHECK_TIMEOUT);
     let (mut status, is_deleted) = futures::join!(
-        ctx.replicas.query(&receipt, deadline),
-        ctx.topics.client().is_deleted(receipt.topic.base(), Reach::Datacenter, check_deadline)
+        ctx.replicas.query(&receipt, 1, deadline),
+        ctx.topics.client().is_deleted(topic, Reach::Datacenter, check_deadline)
     );
     // Stores keep reporting a record's old status until they have purged its deleted topic.
     if is_deleted && !status.never_stored {
         (status.duplicate, status.expired) = (false, false);
         status.sequenced = Some(MessageId(0));
     }
-    to_response(&receipt, &status)
+    to_response(&receipt, topic, &status)
 }
 
 /// Checks that `caller` may push to the topic of a receipt.
@@ -93,8 +94,12 @@ async fn authorize(
 }
 
 /// Converts the replicas' combined reports to a response. Fails if the record was not found and some replicas
-/// did not respond.
-fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptResponse, ReceiptError> {
+/// did not respond. `topic` is the one whose partition the receipt names.
+fn to_response(
+    receipt: &Receipt,
+    topic: TopicId,
+    status: &RecordStatus,
+) -> Result<GetReceiptResponse, ReceiptError> {
     let is_delayed = receipt.topic.is_delay_log();
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
@@ -114,7 +119,8 @@ fn to_response(receipt: &Receipt, status: &RecordStatus) -> Result<GetReceiptRes
     };
     Ok(GetReceiptResponse {
         state: state.into(),
-        topic_id: receipt.topic.base().0,
+        topic_id: topic.0,
+        partition: receipt.topic.partition().get(),
         message_id: status.sequenced.filter(|_| !is_delayed || status.duplicate).map_or(0, |id| id.0),
         datacenters: status.datacenters(),
     })
@@ -145,7 +151,7 @@ mod tests {
         let delayed = Receipt { topic: receipt().topic.delay_log(), ..receipt() };
         for (expired, state) in [(false, ReceiptState::Scheduled), (true, ReceiptState::Released)] {
             let status = RecordStatus { sequenced: Some(MessageId(7)), expired, ..RecordStatus::default() };
-            let response = to_response(&delayed, &status).unwrap();
+            let response = to_response(&delayed, receipt().topic, &status).unwrap();
             assert_eq!(
                 (response.state(), response.message_id, response.topic_id),
                 (state, 0, receipt().topic.0)
@@ -175,7 +181,7 @@ mod tests {
             (RecordStatus { never_stored: true, responded: 1, ..none }, Some(ReceiptState::NeverStored)),
         ];
         for (status, state) in table {
-            match (to_response(&receipt(), &status), state) {
+            match (to_response(&receipt(), receipt().topic, &status), state) {
                 (Ok(response), Some(state)) => assert_eq!(response.state(), state, "{status:?}"),
                 (Err(error), None) => assert_eq!(Status::from(error).code(), Code::Unavailable),
                 (other, _) => panic!("{status:?}: {other:?}"),

@@ -1,11 +1,12 @@
-//! Looks up a record's status by its receipt, on the bucket's replicas in all datacenters.
+//! Looks up the status of records by their receipts, on the bucket's replicas in all datacenters.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use futures::StreamExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
@@ -24,8 +25,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for the remaining replicas once one has reported that the record is sequenced.
 const LINGER: Duration = Duration::from_millis(300);
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
-/// Maximum number of records whose status is polled concurrently.
+/// Maximum number of ranges whose status is polled concurrently.
 const POLLS_MAX: usize = 256;
+/// Maximum number of pieces into which the rest of a range is cut after its first records have been resolved.
+const PIECES_MAX: u32 = 16;
 
 /// A record's status, merged from the responses of its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,11 +50,14 @@ pub(crate) struct RecordStatus {
     pub(crate) responded: usize,
     /// The number of replicas that were queried.
     pub(crate) queried: usize,
+    /// The number of records, from the queried one on, that have this status. They have consecutive IDs unless it is 0.
+    pub(crate) count: u32,
 }
 
 impl RecordStatus {
     fn merge(&mut self, datacenter: DatacenterName, response: &ResolveResponse) {
         self.responded += 1;
+        self.count = self.count.min(response.count.max(1));
         self.duplicate |= response.duplicate;
         if response.on_disk {
             let datacenters = if response.duplicate { &mut self.original_on_disk } else { &mut self.on_disk };
@@ -95,8 +101,9 @@ impl Replicas {
     }
 
     /// Queries all replicas of the receipt's bucket concurrently and merges their responses. Also queries its
-    /// leavers, which may have the only copies of a record that is not ordered yet.
-    pub(crate) async fn query(&self, receipt: &Receipt, deadline: Instant) -> RecordStatus {
+    /// leavers, which may have the only copies of a record that is not ordered yet. The status can cover up to `count`
+    /// records of the receipt's batch.
+    pub(crate) async fn query(&self, receipt: &Receipt, count: u32, deadline: Instant) -> RecordStatus {
         let map = self.ctx.map();
         let mut until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
         let request = ResolveRequest {
@@ -105,6 +112,7 @@ impl Replicas {
             sequence: receipt.sequence.0,
             topic_id: receipt.topic.0,
             checksum: receipt.checksum,
+            count,
         };
         let mut requests: FuturesUnordered<_> = holders(&map, receipt.log.bucket)
             .into_iter()
@@ -122,7 +130,7 @@ impl Replicas {
                 }
             })
             .collect();
-        let mut status = RecordStatus { queried: requests.len(), ..RecordStatus::default() };
+        let mut status = RecordStatus { queried: requests.len(), count, ..RecordStatus::default() };
         while let Ok(Some(response)) = timeout_at(until, requests.next()).await {
             // A replica that fails is not counted as having responded.
             let Ok((datacenter, response)) = response else { continue };
@@ -140,7 +148,8 @@ impl Replicas {
     /// Polls the replicas until stored records have reached `level`, when their coordinator cannot report that. The
     /// records are at `offsets` in the caller's `batch`, and `first` is the receipt of the first.
     ///
-    /// Each record is polled separately, because the originals of duplicates can have any IDs.
+    /// One query resolves the first records that have consecutive IDs. For duplicates, those can be all or a single one, so
+    /// the rest is polled in concurrent [`pieces`].
     pub(crate) fn poll<'a>(
         &'a self,
         caller: &'a Caller,
@@ -151,23 +160,36 @@ impl Replicas {
         deadline: Instant,
     ) -> BoxStream<'a, AppendUpdate> {
         let (start, checksum) = (offsets.start, first.checksum);
-        let poll = move |offset: u32| async move {
-            let outcomes = self.poll_one(caller, first.skip((offset - start).into()), level, deadline).await;
-            let update = |outcome| AppendUpdate { batch, offsets: offset..offset + 1, outcome, checksum };
-            outcomes.into_iter().map(update).collect::<Vec<_>>()
-        };
-        let in_time = offsets.take_while(move |_| Instant::now() < deadline);
-        stream::iter(in_time).map(poll).buffer_unordered(POLLS_MAX).flat_map(stream::iter).boxed()
+        let running: FuturesUnordered<BoxFuture<'a, Polled>> = FuturesUnordered::new();
+        let updates =
+            stream::unfold((vec![offsets], running), move |(mut waiting, mut running)| async move {
+                while running.len() < POLLS_MAX
+                    && Instant::now() < deadline
+                    && let Some(offsets) = waiting.pop()
+                {
+                    let receipt = first.skip((offsets.start - start).into());
+                    running.push(self.poll_range(caller, receipt, offsets, level, deadline).boxed());
+                }
+                let Polled { offsets, outcomes, rest } = running.next().await?;
+                waiting.extend(pieces(rest, offsets.end - offsets.start));
+                let mut updates = Vec::new();
+                for outcome in outcomes {
+                    updates.push(AppendUpdate { batch, offsets: offsets.clone(), outcome, checksum });
+                }
+                Some((stream::iter(updates), (waiting, running)))
+            });
+        updates.flatten().boxed()
     }
 
-    /// Returns the final outcomes that the coordinator would have sent for one record, or none at the deadline.
-    async fn poll_one(
+    /// Polls until the first of the records at `offsets` has reached `level`. `receipt` is that of the first.
+    async fn poll_range(
         &self,
         caller: &Caller,
         receipt: Receipt,
+        offsets: Range<u32>,
         level: AckLevel,
         deadline: Instant,
-    ) -> Vec<AppendOutcome> {
+    ) -> Polled {
         let new_share = || Semaphore::new(POLLS_MAX / 4 * 3);
         let _own_permit = match caller.principal_tag().map(|tag| self.polls_of_principals.get(tag, new_share))
         {
@@ -177,15 +199,31 @@ impl Replicas {
         let _permit = self.polls.acquire().await.expect("never closed");
         let mut backoff = POLL_BACKOFF;
         while Instant::now() < deadline {
-            let status = self.query(&receipt, deadline).await;
+            let status = self.query(&receipt, offsets.end - offsets.start, deadline).await;
             if let Some(outcomes) = outcomes(&status, level, self.ctx.map().datacenters.len()) {
-                return outcomes;
+                let end = offsets.start + status.count;
+                return Polled { offsets: offsets.start..end, outcomes, rest: end..offsets.end };
             }
             let pause = backoff.next(&self.ctx.process);
             tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
         }
-        Vec::new()
+        Polled { rest: offsets.end..offsets.end, offsets, outcomes: Vec::new() }
     }
+}
+
+/// The result of polling a range of records.
+struct Polled {
+    /// The first records of the range, at least one.
+    offsets: Range<u32>,
+    /// The final outcomes that the coordinator would have sent for them, or none at the deadline.
+    outcomes: Vec<AppendOutcome>,
+    rest: Range<u32>,
+}
+
+/// Cuts `rest` into ranges that are not shorter than the `resolved` number of records before it, except for the last.
+fn pieces(rest: Range<u32>, resolved: u32) -> Vec<Range<u32>> {
+    let (end, length) = (rest.end, resolved.max((rest.end - rest.start).div_ceil(PIECES_MAX)));
+    rest.step_by(length as usize).map(|start| start..end.min(start + length)).collect()
 }
 
 /// Returns the final outcomes, or `None` if the record has not reached `level` yet.

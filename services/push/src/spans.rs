@@ -8,7 +8,9 @@ use trunkline_api::v1::{Message, PushResult};
 use trunkline_api::{Status, status, trace};
 use trunkline_rpc::spans::{MESSAGE_ID, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Traces};
-use trunkline_types::TopicName;
+use trunkline_types::{MessageId, Partition, PartitionedId, TopicName};
+
+use crate::members::Members;
 
 /// The spans of the sampled messages that have no result yet. Messages are identified by their index in the call.
 pub(crate) struct SendSpans<'a> {
@@ -35,9 +37,10 @@ impl<'a> SendSpans<'a> {
         });
     }
 
-    /// Returns the `traceparent` of the last message in `indexes` that has a span.
-    pub(crate) fn last_traceparent(&self, indexes: Range<u64>) -> Option<String> {
-        self.lock().range(indexes).next_back().map(|(_, span)| span.traceparent())
+    /// Returns the `traceparent` of the last of `members` that has a span. They all lie in `indexes`.
+    pub(crate) fn last_traceparent(&self, indexes: Range<u64>, members: &[Members]) -> Option<String> {
+        let is_member = |index: u64| members.iter().any(|members| members.contains(index));
+        self.lock().range(indexes).rfind(|(index, _)| is_member(**index)).map(|(_, span)| span.traceparent())
     }
 
     /// Ends the spans of the messages that have these results. A failed message also fails the span of the call.
@@ -53,7 +56,11 @@ impl<'a> SendSpans<'a> {
             }
             let Some(span) = pending.remove(&index) else { continue };
             if result.message_id > 0 {
-                span.attribute(MESSAGE_ID, result.message_id.to_string());
+                let partition = Partition::new(result.partition).unwrap_or_default();
+                span.attribute(
+                    MESSAGE_ID,
+                    PartitionedId { partition, id: MessageId(result.message_id) }.to_string(),
+                );
             }
             if result.duplicate {
                 span.event("duplicate");

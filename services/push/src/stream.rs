@@ -1,15 +1,15 @@
 //! The PushStream call, which appends messages in order and returns each result as soon as it is final.
 //!
 //! Three parts run in one task:
-//! - The [`reader`] validates requests and turns them into batches, while the stream's [`window`] has capacity. A
-//!   request is admitted as a whole, so that its messages get consecutive IDs (I11).
+//! - The [`reader`] validates requests and turns them into batches for each partition, while the stream's [`window`] has
+//!   capacity. A request is admitted as a whole, so that its messages get consecutive IDs (I11).
 //! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
 //! - The [`writer`] waits for the outcomes and responds.
 //!
-//! A missing permission (see [`access`]), the quota of a prefix or the loss of all stores ends the stream instead of
-//! rejecting single messages, so that no message is stored after one that the client must send again. A rate quota pauses
-//! the reader, because messages on a new stream could overtake earlier ones.
+//! A missing permission (see [`access`]), the quota of a prefix, a wrong partition or the loss of all stores ends the stream
+//! instead of rejecting single messages, so that no message is stored after one that the client must send again. A rate
+//! quota pauses the reader, because messages on a new stream could overtake earlier ones.
 
 mod access;
 mod reader;

@@ -4,6 +4,7 @@ mod backlogs;
 mod batches;
 mod large;
 mod metadata_quotas;
+mod partitions;
 mod permissions;
 mod prefix_quotas;
 mod principal_quotas;

@@ -1,9 +1,10 @@
-//! The unary Push call, which appends a request's messages to one topic in order.
+//! The unary Push call, which appends a request's messages to the partitions of one topic, each in order.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use futures::future::join_all;
 use futures::stream::{BoxStream, SelectAll};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -11,7 +12,7 @@ use trunkline_api::v1::{AckLevel, Message, PushRequest, PushResult};
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::{Lane, TopicId, TopicName};
+use trunkline_types::{Lane, Partition, PartitionCount, TopicId};
 
 use crate::admission::{Owner, Permit, entry_bytes};
 use crate::append::{Append, AppendContent, AppendUpdate, OUTCOMES_MAX};
@@ -20,6 +21,7 @@ use crate::context::{PushContext, Recovery};
 use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::{PushError, Rejection};
 use crate::members::Members;
+use crate::partitions::{self, Chooser, Part, Target, partition_id};
 use crate::producers::ProducerScope;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
@@ -34,10 +36,17 @@ type BatchResults = Vec<(Range<u32>, MessageResult)>;
 
 /// A valid request that has been charged to its caller's quota.
 struct Request {
-    name: TopicName,
+    target: Target,
     level: AckLevel,
-    require_topic: bool,
     content: Content,
+}
+
+/// The results of a request of which some messages may be stored.
+struct Completed {
+    /// The effective ack level.
+    level: AckLevel,
+    partitions: PartitionCount,
+    batches: Vec<(Partition, Members, BatchResults)>,
 }
 
 enum Content {
@@ -46,7 +55,7 @@ enum Content {
 }
 
 impl Content {
-    /// Returns the messages with their delays and TTLs.
+    /// Returns the messages with their delays, TTLs and partitions.
     fn fields(&self) -> &[Message] {
         match self {
             Self::Messages(messages) => messages,
@@ -81,18 +90,19 @@ pub(crate) async fn push(
     let request = admit(ctx, caller, spans, request)
         .inspect_err(|_| ctx.metrics.record_rejected(requested_level, count))?;
     let all = request.content.members();
-    let (level, batches) = push_request(ctx, caller, request, deadline).await.inspect_err(|_| {
-        ctx.metrics.record_rejected(requested_level, all.offsets().len());
-        ctx.quotas.refund(caller, all.refunds(all.offsets()));
-    })?;
+    let Completed { level, partitions, batches } =
+        push_request(ctx, caller, request, deadline).await.inspect_err(|_| {
+            ctx.metrics.record_rejected(requested_level, all.offsets().len());
+            ctx.quotas.refund(caller, all.refunds(all.offsets()));
+        })?;
     let mut response = Vec::new();
-    for (members, results) in batches {
+    for (partition, members, results) in batches {
         for (offsets, result) in merge_ranges(results) {
             ctx.metrics.record_result(level, &result, offsets.len(), since);
             if result.is_not_stored() {
                 ctx.quotas.refund(caller, members.refunds(offsets.clone()));
             }
-            response.extend(result.expand(&members, offsets));
+            response.extend(result.expand(&members, offsets, partition, partitions));
         }
     }
     response.sort_unstable_by_key(|(index, _)| *index);
@@ -119,50 +129,83 @@ fn admit(
         ctx.quotas.admit(caller, sizes(&messages))?;
         Content::Messages(messages)
     };
-    Ok(Request { name, level, require_topic, content })
+    let partition_max = content.fields().iter().filter_map(|message| message.partition).max();
+    Ok(Request { target: Target { name, require_topic, partition_max }, level, content })
 }
 
-/// Returns the effective ack level, and the members and results of each batch.
+/// Admits the request as a whole, and then appends its parts concurrently.
 async fn push_request(
     ctx: &PushContext,
     caller: &Caller,
     request: Request,
     deadline: Instant,
-) -> Result<(AckLevel, Vec<(Members, BatchResults)>), PushError> {
-    let Request { name, level, require_topic, content } = request;
-    let topic = ctx.topics.for_push(&name, caller, require_topic, deadline).await?;
+) -> Result<Completed, PushError> {
+    let Request { target, level, content } = request;
+    let topic = target.find(ctx, caller, deadline).await?;
     let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
-    let (permit, largest, (batches, members)) = match content {
+    let (chooser, encoder) = (Chooser::new(ctx, &topic), Encoder::new(&topic, now, &mut producers));
+    let (permit, largest, mut parts) = match content {
         Content::Messages(messages) => {
             for (index, message) in messages.iter().enumerate() {
                 validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
                     .map_err(PushError::Invalid)?;
             }
+            let chosen = chooser.of_messages((0..).zip(&messages))?;
             let bytes: usize = messages.iter().map(validate::size).sum();
             let permit =
                 ctx.admission.try_acquire(owner, level, messages.len(), bytes, entry_bytes(&messages))?;
             ctx.storage.admit(
-                &name,
+                &target.name,
                 topic.id,
                 messages.iter().map(|message| validate::to_store(message, 0)),
             )?;
             ctx.metrics.record_bytes(bytes);
             let largest = LargestPayload::of_messages(&messages);
-            (permit, largest, Encoder::new(&topic, now, &mut producers).messages((0..).zip(messages)))
+            (permit, largest, partitions::split(encoder, (0..).zip(messages), &chosen))
         }
         Content::Encoded(batch) => {
+            let mut part =
+                Part::of_one_batch(chooser.of_batch(batch.fields()[0].partition)?, batch.members(0));
             let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
-            ctx.storage.admit(&name, topic.id, [batch.to_store()])?;
+            ctx.storage.admit(&target.name, topic.id, [batch.to_store()])?;
             ctx.metrics.record_bytes(batch.uncompressed_bytes());
-            let (largest, members) = (batch.largest_payload(), batch.members(0));
-            (permit, largest, (vec![Encoder::new(&topic, now, &mut producers).wrap(*batch)], vec![members]))
+            let largest = batch.largest_payload();
+            part.batches.push(encoder.wrap(*batch));
+            (permit, largest, vec![part])
         }
     };
-    let push = UnaryPush { ctx, caller, name, require_topic, level, largest, permit, deadline };
-    let results = push.run(topic, batches).await?;
-    Ok((level, members.into_iter().zip(results).collect()))
+    let push = UnaryPush { ctx, caller, target, level, largest, permit, deadline };
+    let mut runs = Vec::with_capacity(parts.len());
+    for part in &mut parts {
+        runs.push(push.run(topic, part.partition, std::mem::take(&mut part.batches)));
+    }
+    let batches = combine(parts, join_all(runs).await)?;
+    Ok(Completed { level, partitions: topic.partitions, batches })
+}
+
+/// Returns the results of each batch, given those of each part. Fails only if every part has failed, because only then
+/// is it certain that nothing was stored (I9).
+fn combine(
+    parts: Vec<Part>,
+    results: Vec<Result<Vec<BatchResults>, PushError>>,
+) -> Result<Vec<(Partition, Members, BatchResults)>, PushError> {
+    if let Some(Err(cause)) = results.first().filter(|_| results.iter().all(Result::is_err)) {
+        return Err(cause.clone());
+    }
+    let mut batches = Vec::with_capacity(parts.len());
+    for (Part { partition, members, .. }, results) in parts.into_iter().zip(results) {
+        let results = results.unwrap_or_else(|cause| {
+            members
+                .iter()
+                .map(|members| vec![(members.offsets(), MessageResult::failed(cause.clone()))])
+                .collect()
+        });
+        batches
+            .extend(members.into_iter().zip(results).map(|(members, results)| (partition, members, results)));
+    }
+    Ok(batches)
 }
 
 /// Sorts the results of a batch, and joins neighbors that one result can describe.
@@ -182,8 +225,7 @@ fn merge_ranges(mut results: BatchResults) -> BatchResults {
 struct UnaryPush<'a> {
     ctx: &'a PushContext,
     caller: &'a Caller,
-    name: TopicName,
-    require_topic: bool,
+    target: Target,
     level: AckLevel,
     largest: LargestPayload,
     permit: Arc<Permit>,
@@ -191,13 +233,18 @@ struct UnaryPush<'a> {
 }
 
 impl UnaryPush<'_> {
-    /// Appends `batches` to one topic, and retries where that is safe. Returns the results of each batch.
+    /// Appends `batches` to one partition, and retries where that is safe. Returns the results of each batch.
     ///
     /// # Errors
     /// Fails if it is certain that none of them was stored.
-    async fn run(&self, topic: TopicInfo, batches: Vec<Batch>) -> Result<Vec<BatchResults>, PushError> {
+    async fn run(
+        &self,
+        topic: TopicInfo,
+        partition: Partition,
+        batches: Vec<Batch>,
+    ) -> Result<Vec<BatchResults>, PushError> {
         let mut attempts = Attempts::default();
-        match self.retry(topic, batches, &mut attempts).await {
+        match self.retry(topic, partition, batches, &mut attempts).await {
             Ok(()) => Ok(attempts.done),
             Err(cause) => attempts.finish(cause),
         }
@@ -207,20 +254,22 @@ impl UnaryPush<'_> {
     async fn retry(
         &self,
         mut topic: TopicInfo,
+        partition: Partition,
         mut batches: Vec<Batch>,
         attempts: &mut Attempts,
     ) -> Result<(), PushError> {
         let (ctx, deadline) = (self.ctx, self.deadline);
         let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
         let mut search = ReplicaSearch::new(&ctx.node, deadline);
+        let mut id = partition_id(ctx, &topic, partition);
         loop {
             self.largest.check(&topic).map_err(PushError::Invalid)?;
             let coordinator = match fallback.take() {
                 Some(coordinator) => coordinator,
-                None => ctx.coordinators.for_bucket(topic.id.bucket(), deadline).await?,
+                None => ctx.coordinators.for_bucket(id.bucket(), deadline).await?,
             };
             let remaining = &batches[attempts.done.len()..];
-            let results = self.attempt(&coordinator, topic.id, remaining).await?;
+            let results = self.attempt(&coordinator, id, remaining).await?;
             let is_deduplicated = remaining.iter().all(Batch::is_deduplicated);
             let Some(cause) = attempts.record(results, is_deduplicated) else { return Ok(()) };
             let is_free =
@@ -230,14 +279,22 @@ impl UnaryPush<'_> {
                 return Err(cause);
             }
             let store = coordinator.stream.node;
-            match ctx.recover(&cause, &self.name, topic.id, store) {
+            match ctx.recover(&cause, &self.target.name, id, store) {
                 Recovery::None => return Err(cause),
                 Recovery::Retry => {}
-                Recovery::FindReplica => search.rejected(store, topic.id.bucket(), cause).await?,
+                Recovery::FindReplica => search.rejected(store, id.bucket(), cause).await?,
                 Recovery::FailOver(other) => fallback = Some(other),
             }
-            topic = ctx.topics.for_push(&self.name, self.caller, self.require_topic, deadline).await?;
-            batches.iter_mut().for_each(|batch| batch.isolate(topic.id));
+            let current = ctx
+                .topics
+                .for_push(&self.target.name, self.caller, self.target.require_topic, deadline)
+                .await?;
+            if current.id != topic.id && current.partitions != topic.partitions {
+                // The keys now belong to other partitions.
+                return Err(PushError::PartitionsChanged);
+            }
+            (topic, id) = (current, partition_id(ctx, &current, partition));
+            batches.iter_mut().for_each(|batch| batch.isolate(id));
         }
     }
 

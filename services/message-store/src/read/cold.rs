@@ -1,4 +1,4 @@
-//! Disk reads that run outside the worker: messages that have left the cache, and the state of a record for
+//! Disk reads that run outside the worker: messages that have left the cache, and the state of records for
 //! `Resolve`.
 
 use std::ops::Range;
@@ -133,8 +133,8 @@ pub(crate) async fn locate_closed(
     Ok(Some(LogLocation { log, durable: end, ordered: end, closed: Some(end) }))
 }
 
-/// Returns the state of a record according to this store's disk. `earliest` is the topic's lowest retained
-/// ID, or `None` if the topic is unknown or deleted.
+/// Returns the state of a record according to this store's disk, and the number of records from there on that share it.
+/// `earliest` is the topic's lowest retained ID, or `None` if the topic is unknown or deleted.
 pub(crate) async fn resolve(
     storage: &dyn Storage,
     handle: &WorkerHandle,
@@ -143,8 +143,10 @@ pub(crate) async fn resolve(
     earliest: Option<MessageId>,
 ) -> Result<ResolveResponse, StoreError> {
     let seq = Sequence(request.sequence);
+    // A log is durable and closed only at the ends of batches, so those states hold for all requested records.
     let mut response = ResolveResponse {
         beyond_end: location.closed.is_some_and(|end| seq >= end),
+        count: request.count.max(1),
         ..ResolveResponse::default()
     };
     if seq < location.ordered
@@ -157,26 +159,13 @@ pub(crate) async fn resolve(
         let is_trimmed = run.topic == TRIMMED_TOPIC;
         response.sequenced = !is_trimmed || earliest.is_none();
         response.message_id = run.first_id.0;
-        let is_expired = !run.is_discarded() && earliest.is_some_and(|earliest| run.first_id < earliest);
-        response.expired = is_expired || (is_trimmed && earliest.is_some());
+        response.expired = is_trimmed && earliest.is_some();
+        limit_count(&mut response, run.count);
+        if !run.is_discarded() {
+            check_expiry(&mut response, run.first_id, earliest);
+        }
         if let Some(key) = run.producer_seq.filter(|_| run.is_duplicate()) {
-            let mut original = find_original(storage, handle, run.topic, key).await?;
-            let mut has_id = original.is_some();
-            if !has_id && earliest.is_some() {
-                // If the key had an ID and has no row even after all writes, the row was trimmed with its message, or
-                // the message was restored. Both are reported as expired, because the ID is unknown.
-                has_id =
-                    handle.request(|reply| ReadInput::IsSequenced { topic: run.topic, key, reply }).await?;
-                original = find_original(storage, handle, run.topic, key).await?;
-            }
-            (response.duplicate, response.expired) = (true, has_id);
-            if let Some(Original { topic, id, on_disk }) = original {
-                let earliest = handle.request(|reply| ReadInput::Earliest { topic, reply }).await?;
-                (response.on_disk, response.expired) =
-                    (on_disk, earliest.is_some_and(|earliest| id < earliest));
-                response.original_is_delayed = topic.is_delay_log();
-                response.message_id = if topic.is_delay_log() { 0 } else { id.0 };
-            }
+            resolve_duplicates(storage, handle, run.topic, key, earliest.is_some(), &mut response).await?;
         }
     }
     if seq < location.durable && !response.duplicate {
@@ -189,56 +178,109 @@ pub(crate) async fn resolve(
     Ok(response)
 }
 
-/// The message of which a record is a duplicate.
-struct Original {
-    /// The topic or the delay log in which the message has the ID `id`.
+fn limit_count(response: &mut ResolveResponse, count: u64) {
+    response.count = response.count.min(u32::try_from(count).unwrap_or(u32::MAX));
+}
+
+/// Reports the messages from `id` on as expired if that is below `earliest`.
+fn check_expiry(response: &mut ResolveResponse, id: MessageId, earliest: Option<MessageId>) {
+    if let Some(earliest) = earliest.filter(|earliest| id < *earliest) {
+        response.expired = true;
+        limit_count(response, earliest - id);
+    }
+}
+
+/// Makes `response` describe the originals of the duplicates whose deduplication keys start at `key`.
+async fn resolve_duplicates(
+    storage: &dyn Storage,
+    handle: &WorkerHandle,
+    topic: TopicId,
+    key: ProducerSeq,
+    is_topic_live: bool,
+    response: &mut ResolveResponse,
+) -> Result<(), StoreError> {
+    (response.duplicate, response.expired) = (true, false);
+    let (mut originals, mut had_ids) = (find_originals(storage, topic, key).await?, 0);
+    if originals.is_none() && is_topic_live {
+        had_ids = handle.request(|reply| ReadInput::CountSequenced { topic, key, reply }).await?;
+        originals = find_originals(storage, topic, key).await?;
+    }
+    let Some(Originals { topic, id, count }) = originals else {
+        // If a key had an ID and has no row even after all writes, the row was trimmed with its message, or the message was
+        // restored. Both are reported as expired, because the ID is unknown.
+        if had_ids > 0 {
+            response.expired = true;
+            limit_count(response, had_ids);
+            let without_rows = count_without_rows(storage, topic, key, response.count.into()).await?;
+            limit_count(response, without_rows);
+        }
+        return Ok(());
+    };
+    limit_count(response, count);
+    check_expiry(response, id, handle.request(|reply| ReadInput::Earliest { topic, reply }).await?);
+    response.original_is_delayed = topic.is_delay_log();
+    response.message_id = if topic.is_delay_log() { 0 } else { id.0 };
+    let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
+    if let Some(run) = runs.first().filter(|run| run.first <= id && id < run.end()) {
+        limit_count(response, run.end() - id);
+        // A log is durable up to some sequence, so the last original stands for all.
+        let (log, seq) = (run.log, run.seq_of(id + u64::from(response.count - 1)));
+        response.on_disk = handle.request(|reply| ReadInput::IsDurable { log, seq, reply }).await?;
+    }
+    Ok(())
+}
+
+/// Messages that have consecutive deduplication keys and consecutive IDs.
+struct Originals {
+    /// The topic or the delay log in which the first has the ID `id`.
     topic: TopicId,
     id: MessageId,
-    on_disk: bool,
+    count: u64,
 }
 
-/// Looks up a deduplication key in a topic and in its delay log, which share their producers. Returns `None` if the
-/// message has been purged, or if the producer was forgotten.
-async fn find_original(
+/// Looks up the messages from the deduplication key `of` on, in a topic and in its delay log, which share their producers.
+/// Returns `None` if the first has been purged, or if the producer was forgotten.
+async fn find_originals(
     storage: &dyn Storage,
-    handle: &WorkerHandle,
     topic: TopicId,
     of: ProducerSeq,
-) -> Result<Option<Original>, StoreError> {
-    match find_key(storage, handle, topic.base(), of).await? {
-        None => find_key(storage, handle, topic.delay_log(), of).await,
-        found => Ok(found),
-    }
-}
-
-async fn find_key(
-    storage: &dyn Storage,
-    handle: &WorkerHandle,
-    topic: TopicId,
-    of: ProducerSeq,
-) -> Result<Option<Original>, StoreError> {
-    let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
-    let to = keys::sequence_key(topic, &of.plus(1));
-    let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
-    let Some((key, value)) = rows.first() else { return Ok(None) };
-    let (_, first) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
-    let (first_id, count) = keys::decode_pair(value).ok_or_else(|| rows::corrupt("sequences"))?;
-    let nth = of.sequence - first.sequence;
-    if nth >= count {
-        return Ok(None);
-    }
-    let id = MessageId(first_id) + nth;
-    let runs = rows::index_runs(storage, topic, id, id + 1, 1).await?;
-    let on_disk = match runs.first().filter(|run| run.first <= id && id < run.end()) {
-        Some(run) => {
-            handle.request(|reply| ReadInput::IsDurable { log: run.log, seq: run.seq_of(id), reply }).await?
+) -> Result<Option<Originals>, StorageError> {
+    for topic in [topic.base(), topic.delay_log()] {
+        let from = keys::sequence_key(topic, &ProducerSeq { sequence: 0, ..of });
+        let to = keys::sequence_key(topic, &of.plus(1));
+        let rows = storage.scan_reverse(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?;
+        let Some((key, value)) = rows.first() else { continue };
+        let (_, first) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
+        let (first_id, count) = keys::decode_pair(value).ok_or_else(|| rows::corrupt("sequences"))?;
+        let nth = of.sequence - first.sequence;
+        if nth < count {
+            return Ok(Some(Originals { topic, id: MessageId(first_id) + nth, count: count - nth }));
         }
-        None => false,
-    };
-    Ok(Some(Original { topic, id, on_disk }))
+    }
+    Ok(None)
 }
 
-/// Returns the sequencing result of one record, as a run of length 1.
+/// Returns for how many of the `count` keys from `of` on [`find_originals`] finds nothing, as it does for the first.
+async fn count_without_rows(
+    storage: &dyn Storage,
+    topic: TopicId,
+    of: ProducerSeq,
+    mut count: u64,
+) -> Result<u64, StorageError> {
+    for topic in [topic.base(), topic.delay_log()] {
+        if count == 1 {
+            break;
+        }
+        let (from, to) = (keys::sequence_key(topic, &of.plus(1)), keys::sequence_key(topic, &of.plus(count)));
+        if let Some((key, _)) = storage.scan(keys::SEQUENCES, from, to, ScanLimit::rows(1)).await?.first() {
+            let (_, next) = keys::decode_sequence_key(key).ok_or_else(|| rows::corrupt("sequences"))?;
+            count = next.sequence - of.sequence;
+        }
+    }
+    Ok(count)
+}
+
+/// Returns the sequencing result of a record, and of those that follow it in the same run.
 async fn read_ordered_run(
     storage: &dyn Storage,
     log: LogNo,
@@ -256,7 +298,7 @@ async fn read_ordered_run(
     let first_id = if run.is_discarded() { OrderedRun::DISCARDED } else { run.first_id + nth };
     Ok(Some(OrderedRun {
         first_id,
-        count: 1,
+        count: run.count - nth,
         producer_seq: run.producer_seq.map(|key| key.plus(nth)),
         ..run
     }))

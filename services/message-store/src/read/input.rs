@@ -36,9 +36,9 @@ pub(crate) enum ReadInput {
     DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<MessageId> },
     /// Returns the topic's lowest retained ID.
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
-    /// Returns whether a message with this deduplication key is known to have had an ID. Replies `true` only after
-    /// the index rows of that message are durable.
-    IsSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<bool> },
+    /// Returns the number of consecutive deduplication keys, from this one on, whose messages are known to have had an ID.
+    /// Replies only after the index rows of those messages are durable.
+    CountSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<u64> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
     LocateMessage {
         topic: TopicId,

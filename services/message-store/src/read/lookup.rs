@@ -63,20 +63,20 @@ pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> 
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
 }
 
-/// Handles [`ReadInput::IsSequenced`](super::input::ReadInput::IsSequenced).
-pub(super) fn is_sequenced(
+/// Handles [`ReadInput::CountSequenced`](super::input::ReadInput::CountSequenced).
+pub(super) fn count_sequenced(
     store: &mut StoreState,
     topic: TopicId,
     key: ProducerSeq,
     is_copying: impl Fn(u16) -> bool,
-    reply: oneshot::Sender<bool>,
+    reply: oneshot::Sender<u64>,
 ) {
-    let sequences = store.catalog.producers().sequences(topic, &key.producer);
     // During an index copy, the rows of a sequenced message may be missing.
-    let is_sequenced = sequences.is_some_and(|sequences| sequences.contains(key.sequence))
-        && !is_copying(store.catalog.groups().group_of(topic.bucket()));
-    let send = move || reply.send(is_sequenced).unwrap_or_default();
-    if is_sequenced { store.batcher.run_when_durable(send) } else { send() }
+    let has_rows = !is_copying(store.catalog.groups().group_of(topic.bucket()));
+    let sequences = store.catalog.producers().sequences(topic, &key.producer).filter(|_| has_rows);
+    let count = sequences.map_or(0, |sequences| sequences.first_missing(key.sequence) - key.sequence);
+    let send = move || reply.send(count).unwrap_or_default();
+    if count > 0 { store.batcher.run_when_durable(send) } else { send() }
 }
 
 /// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown. The messages of a delay log count as

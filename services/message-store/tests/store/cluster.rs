@@ -454,13 +454,26 @@ impl Cluster {
         stored: &Stored,
         body: &str,
     ) -> ResolveResponse {
+        self.resolve_range(store, topic, stored, batch(topic, &[body], None).checksum, 1).await
+    }
+
+    /// Resolves up to `count` records from `stored` on, in the batch that has this `checksum`.
+    pub(crate) async fn resolve_range(
+        &self,
+        store: &str,
+        topic: TopicId,
+        stored: &Stored,
+        checksum: u64,
+        count: u32,
+    ) -> ResolveResponse {
         let (ctx, address) = self.client_context(store);
         let request = ResolveRequest {
             envelope: Some(ctx.envelope()),
             log: Some(stored.log.into()),
             sequence: stored.sequence,
             topic_id: topic.0,
-            checksum: batch(topic, &[body], None).checksum,
+            checksum,
+            count,
         };
         call(&ctx.network, &address, RESOLVE, &request).await.unwrap()
     }

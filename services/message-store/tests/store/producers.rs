@@ -13,7 +13,7 @@ use trunkline_types::{LogId, ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{Ordered, ResolveResponse};
 
-use crate::cluster::{Cluster, LONG, Pusher, Stored, bodies};
+use crate::cluster::{Cluster, LONG, Pusher, Stored, batch, bodies};
 use crate::retention::{rows, wait_for_rows};
 
 const NYC: &str = "nyc-message-store-1";
@@ -84,6 +84,46 @@ async fn duplicate_resolves_to_original_everywhere() {
             cluster.start(store).await;
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retried_batch_resolves_in_ranges_of_consecutive_originals() {
+    let cluster = Cluster::new(MapBuilder::three_datacenters()).await;
+    let topic = cluster.orderer.create_topic("t");
+    let mut nyc = cluster.pusher(NYC).await;
+    // The sequence numbers 1 to 4 get the IDs 1 to 4, and 5 to 10 the IDs 6 to 11.
+    for (first, count) in [(key(1, 1), 4), (key(2, 1), 1), (key(1, 5), 6)] {
+        nyc.send_batch(batch(topic, &bodies("a", 0..count), Some(first)), AckLevel::Ordered).await;
+        nyc.results(2).await;
+    }
+    let retry = batch(topic, &bodies("b", 0..12), Some(key(1, 1)));
+    let checksum = retry.checksum;
+    nyc.send_batch(retry, AckLevel::Local).await;
+    let Kind::Stored(stored) = nyc.results(1).await.remove(0).1 else { panic!("not stored") };
+    let (log, sequence) = (LogId::try_from(stored.log.unwrap()).unwrap(), stored.sequence);
+    // Returns the number of records, the first ID, and whether they are duplicates and have expired.
+    let resolve = async |offset: u32| {
+        let at = Stored { log, sequence: sequence + u64::from(offset) };
+        let resolved = cluster.resolve_range(NYC, topic, &at, checksum, 12 - offset).await;
+        (resolved.count, resolved.message_id, resolved.duplicate, resolved.expired)
+    };
+    for (offset, expected) in [
+        (0, (4, 1, true, false)),
+        (1, (3, 2, true, false)),
+        (4, (6, 6, true, false)),
+        (10, (2, 12, false, false)),
+    ] {
+        eventually(LONG, &format!("offset {offset} to resolve"), async || {
+            (resolve(offset).await == expected).then_some(())
+        })
+        .await;
+    }
+
+    let later = cluster.orderer.delete_topic(cluster.orderer.create_topic_beside("u", topic));
+    cluster.orderer.everywhere(topic, later);
+    cluster.orderer.trim(topic, 8);
+    wait_for_rows(&cluster, NYC, "sequence-ids", 2).await;
+    assert_eq!([resolve(0).await, resolve(4).await], [(4, 0, true, true), (2, 6, true, true)]);
 }
 
 #[tokio::test(start_paused = true)]

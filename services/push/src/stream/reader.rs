@@ -1,4 +1,4 @@
-//! Validates the requests of a PushStream, assigns the stream indexes, and forms batches.
+//! Validates the requests of a PushStream, assigns the stream indexes and the partitions, and forms batches.
 //!
 //! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
@@ -29,6 +29,7 @@ use crate::context::PushContext;
 use crate::coordinator::Coordinator;
 use crate::error::PushError;
 use crate::members::Members;
+use crate::partitions::{self, Chooser, Part, Target};
 use crate::producers::ProducerScope;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
@@ -37,12 +38,6 @@ use crate::validate;
 /// Time for a large message to reach its ack level, counted from its last chunk. It is long because replicating the
 /// payload is slow.
 const LARGE_ACK_TIMEOUT: Duration = DEADLINE_MAX;
-
-/// The topic that a request names.
-struct Target {
-    name: TopicName,
-    require_topic: bool,
-}
 
 /// Reads the requests of one PushStream. A method that returns an error ends the stream.
 pub(super) struct Reader<'a> {
@@ -130,7 +125,7 @@ impl<'a> Reader<'a> {
             ended = self.read_all(requests) => ended,
         };
         let ended = match ended {
-            Err(cause) if cause.is_policy_error() => {
+            Err(cause) if cause.stops_stream() => {
                 Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitter.submitted() })
             }
             ended => {
@@ -182,7 +177,8 @@ impl<'a> Reader<'a> {
         validate::one_form(&request.messages, request.batch.as_ref()).map_err(PushError::Invalid)?;
         validate::batch(&request.messages).map_err(PushError::Invalid)?;
         self.spans.start(&name, self.next, &mut request.messages);
-        let target = Target { name, require_topic: request.require_topic };
+        let target =
+            Target { name, require_topic: request.require_topic, partition_max: partition_max(&request) };
         if let Some(batch) = request.batch {
             self.on_encoded_batch(&target, batch).await?;
         } else if !request.messages.is_empty() {
@@ -211,7 +207,7 @@ impl<'a> Reader<'a> {
             }
             let since = Instant::now();
             let deadline = self.deadline.min(since + ctx.options.stream_deadline);
-            let found = ctx.topics.for_push(&target.name, caller, target.require_topic, deadline).await;
+            let found = target.find(ctx, caller, deadline).await;
             let topic = match found.map_err(PushError::from) {
                 Ok(topic) => topic,
                 // The topic must be created, and that has a rate of its own.
@@ -223,7 +219,7 @@ impl<'a> Reader<'a> {
                     }
                     return Err(LookupError::OverQuota(error).into());
                 }
-                Err(error) if error.is_policy_error() => return Err(error),
+                Err(error) if error.stops_stream() => return Err(error),
                 Err(error) => return Ok(Err(error)),
             };
             return Ok(Ok(Submission {
@@ -233,8 +229,7 @@ impl<'a> Reader<'a> {
                 indexes: self.next..self.next,
                 since,
                 deadline,
-                batches: Vec::new(),
-                members: Vec::new(),
+                parts: Vec::new(),
                 invalid: Vec::new(),
                 permit: None,
                 bytes: 0,
@@ -288,10 +283,11 @@ impl<'a> Reader<'a> {
         self.topic.clone().ok_or_else(|| invalid("topic", "must not be empty in a stream's first request"))
     }
 
-    /// Sends the valid messages together, and rejects each invalid one. Fails if a storage quota has no room for them.
+    /// Sends the valid messages together, and rejects each invalid one. Fails if one has a wrong partition, or if a storage
+    /// quota has no room for them.
     async fn on_messages(&mut self, target: &Target, messages: Vec<Message>) -> Result<(), PushError> {
         let (ctx, caller) = (self.ctx, self.access.caller());
-        let (mut submission, now) = loop {
+        let (mut submission, now, chosen) = loop {
             let mut submission = match self.begin(target, true).await? {
                 Ok(submission) => submission,
                 Err(error) => {
@@ -306,11 +302,14 @@ impl<'a> Reader<'a> {
                     submission.invalid.push((self.next + index as u64, PushError::Invalid(status)));
                 }
             }
+            let positioned =
+                valid(&submission.invalid, self.next, &messages).map(|(index, one)| (index - self.next, one));
+            let chosen = Chooser::new(ctx, &submission.topic).of_messages(positioned)?;
             let sizes =
                 valid(&submission.invalid, self.next, &messages).map(|(_, one)| validate::size(one) as u64);
             // Otherwise another call has used the rate in the meantime.
             if ctx.stream_quotas.admit(caller, sizes).is_ok() {
-                break (submission, now);
+                break (submission, now, chosen);
             }
         };
         submission.indexes.end += messages.len() as u64;
@@ -322,16 +321,18 @@ impl<'a> Reader<'a> {
         }
         let bytes: usize = accepted().map(validate::size).sum();
         (submission.bytes, submission.uncompressed_bytes) = (bytes, bytes);
-        (submission.batches, submission.members) = Encoder::new(&submission.topic, now, &mut self.producers)
-            .messages(valid(&submission.invalid, self.next, messages));
+        let encoder = Encoder::new(&submission.topic, now, &mut self.producers);
+        submission.parts =
+            partitions::split(encoder, valid(&submission.invalid, self.next, messages), &chosen);
         self.next = submission.indexes.end;
         self.submitter.send_small(submission).await
     }
 
-    /// Sends a batch that the producer has encoded. Fails if it is invalid, or if a storage quota has no room for it.
+    /// Sends a batch that the producer has encoded. Fails if it is invalid or has a wrong partition, or if a storage
+    /// quota has no room for it.
     async fn on_encoded_batch(&mut self, target: &Target, batch: EncodedBatch) -> Result<(), PushError> {
         let ctx = self.ctx;
-        let (mut submission, checked) = loop {
+        let (mut submission, partition, checked) = loop {
             let submission = match self.begin(target, true).await? {
                 Ok(submission) => submission,
                 Err(error) => {
@@ -342,15 +343,16 @@ impl<'a> Reader<'a> {
                     return Ok(());
                 }
             };
+            let partition = Chooser::new(ctx, &submission.topic).of_batch(batch.partition)?;
             match CheckedBatch::admit(&batch, &ctx.stream_quotas, self.access.caller()) {
                 // Another call has used the rate in the meantime.
                 Err(PushError::OverQuota(_)) => {}
-                checked => break (submission, checked?),
+                checked => break (submission, partition, checked?),
             }
         };
         drop(batch);
         submission.indexes.end += checked.count() as u64;
-        submission.members.push(checked.members(self.next));
+        submission.parts.push(Part::of_one_batch(partition, checked.members(self.next)));
         self.next = submission.indexes.end;
         if let Err(status) = checked.largest_payload().check(&submission.topic) {
             self.submitter.reject(&submission, &PushError::Invalid(status)).await;
@@ -364,7 +366,9 @@ impl<'a> Reader<'a> {
         let now = self.push_time(&submission.topic, checked.fields());
         (submission.bytes, submission.uncompressed_bytes) =
             (checked.encoded_bytes(), checked.uncompressed_bytes());
-        submission.batches.push(Encoder::new(&submission.topic, now, &mut self.producers).wrap(checked));
+        submission.parts[0]
+            .batches
+            .push(Encoder::new(&submission.topic, now, &mut self.producers).wrap(checked));
         self.submitter.send_small(submission).await
     }
 
@@ -381,7 +385,7 @@ impl<'a> Reader<'a> {
                 Ok(()) => return Ok(()),
                 // Another call has used the rate in the meantime.
                 Err(PushError::OverQuota(_)) => {}
-                Err(error) if error.is_policy_error() => return Err(error),
+                Err(error) if error.stops_stream() => return Err(error),
                 Err(error) => {
                     self.reject_next(1, false, &error).await;
                     return Ok(());
@@ -390,8 +394,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Starts a large message and charges its declared size, before any of its chunks is read. Any error other than a
-    /// policy error concerns only this message.
+    /// Starts a large message and charges its declared size, before any of its chunks is read. An error concerns only this
+    /// message, unless it [stops the stream](PushError::stops_stream).
     async fn begin_upload(
         &mut self,
         large: LargeMessage,
@@ -404,6 +408,7 @@ impl<'a> Reader<'a> {
         let message = large.message.unwrap_or_default();
         let commit_ms = self.ctx.push_time(topic.id).commit_ms;
         validate::delay_of_topic("large.message", &message, commit_ms, &topic).map_err(PushError::Invalid)?;
+        let partition = Chooser::new(self.ctx, &topic).of_message("large.message", &message)?;
         let charged_bytes = validate::size(&message) as u64 + large.payload_bytes;
         quotas.admit(caller, [charged_bytes])?;
         let admitted = self.ctx.storage.admit(
@@ -416,7 +421,9 @@ impl<'a> Reader<'a> {
         submission.bytes = options.chunk_bytes() as usize * UPLOAD_CHUNKS_AHEAD as usize;
         submission.uncompressed_bytes = usize::try_from(charged_bytes).unwrap_or(usize::MAX);
         submission.indexes.end += 1;
-        submission.members.push(Members::Listed(vec![(self.next, charged_bytes)]));
+        submission
+            .parts
+            .push(Part::of_one_batch(partition, Members::Listed(vec![(self.next, charged_bytes)])));
         submission.permit = Some(self.window.acquire(1, submission.bytes).await);
         let opened = self.submitter.open_upload(&submission, large.payload_bytes, message.is_delayed()).await;
         let (coordinator, upload) = opened.inspect_err(|_| quotas.refund(caller, [charged_bytes]))?;
@@ -440,7 +447,7 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
         // The store writes the chunk to disk, so it is not refunded if the message is abandoned later.
-        if let Members::Listed(list) = &mut active.submission.members[0] {
+        if let Members::Listed(list) = &mut active.submission.parts[0].members[0] {
             list[0].1 -= bytes;
         }
         if active.upload.is_sent() {
@@ -466,10 +473,10 @@ impl<'a> Reader<'a> {
         submission.since = Instant::now();
         submission.deadline = self.deadline.min(submission.since + LARGE_ACK_TIMEOUT);
         let now = self.push_time(&submission.topic, std::slice::from_ref(&message));
-        submission
+        submission.parts[0]
             .batches
             .push(Encoder::new(&submission.topic, now, &mut self.producers).large(message, payload));
-        self.submitter.send(submission, &coordinator, Some(Box::new(upload))).await
+        self.submitter.send_large(submission, coordinator, upload).await
     }
 
     /// Returns the time at which `messages` are pushed. After one relative due time, all later ones of the stream are
@@ -494,6 +501,13 @@ impl<'a> Reader<'a> {
         self.next += count;
         self.submitter.reject_range(first..self.next, is_encoded, self.level, error).await;
     }
+}
+
+/// Returns the highest partition that a request names.
+fn partition_max(request: &PushStreamRequest) -> Option<u32> {
+    let large = request.large.as_ref().and_then(|large| large.message.as_ref());
+    let of_messages = request.messages.iter().chain(large).filter_map(|message| message.partition);
+    of_messages.chain(request.batch.as_ref().and_then(|batch| batch.partition)).max()
 }
 
 /// Returns those of a request's `messages` that are not `invalid`, with their stream indexes, which start at `first`.

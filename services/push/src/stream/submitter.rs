@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::topics::TopicInfo;
-use trunkline_types::{Bucket, Lane, TopicName};
+use trunkline_types::{Bucket, Lane, TopicId, TopicName};
 
 use super::access::StreamAccess;
 use super::window::{StreamWindow, WindowPermit};
@@ -22,6 +22,7 @@ use crate::coordinator::{Coordinator, ReplicaSearch};
 use crate::error::PushError;
 use crate::lanes::{await_barrier, lane_barrier};
 use crate::members::Members;
+use crate::partitions::{Part, partition_id};
 use crate::progress::BatchProgress;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
@@ -29,7 +30,7 @@ use crate::upload::ClientUpload;
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
 
-/// The small messages of one request, or one large message. They are sent to the coordinator together.
+/// The small messages of one request, or one large message. Either all of them are sent, or none.
 #[derive(Debug)]
 pub(super) struct Submission<'a> {
     pub(super) name: TopicName,
@@ -41,9 +42,7 @@ pub(super) struct Submission<'a> {
     /// The start of the messages' latency.
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    pub(super) batches: Vec<Batch>,
-    /// The members of each batch. A large message has its entry before it has a batch.
-    pub(super) members: Vec<Members>,
+    pub(super) parts: Vec<Part>,
     /// The indexes and errors of the messages that are in no batch.
     pub(super) invalid: Vec<(u64, PushError)>,
     /// Acquired before the batches are sent, or before the upload of a large message starts.
@@ -57,9 +56,16 @@ pub(super) struct Submission<'a> {
 impl Submission<'_> {
     /// Returns the number of valid messages.
     fn count(&self) -> usize {
-        self.members.iter().map(|members| members.offsets().len()).sum()
+        self.parts.iter().map(Part::count).sum()
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Members> {
+        self.parts.iter().flat_map(|part| &part.members)
     }
 }
+
+/// The coordinator of each bucket that a submission uses. Partitions can share a bucket.
+type Route = BTreeMap<Bucket, Coordinator>;
 
 /// How a stream has sent its last message to one bucket.
 #[derive(Clone, Copy, Debug)]
@@ -106,21 +112,21 @@ impl<'a> Submitter<'a> {
         self.submitted
     }
 
-    /// Waits until small messages fit into the window, and sends them to their bucket's coordinator.
+    /// Waits until small messages fit into the window, and sends them to the coordinators of their partitions.
     ///
     /// # Errors
     /// An error ends the stream. That includes an unreachable coordinator, because each later request would wait for it in
     /// turn, while the client could continue in another datacenter.
     pub(super) async fn send_small(&mut self, mut submission: Submission<'a>) -> Result<(), PushError> {
-        if submission.batches.is_empty() {
+        if submission.parts.is_empty() {
             for (index, error) in &submission.invalid {
                 self.reject_range(*index..index + 1, false, submission.requested_level, error).await;
             }
             return Ok(());
         }
         submission.permit = Some(self.window.acquire(submission.count(), submission.bytes).await);
-        match self.ctx.coordinators.for_bucket(submission.topic.id.bucket(), submission.deadline).await {
-            Ok(coordinator) => self.send(submission, &coordinator, None).await,
+        match self.route(&submission).await {
+            Ok(route) => self.send(submission, &route, None).await,
             Err(cause) => {
                 self.refund(&submission);
                 Err(PushError::StreamStopped { cause: Box::new(cause), accepted: self.submitted })
@@ -128,14 +134,43 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Opens an upload of `bytes` at the topic's coordinator. Fails over to another store if that cannot reorder the stream.
+    /// Appends the record of a large message at the `coordinator` that has its `upload`.
+    ///
+    /// # Errors
+    /// Rejects it and returns [`PushError::OrderNotKept`] if it could overtake earlier messages.
+    pub(super) async fn send_large(
+        &mut self,
+        submission: Submission<'a>,
+        coordinator: Coordinator,
+        upload: ClientUpload,
+    ) -> Result<(), PushError> {
+        let route = Route::from([(self.id_of(&submission, &submission.parts[0]).bucket(), coordinator)]);
+        self.send(submission, &route, Some(Box::new(upload))).await
+    }
+
+    fn id_of(&self, submission: &Submission<'a>, part: &Part) -> TopicId {
+        partition_id(self.ctx, &submission.topic, part.partition)
+    }
+
+    async fn route(&self, submission: &Submission<'a>) -> Result<Route, PushError> {
+        let mut route = Route::new();
+        for part in &submission.parts {
+            let bucket = self.id_of(submission, part).bucket();
+            route.insert(bucket, self.ctx.coordinators.for_bucket(bucket, submission.deadline).await?);
+        }
+        Ok(route)
+    }
+
+    /// Opens an upload of `bytes` at the partition's coordinator. Fails over to another store if that cannot reorder the
+    /// stream.
     pub(super) async fn open_upload(
         &self,
         submission: &Submission<'a>,
         bytes: u64,
         is_delayed: bool,
     ) -> Result<(Coordinator, ClientUpload), PushError> {
-        let (ctx, topic, bucket) = (self.ctx, submission.topic.id, submission.topic.id.bucket());
+        let topic = self.id_of(submission, &submission.parts[0]);
+        let (ctx, bucket) = (self.ctx, topic.bucket());
         let mut coordinator = ctx.coordinators.for_bucket(bucket, submission.deadline).await?;
         let mut search = ReplicaSearch::new(&ctx.node, submission.deadline);
         let mut attempts_left = UPLOAD_ATTEMPTS_MAX;
@@ -169,17 +204,17 @@ impl<'a> Submitter<'a> {
         Err(PushError::NoCoordinator(bucket))
     }
 
-    /// Sends messages to `coordinator`. With an `upload`, they are one large message.
+    /// Sends the parts once all of them have passed every check. With an `upload`, they are one large message.
     ///
     /// # Errors
     /// Rejects them and returns [`PushError::OrderNotKept`] if they could overtake earlier messages.
-    pub(super) async fn send(
+    async fn send(
         &mut self,
         submission: Submission<'a>,
-        coordinator: &Coordinator,
+        route: &Route,
         upload: Option<Box<ClientUpload>>,
     ) -> Result<(), PushError> {
-        let (bucket, count) = (submission.topic.id.bucket(), submission.count());
+        let count = submission.count();
         let level = submission.topic.effective_level(submission.requested_level);
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
         let owner = Owner::new(self.access.caller(), submission.topic.id);
@@ -191,18 +226,23 @@ impl<'a> Submitter<'a> {
                 return Ok(());
             }
         };
-        if self.could_overtake(bucket, coordinator.stream, count) || self.broken.is_cancelled() {
+        if route.iter().any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, count))
+            || self.broken.is_cancelled()
+        {
             self.reject(&submission, &PushError::RejectedToKeepOrder).await;
             return Err(PushError::OrderNotKept { accepted: self.submitted });
         }
-        match self.await_lane_switch(lane, coordinator, &submission, &permit).await {
+        match self.await_lane_switch(lane, route, &submission, &permit).await {
             Ok(()) => {
-                let push_stream = match self.last_sent.get(&bucket) {
-                    Some(last) => last.push_stream,
-                    None => self.ctx.coordinators.next_stream_number(),
-                };
-                self.last_sent.insert(bucket, LastSent { stream: coordinator.stream, lane, push_stream });
-                self.append(submission, coordinator, push_stream, permit, upload).await;
+                for (bucket, coordinator) in route {
+                    let push_stream = match self.last_sent.get(bucket) {
+                        Some(last) => last.push_stream,
+                        None => self.ctx.coordinators.next_stream_number(),
+                    };
+                    self.last_sent
+                        .insert(*bucket, LastSent { stream: coordinator.stream, lane, push_stream });
+                }
+                self.append(submission, route, permit, upload).await;
             }
             Err(error) => self.reject(&submission, &error).await,
         }
@@ -216,23 +256,33 @@ impl<'a> Submitter<'a> {
         })
     }
 
-    /// Waits until the messages that this stream, or a producer in `submission`, sent to the bucket in the other lane have an
-    /// ID.
+    /// Waits until the messages that this stream, or a producer in `submission`, sent to its buckets in the other lane have
+    /// an ID.
     async fn await_lane_switch(
         &self,
         lane: Lane,
-        coordinator: &Coordinator,
+        route: &Route,
         submission: &Submission<'a>,
         permit: &Arc<Permit>,
     ) -> Result<(), PushError> {
-        let (topic, batches, deadline) = (submission.topic.id, &submission.batches, submission.deadline);
+        let deadline = submission.deadline;
         let waiting = async {
-            if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(&topic.bucket())
-                && previous != lane
-            {
-                await_barrier(coordinator, lane_barrier(topic.bucket(), previous), permit, deadline).await?;
+            for (bucket, coordinator) in route {
+                if let Some(&LastSent { lane: previous, .. }) = self.last_sent.get(bucket)
+                    && previous != lane
+                {
+                    await_barrier(coordinator, lane_barrier(*bucket, previous), permit, deadline).await?;
+                }
             }
-            self.ctx.lanes.await_producers(lane, coordinator, topic, batches, permit, deadline).await
+            for part in &submission.parts {
+                let topic = self.id_of(submission, part);
+                let coordinator = &route[&topic.bucket()];
+                self.ctx
+                    .lanes
+                    .await_producers(lane, coordinator, topic, &part.batches, permit, deadline)
+                    .await?;
+            }
+            Ok::<(), PushError>(())
         };
         tokio::select! {
             biased;
@@ -241,75 +291,79 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Registers the messages with the writer, and then queues them on the coordinator's link.
+    /// Registers each part with the writer, and then queues it on its coordinator's link.
     async fn append(
         &mut self,
         submission: Submission<'a>,
-        coordinator: &Coordinator,
-        push_stream: u64,
+        route: &Route,
         permit: Arc<Permit>,
-        upload: Option<Box<ClientUpload>>,
+        mut upload: Option<Box<ClientUpload>>,
     ) {
         // A message that the writer knows must also reach the link, or it would have no result before its deadline.
+        // All parts must follow the first, because the accepted messages are a prefix of the stream.
         let _deferred = self.access.defer_revocation().await;
-        let (count, topic, requested_level) =
-            (submission.count(), submission.topic.id, submission.requested_level);
-        let level = submission.topic.effective_level(requested_level);
-        self.ctx.metrics.record_bytes(submission.uncompressed_bytes);
+        let ctx = self.ctx;
+        ctx.metrics.record_bytes(submission.uncompressed_bytes);
         let Submission {
             name,
+            topic,
+            requested_level,
             indexes,
             since,
             deadline,
-            batches,
-            members,
+            parts,
             invalid,
             permit: window_permit,
             ..
         } = submission;
-        let parent = self.spans.last_traceparent(indexes.clone());
+        let (level, window_permit) = (topic.effective_level(requested_level), window_permit.map(Arc::new));
         for (index, error) in invalid {
-            self.ctx.metrics.record_rejected(requested_level, 1);
+            ctx.metrics.record_rejected(requested_level, 1);
             self.notify(StreamEvent::Rejected { index, count: 0, error }).await;
         }
-        let span = coordinator.link.append_span(&self.ctx.node, parent, level, count);
-        let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
-        self.next_batch += batches.len() as u64;
-        let cluster = self.ctx.node.map().cluster;
-        let start =
-            |batch: &Batch| BatchProgress::new(cluster, batch.destination(topic), batch.count(), level);
-        let in_flight = InFlightAppend {
-            topic: (name, topic),
-            coordinator: coordinator.stream.node,
-            level,
-            batches: batches.iter().map(start).zip(members).collect(),
-            remaining: count,
-            since,
-            deadline,
-            _permit: window_permit,
-            _span: span.clone(),
-            _upload: upload,
-        };
-        self.notify(StreamEvent::Sent(first_batch, Box::new(in_flight))).await;
+        let (cluster, principal) = (ctx.node.map().cluster, self.access.caller().principal_tag());
+        for part in parts {
+            let (id, count) = (partition_id(ctx, &topic, part.partition), part.count());
+            let (Part { batches, members, .. }, coordinator) = (part, &route[&id.bucket()]);
+            let parent = self.spans.last_traceparent(indexes.clone(), &members);
+            let span = coordinator.link.append_span(&ctx.node, parent, level, count);
+            let (first_batch, upload_id) = (self.next_batch, upload.as_ref().map(|upload| upload.id()));
+            self.next_batch += batches.len() as u64;
+            let start =
+                |batch: &Batch| BatchProgress::new(cluster, batch.destination(id), batch.count(), level);
+            let in_flight = InFlightAppend {
+                topic: (name.clone(), id),
+                partitions: topic.partitions,
+                coordinator: coordinator.stream.node,
+                level,
+                batches: batches.iter().map(start).zip(members).collect(),
+                remaining: count,
+                since,
+                deadline,
+                _permit: window_permit.clone(),
+                _span: span.clone(),
+                _upload: upload.take(),
+            };
+            self.notify(StreamEvent::Sent(first_batch, Box::new(in_flight))).await;
+            let append = Append {
+                content: AppendContent::Batches { topic: id, batches, upload: upload_id, principal },
+                first_batch,
+                level,
+                deadline,
+                reply: self.updates.clone(),
+                permit: permit.clone(),
+                stream: coordinator.stream,
+                push_stream: self.last_sent[&id.bucket()].push_stream,
+                span,
+            };
+            coordinator.link.append(append).await;
+        }
         self.submitted = indexes.end;
-        let principal = self.access.caller().principal_tag();
-        let append = Append {
-            content: AppendContent::Batches { topic, batches, upload: upload_id, principal },
-            first_batch,
-            level,
-            deadline,
-            reply: self.updates.clone(),
-            permit,
-            stream: coordinator.stream,
-            push_stream,
-            span,
-        };
-        coordinator.link.append(append).await;
     }
 
     /// Takes back the charge for messages that will not be sent.
     pub(super) fn refund(&self, submission: &Submission<'a>) {
-        for members in &submission.members {
+        for members in submission.members() {
             self.ctx.stream_quotas.refund(self.access.caller(), members.refunds(members.offsets()));
         }
     }
@@ -317,7 +371,7 @@ impl<'a> Submitter<'a> {
     /// Rejects all messages of `submission`.
     pub(super) async fn reject(&mut self, submission: &Submission<'a>, error: &PushError) {
         self.refund(submission);
-        let is_encoded = submission.members.iter().any(Members::is_encoded);
+        let is_encoded = submission.members().any(Members::is_encoded);
         self.reject_range(submission.indexes.clone(), is_encoded, submission.requested_level, error).await;
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
@@ -13,7 +14,7 @@ use trunkline_api::Status;
 use trunkline_api::v1::{AckLevel, PushResult, PushStreamResponse, PushStreamResult};
 use trunkline_ports::Span;
 use trunkline_rpc::{Caller, Responder};
-use trunkline_types::{NodeId, TopicId, TopicName};
+use trunkline_types::{NodeId, PartitionCount, TopicId, TopicName};
 
 use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};
@@ -39,9 +40,12 @@ pub(super) enum StreamEvent<'a> {
     Ended(Result<(), PushError>),
 }
 
-/// Batches that were sent to their coordinator together, and in which at least one message has no result yet.
+/// Batches of one partition that were sent together, and in which at least one message has no result yet.
 pub(super) struct InFlightAppend<'a> {
+    /// The topic's name, and the partition's ID.
     pub(super) topic: (TopicName, TopicId),
+    /// The number of the topic's partitions.
+    pub(super) partitions: PartitionCount,
     pub(super) coordinator: NodeId,
     pub(super) level: AckLevel,
     pub(super) batches: Vec<(BatchProgress, Members)>,
@@ -49,7 +53,8 @@ pub(super) struct InFlightAppend<'a> {
     pub(super) remaining: usize,
     pub(super) since: Instant,
     pub(super) deadline: Instant,
-    pub(super) _permit: Option<WindowPermit<'a>>,
+    /// Shared by all parts of the request.
+    pub(super) _permit: Option<Arc<WindowPermit<'a>>>,
     pub(super) _span: Option<Span>,
     /// The upload of a large payload. The store keeps the chunks while it is open.
     pub(super) _upload: Option<Box<ClientUpload>>,
@@ -222,7 +227,9 @@ impl<'a> Writer<'a> {
         {
             self.broken.cancel();
         }
-        for (index, result) in for_stream(result, self.broken).expand(members, offsets) {
+        for (index, result) in
+            for_stream(result, self.broken).expand(members, offsets, topic.partition(), sent.partitions)
+        {
             self.results.push(PushStreamResult { index, result: Some(result) });
         }
         if sent.remaining == 0 {

@@ -182,6 +182,32 @@ async fn encoded_batch_is_stored_unchanged_and_has_a_result_per_range() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn duplicates_are_resolved_in_ranges() {
+    // (records, originals with consecutive IDs)
+    for (records, consecutive) in [(20_000_u32, 20_000_u32), (200, 1)] {
+        let cluster = Cluster::start().await;
+        let coordinator = cluster.ranked("orders")[0];
+        coordinator.set_behavior(AppendBehavior::Duplicates);
+        let duplicate = ResolveResponse { sequenced: true, duplicate: true, ..Default::default() };
+        let original = ResolveResponse { message_id: 7, count: consecutive, ..duplicate };
+        cluster.stores.iter().for_each(|store| store.set_resolve_response(original));
+
+        let request = unary(encoded(records as usize, 1, Compression::Unspecified));
+        let started = Instant::now();
+        let response = cluster
+            .client
+            .call(&cluster.peer(), push_service::PUSH, &request, CallOptions::until(started + TIMEOUT))
+            .await;
+        let results = response.expect("pushed").results;
+        let ranges: Vec<_> =
+            results.iter().map(|result| (result.count, result.message_id, result.duplicate)).collect();
+        assert_eq!(ranges, vec![(consecutive, 7, true); (records / consecutive) as usize]);
+        assert_eq!(coordinator.resolved_sequences().len(), ranges.len());
+        assert!(started.elapsed() < Duration::from_secs(2), "the ranges are resolved concurrently");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stream_takes_a_batch_that_exceeds_its_window() {
     let options = Options { stream_messages_max: 1_000, inflight_messages_max: 1_000, ..Options::default() };
     let cluster = Cluster::with(options).await;

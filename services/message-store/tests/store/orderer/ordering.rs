@@ -141,13 +141,15 @@ impl Group {
             let next = self.next_id.entry(topic_id).or_insert(1);
             let is_new = !self.deleted.contains(&topic_id)
                 && key.is_none_or(|key| self.producer_seq.insert((topic_id, key)));
-            match runs
-                .last_mut()
-                .filter(|run| run.topic_id == topic_id && key.is_none() && run.producer_id.is_empty())
-            {
+            let (producer_id, producer_sequence) = from_producer_seq(key);
+            let continues = |run: &&mut OrderedRun| {
+                (run.topic_id, run.first_id > 0) == (topic_id, is_new)
+                    && run.producer_id == producer_id
+                    && (key.is_none() || run.producer_sequence + run.count == producer_sequence)
+            };
+            match runs.last_mut().filter(continues) {
                 Some(run) => run.count += 1,
                 None => {
-                    let (producer_id, producer_sequence) = from_producer_seq(key);
                     let first_id = if is_new { *next } else { 0 };
                     runs.push(OrderedRun {
                         topic_id,

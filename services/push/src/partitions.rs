@@ -1,0 +1,139 @@
+//! Splits a request by partition. Below this module, each partition is a topic with its own ID (ADR 38).
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+use tokio::time::Instant;
+use trunkline_api::cause::Cause;
+use trunkline_api::v1::Message;
+use trunkline_api::{Code, partitions};
+use trunkline_cluster::topics::{LookupError, TopicInfo};
+use trunkline_rpc::Caller;
+use trunkline_types::{Partition, Partitioner, TopicId, TopicName};
+
+use crate::batch::{Batch, Encoder};
+use crate::context::PushContext;
+use crate::error::PushError;
+use crate::members::Members;
+
+/// The topic that a request names.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) name: TopicName,
+    pub(crate) require_topic: bool,
+    /// The highest partition that the request names.
+    pub(crate) partition_max: Option<u32>,
+}
+
+impl Target {
+    /// Returns the topic, and creates it if that is allowed. Looks it up again if the request names a partition that the
+    /// cached topic lacks, because the client may have learned of it from another server.
+    pub(crate) async fn find(
+        &self,
+        ctx: &PushContext,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<TopicInfo, LookupError> {
+        let topic = ctx.topics.for_push(&self.name, caller, self.require_topic, deadline).await?;
+        if self.partition_max.is_none_or(|number| number < topic.partitions.get()) {
+            return Ok(topic);
+        }
+        // The lookup can need a quorum, and the messages that cause it may be refunded.
+        ctx.quotas.charge(caller, [0]);
+        let refreshed =
+            ctx.topics.partition_id(&self.name, topic.id, "partition", self.partition_max, deadline);
+        match Box::pin(refreshed).await {
+            Err(error)
+                if error.code() != Code::NotFound
+                    && !matches!(Cause::of(&error), Cause::WrongPartition(_)) =>
+            {
+                Err(LookupError::Failed(error))
+            }
+            // The cache is now current. The caller reports the message that names a missing partition.
+            _ => ctx.topics.for_push(&self.name, caller, self.require_topic, deadline).await,
+        }
+    }
+}
+
+/// The messages of one request that go to one partition.
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub(crate) partition: Partition,
+    /// In the order in which they must be appended.
+    pub(crate) batches: Vec<Batch>,
+    /// The members of each batch. A large message has its entry before it has a batch.
+    pub(crate) members: Vec<Members>,
+}
+
+impl Part {
+    /// Returns a part whose only batch is still to be added.
+    pub(crate) fn of_one_batch(partition: Partition, members: Members) -> Self {
+        Self { partition, batches: Vec::new(), members: vec![members] }
+    }
+
+    /// Returns the number of messages.
+    pub(crate) fn count(&self) -> usize {
+        self.members.iter().map(|members| members.offsets().len()).sum()
+    }
+}
+
+/// Returns the ID under which stores keep a partition of `topic`.
+pub(crate) fn partition_id(ctx: &PushContext, topic: &TopicInfo, partition: Partition) -> TopicId {
+    if partition == Partition::FIRST {
+        return topic.id;
+    }
+    ctx.node.map().partition_layout().partition_id(topic.id, partition)
+}
+
+/// Chooses the partitions of one request. Every method fails with [`PushError::WrongPartition`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Chooser(Partitioner);
+
+impl Chooser {
+    pub(crate) fn new(ctx: &PushContext, topic: &TopicInfo) -> Self {
+        let now_ms = u64::try_from(ctx.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        Self(Partitioner::new(topic.partitions, ctx.node.identity.node.0, now_ms))
+    }
+
+    /// `path` names the message in the error.
+    pub(crate) fn of_message(self, path: impl Display, message: &Message) -> Result<Partition, PushError> {
+        partitions::of_message(path, message, self.0).map_err(PushError::WrongPartition)
+    }
+
+    /// Each message comes with its position in the request.
+    pub(crate) fn of_messages<'m>(
+        self,
+        messages: impl Iterator<Item = (u64, &'m Message)>,
+    ) -> Result<Vec<Partition>, PushError> {
+        messages.map(|(index, message)| self.of_message(format_args!("messages[{index}]"), message)).collect()
+    }
+
+    /// Returns the partition of an `EncodedBatch` that names `number`.
+    pub(crate) fn of_batch(self, number: Option<u32>) -> Result<Partition, PushError> {
+        partitions::named("batch.partition", number, self.0.count()).map_err(PushError::WrongPartition)
+    }
+}
+
+/// Encodes validated messages, each of which comes with its index in the call. `partitions` has the partition of each.
+///
+/// All messages of a partition form one part, also if they are not neighbors, so that they get consecutive IDs (I11).
+pub(crate) fn split(
+    mut encoder: Encoder<'_, '_>,
+    messages: impl Iterator<Item = (u64, Message)>,
+    partitions: &[Partition],
+) -> Vec<Part> {
+    let Some(&first) = partitions.first() else { return Vec::new() };
+    if partitions.iter().all(|partition| *partition == first) {
+        let (batches, members) = encoder.messages(messages);
+        return vec![Part { partition: first, batches, members }];
+    }
+    let mut by_partition = BTreeMap::<Partition, Vec<(u64, Message)>>::new();
+    for (partition, message) in partitions.iter().zip(messages) {
+        by_partition.entry(*partition).or_default().push(message);
+    }
+    let encode = |(partition, messages): (Partition, Vec<(u64, Message)>)| {
+        let (batches, members) = encoder.messages(messages.into_iter());
+        Part { partition, batches, members }
+    };
+    by_partition.into_iter().map(encode).collect()
+}
