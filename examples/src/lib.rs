@@ -48,7 +48,7 @@ pub async fn message_with_payload(
 ) -> Result<Message, Status> {
     let mut message = delivery.message().clone();
     if delivery.received().large.is_some() {
-        message.payload = client.fetch(topic, delivery.id()).all().await?;
+        message.payload = client.fetch(topic, delivery.id()).partition(delivery.partition()).all().await?;
     }
     Ok(message)
 }

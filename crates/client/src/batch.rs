@@ -31,6 +31,7 @@ pub(crate) fn pack(
         producer_id: messages[0].producer_id.clone(),
         producer_sequence: messages[0].producer_sequence,
         ttl: messages[0].ttl,
+        partition: messages[0].partition,
     };
     (Vec::new(), Some(batch))
 }
@@ -41,7 +42,7 @@ fn share_properties(messages: &[Message]) -> bool {
     (first.producer_sequence..).zip(messages).all(|(sequence, message)| {
         message.producer_id == first.producer_id
             && (message.producer_id.is_empty() || message.producer_sequence == sequence)
-            && message.ttl == first.ttl
+            && (message.ttl, message.partition) == (first.ttl, first.partition)
             && !message.is_delayed()
     })
 }
@@ -87,7 +88,8 @@ pub(crate) fn expand_deliveries(deliveries: Vec<Delivery>) -> Result<Vec<Deliver
                 message: Some(records.message(offset)),
                 ..shared.clone()
             };
-            Delivery { message: Some(received), token, ..delivery.clone() }
+            let order = if delivery.order == 0 { 0 } else { delivery.order + u64::from(offset) };
+            Delivery { message: Some(received), token, order, ..delivery.clone() }
         }));
     }
     Ok(singles)

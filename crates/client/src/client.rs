@@ -9,15 +9,17 @@ use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
 use trunkline_api::status::{reason, reason_of, throttle_delay, unavailable};
 use trunkline_api::trace::TraceContext;
+use trunkline_api::v1::Compression;
 use trunkline_api::{Code, Message, Status};
 use trunkline_rpc::{CallOptions, Network, Process, TrafficClass};
+use trunkline_types::Partition;
 use trunkline_types::limits::{DEADLINE_MARGIN, DEADLINE_MAX};
 
 use crate::endpoints::Endpoints;
 use crate::inner::Inner;
 use crate::options::Options;
 use crate::ping;
-use crate::producer::Producer;
+use crate::producer::{AssignmentRules, Producer};
 use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 use crate::traces::ContextSource;
 
@@ -48,6 +50,8 @@ pub struct Client {
     pub(crate) assigns_producer_ids: bool,
     /// Whether pushes fail instead of creating their topic.
     pub(crate) requires_topic: bool,
+    /// See [`Client::in_partition`].
+    pub(crate) partition: Option<Partition>,
 }
 
 /// The error returned by [`Client::only`] if the client has no endpoint for the datacenter.
@@ -85,6 +89,7 @@ impl Client {
             trace: ContextSource::default(),
             assigns_producer_ids: options.producers,
             requires_topic: false,
+            partition: None,
         }
     }
 
@@ -159,6 +164,21 @@ impl Client {
         Self { requires_topic: true, ..self.clone() }
     }
 
+    /// Returns a client whose pushes, reads, downloads, searches and seeks refer to one partition of their topic. A message
+    /// that names a partition keeps that one. Subscriptions always receive all partitions.
+    ///
+    /// With `None`, as by default, a message's key chooses its partition, and a seek moves all partitions. The other calls
+    /// then fail with the reason `WRONG_PARTITION` if the topic has several.
+    #[must_use]
+    pub fn in_partition(&self, partition: impl Into<Option<Partition>>) -> Self {
+        Self { partition: partition.into(), ..self.clone() }
+    }
+
+    /// Returns the value for the field `partition` of a request.
+    pub(crate) fn partition_number(&self) -> Option<u32> {
+        self.partition.map(Partition::get)
+    }
+
     /// Returns the transport options for a call. A `deadline` of `None` is for streams, which may stay open
     /// indefinitely.
     pub(crate) fn call_options(&self, deadline: Option<Instant>) -> CallOptions {
@@ -180,7 +200,7 @@ impl Client {
     /// the name of that datacenter.
     ///
     /// The client then prefers the other datacenters. Without one that it can reach, a [`Consumer`](crate::Consumer)
-    /// keeps reconnecting, and receives no new messages until the partition ends.
+    /// keeps reconnecting, and receives no new messages until the datacenter is connected again.
     pub async fn next_cut_off(&self) -> String {
         let mut datacenter = self.inner.cut_off.subscribe();
         // This cannot fail, because `self` holds the sender.
@@ -213,6 +233,16 @@ impl Client {
 
     pub(crate) fn producer(&self) -> MutexGuard<'_, Producer> {
         self.producer.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the rules for the next messages to `topic`.
+    pub(crate) fn assignment_rules(&self, topic: &str) -> AssignmentRules {
+        AssignmentRules {
+            numbers: self.assigns_producer_ids,
+            compresses: self.inner.options.compression != Compression::Unspecified,
+            count: self.inner.partition_counts.get(topic),
+            names_only_partition: false,
+        }
     }
 
     /// Returns a zeroed attempt counter for each endpoint.

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_api::status::invalid;
-use trunkline_types::{ConsumerName, TopicName};
+use trunkline_types::{ConsumerName, Partition, TopicName};
 
 use crate::client::Client;
 use crate::options::ConsumeOptions;
@@ -34,6 +34,8 @@ pub enum Event {
     /// A range of IDs that will never be delivered, because retention removed the messages. The next call to
     /// [`Consumer::next`] acknowledges the range; until then the server may report it again.
     Expired {
+        /// The partition of the IDs.
+        partition: Partition,
         /// The first ID of the range (inclusive).
         from: u64,
         /// The end of the range (exclusive).
@@ -41,7 +43,8 @@ pub enum Event {
     },
 }
 
-/// A stream of messages from one subscription. Its deliveries can be processed in any number of tasks.
+/// A stream of messages from one subscription, with all partitions of its topic. Its deliveries can be processed in any
+/// number of tasks.
 ///
 /// A background task prefetches messages, and extends each message's ack deadline until the application acks, nacks or
 /// releases it, at most for [`ConsumeOptions::processing_time_max`]. If the gRPC stream ends, the task opens a new one,
@@ -121,7 +124,8 @@ impl Consumer {
             }
             Some(Next::Expired(range)) => {
                 self.expired_range_token = Some(range.token);
-                Event::Expired { from: range.from, to: range.to }
+                let partition = Partition::new(range.partition).unwrap_or_default();
+                Event::Expired { partition, from: range.from, to: range.to }
             }
             None if state.is_stopped => return Poll::Ready(state.error.take().map(Err)),
             None => {

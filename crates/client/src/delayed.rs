@@ -10,8 +10,8 @@ use trunkline_types::limits::CANCEL_IDS_MAX;
 use crate::client::Client;
 
 impl Client {
-    /// Returns the next delayed messages that are waiting, in the order in which the topic received them. The page is
-    /// empty only if it is the last one.
+    /// Returns the next delayed messages that are waiting, by partition and then in the order of their arrival. The page
+    /// is empty only if it is the last one.
     ///
     /// # Errors
     /// Returns the status of the failed call. It needs the `manage` permission.

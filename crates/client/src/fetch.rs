@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_api::Status;
 use trunkline_api::v1::{FetchRequest, FetchResponse, LargePayload, pop_service};
 use trunkline_rpc::{Receiver, TrafficClass};
-use trunkline_types::{Checksum, checksum};
+use trunkline_types::{Checksum, Partition, checksum};
 
 use crate::client::{Client, IDEMPOTENT};
 use crate::retry::{RetryDecision, retry_decision};
@@ -51,6 +51,7 @@ impl Client {
     /// and use this method to get it. No request is sent until the first chunk is requested.
     ///
     /// A rate quota slows the download down. For a message of a subscription, also call [`Fetch::for_delivery`].
+    /// If the topic can have several partitions, call [`Fetch::partition`].
     pub fn fetch(&self, topic: &str, message_id: u64) -> Fetch {
         Fetch {
             client: self.clone(),
@@ -70,6 +71,12 @@ impl Client {
 }
 
 impl Fetch {
+    /// Names the partition of the message. Without it, the download fails if the topic has several.
+    #[must_use]
+    pub fn partition(self, partition: Partition) -> Self {
+        Self { client: self.client.in_partition(partition), ..self }
+    }
+
     /// For backups: if `waiting` is set, the message ID is that of a `SavedMessage` that is still waiting for its due
     /// time. The download then needs the `admin` permission.
     #[must_use]
@@ -205,7 +212,8 @@ impl Fetch {
         let (sender, receiver) = opened.map_err(|status| (endpoint, status))?;
         let (topic, message_id, first_chunk) = (self.topic.clone(), self.message_id, self.next_chunk);
         let (consumer, token) = self.delivery.clone();
-        let request = FetchRequest { topic, message_id, first_chunk, consumer, token, waiting: self.waiting };
+        let (waiting, partition) = (self.waiting, self.client.partition_number());
+        let request = FetchRequest { topic, message_id, first_chunk, consumer, token, waiting, partition };
         // If sending fails, the receiver reports the reason.
         let _ = sender.send(&request).await;
         Ok((endpoint, receiver))

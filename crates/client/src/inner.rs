@@ -1,4 +1,5 @@
-//! The state that all clones of a client share: the endpoints, their ranking and the retry budget.
+//! The state that all clones of a client share: the endpoints, their ranking, the retry budget and the topics' numbers
+//! of partitions.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use trunkline_rpc::{Backoff, Network, Peer, Process, TrafficClass};
 
 use crate::endpoints::{Endpoint, Endpoints};
 use crate::options::Options;
+use crate::producer::PartitionCounts;
 use crate::ranking::EndpointRanking;
 use crate::retry::RetryBudget;
 
@@ -26,6 +28,7 @@ pub(crate) struct Inner {
     state: Mutex<State>,
     /// The datacenter that was last found to be cut off.
     pub(crate) cut_off: watch::Sender<String>,
+    pub(crate) partition_counts: PartitionCounts,
 }
 
 #[derive(Debug)]
@@ -59,6 +62,7 @@ impl Inner {
             endpoints,
             state: Mutex::new(state),
             cut_off: watch::Sender::default(),
+            partition_counts: PartitionCounts::default(),
         }
     }
 

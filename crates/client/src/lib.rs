@@ -38,6 +38,8 @@
 //!   message without a producer ID is retried only if it was certainly not stored.
 //! - [`api::Message::delayed_by`] and [`api::Message::delayed_until`] hide a message from consumers until it is due.
 //! - [`PushStream`] pushes many messages to one topic, in order and in batches.
+//! - In a topic with several partitions, a message's key chooses one, and a subscription receives all. Other calls name one
+//!   with [`Client::in_partition`].
 //! - [`Options::compression`] compresses pushes. Consumers need no setting to receive them.
 //! - [`Fetch`] downloads a large payload in chunks. Large payloads are pushed in chunks automatically, from
 //!   memory or from a [`PayloadSource`].
@@ -92,14 +94,15 @@ pub use payload::PayloadSource;
 pub use prost_types;
 pub use push::{PushError, PushOutcome, Pushed};
 pub use push_stream::{PendingPush, PushStream};
-pub use search::{MessageFilter, Search, SearchOrder, SearchPage};
-pub use seek::{InvalidStartAt, SeekPreview, StartAt};
+pub use search::{MessageFilter, Search, SearchOrder, SearchPage, TopicSearch};
+pub use seek::{InvalidStartAt, SeekPreview, StartAt, TopicSeekPreview};
 pub use subscriber::Subscriber;
 pub use trunkline_api::trace::TraceContext;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
 pub use trunkline_api::{Code, Status};
 pub use trunkline_channel::{Credentials, CredentialsError};
+pub use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId, Partitioner};
 
 /// Inspects the details of a [`Status`].
 pub mod status {

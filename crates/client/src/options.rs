@@ -30,7 +30,8 @@ pub struct Options {
     /// If true, the default, messages without a producer ID are assigned one, so that any push can be retried
     /// without creating duplicates.
     pub producers: bool,
-    /// The algorithm with which the client compresses the messages of each push request together. Defaults to none.
+    /// The algorithm with which the client compresses the messages of each push request together. Defaults to none. It
+    /// then sends one request for each partition.
     ///
     /// A request is sent uncompressed unless its messages have the same TTL, no delay, and either no producer ID or one
     /// with consecutive sequence numbers. Payloads above 1 MiB are never compressed.

@@ -1,22 +1,31 @@
 //! Unary pushes and receipt lookups.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use trunkline_api::Status;
+use trunkline_api::cause::Cause;
 use trunkline_api::check;
-use trunkline_api::status::{from_message, is_not_stored, reason, reason_of, to_message};
+use trunkline_api::status::{from_message, is_not_stored, reason, reason_of};
 use trunkline_api::v1::{
-    AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResult, push_service,
+    AckLevel, GetReceiptRequest, GetReceiptResponse, Message, PushRequest, PushResponse, PushResult,
+    push_service,
 };
 use trunkline_rpc::TrafficClass;
+use trunkline_types::{MessageId, Partition, PartitionedId};
 
 use crate::batch;
 use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
-use crate::producer::clear_dedup_key;
+use crate::producer::Outgoing;
 use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision};
+
+/// The maximum number of times that a push assigns partitions and deduplication keys to its messages.
+const ROUNDS_MAX: usize = 4;
+/// The maximum number of concurrent calls of a compressed push, which needs one for each partition.
+const CALLS_MAX: usize = 32;
 
 /// The result of a successful push: the message has reached the requested ack level (durability).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +35,9 @@ pub struct Pushed {
     /// For a message that the client has compressed, it can have the form `RECEIPT.OFFSET`. These are the two fields of a
     /// [`GetReceiptRequest`].
     pub receipt: String,
-    /// The ID of the message. Set at level `ORDERED` and above, unless the message is delayed.
+    /// The partition to which the message was pushed.
+    pub partition: Partition,
+    /// The ID of the message in its partition. Set at level `ORDERED` and above, unless the message is delayed.
     pub message_id: Option<u64>,
     /// The ack level that the message reached.
     pub reached: AckLevel,
@@ -36,6 +47,13 @@ pub struct Pushed {
     /// then the ID of that message, or `None` if that message was delayed, or if retention has removed it and its ID
     /// is no longer known.
     pub duplicate: bool,
+}
+
+impl Pushed {
+    /// Returns the partition and the ID of the message, if it has an ID.
+    pub fn partitioned_id(&self) -> Option<PartitionedId> {
+        self.message_id.map(|id| PartitionedId { partition: self.partition, id: MessageId(id) })
+    }
 }
 
 /// The error of a push whose message did not reach the requested ack level (durability). The message may still have
@@ -68,9 +86,47 @@ impl std::fmt::Display for PushError {
 
 impl std::error::Error for PushError {}
 
+/// One message of a unary push.
+struct Push {
+    /// The position of the message in the push.
+    index: usize,
+    outgoing: Outgoing,
+    /// The outcome of the last attempt.
+    outcome: Option<PushOutcome>,
+    /// Whether that attempt has failed as a whole.
+    has_call_failed: bool,
+}
+
+impl Push {
+    fn record(&mut self, outcome: PushOutcome, has_call_failed: bool) {
+        self.outgoing.maybe_stored |= !outcome.as_ref().is_err_and(|failure| is_not_stored(&failure.status));
+        (self.outcome, self.has_call_failed) = (Some(outcome), has_call_failed);
+    }
+
+    fn error(&self) -> Option<&Status> {
+        self.outcome.as_ref()?.as_ref().err().map(|failure| &failure.status)
+    }
+
+    /// Returns whether the message has failed because of its partition or its deduplication key.
+    fn is_misassigned(&self) -> bool {
+        self.error().is_some_and(|error| {
+            is_producer_limit(error) || matches!(Cause::of(error), Cause::WrongPartition(_))
+        })
+    }
+
+    fn into_outcome(self) -> PushOutcome {
+        final_outcome(self.outcome.expect("every message is sent"), self.outgoing.maybe_stored)
+    }
+}
+
 impl Client {
     /// Pushes messages to a topic, in order, and returns one result per message. The server creates a missing topic
-    /// if automatic creation is on. The messages that are neither delayed nor duplicates get consecutive IDs.
+    /// if automatic creation is on. The messages of one partition that are neither delayed nor duplicates get consecutive
+    /// IDs.
+    ///
+    /// Unless a message names its partition, its key chooses one, and the messages without a key all go to the same one.
+    /// A message with a producer ID of the application must name its partition if the topic has several; see
+    /// [`Partitioner`](crate::Partitioner).
     ///
     /// Failed calls are retried, in any datacenter. By default the client gives every message a producer ID, so
     /// retries create no duplicates. If the topic has reached its limit on producers, the client pushes without
@@ -87,100 +143,144 @@ impl Client {
     ) -> Result<Vec<PushOutcome>, Status> {
         check::messages(&messages)?;
         self.trace.add_to(&mut messages);
-        if self.assigns_producer_ids {
-            self.producer().assign_keys(&self.inner.process, topic, &mut messages);
-        }
-        let kind = RetrySafety::for_push(&messages);
-        let count = messages.len();
-        let (messages, batch) = batch::pack(messages, self.inner.options.compression, &self.inner.process);
-        let mut request = PushRequest {
+        let header = PushRequest {
             topic: topic.to_owned(),
-            messages,
             ack_level: level.into(),
             require_topic: self.requires_topic,
-            batch,
+            ..PushRequest::default()
         };
-        let params = CallParams {
-            class: TrafficClass::Records,
-            kind,
-            deadline: self.deadline(Duration::ZERO),
-            wait: Duration::ZERO,
-        };
-        let mut response = self.call_push(&request, params).await;
-        if self.clear_keys_on_producer_limit(&mut request, &response) {
-            let deadline = self.deadline(Duration::ZERO);
-            response =
-                self.call_push(&request, CallParams { kind: RetrySafety::Push, deadline, ..params }).await;
-        }
-        let failed = |result: &PushResult| result.error.is_some();
-        if response.as_ref().map_or(true, |results| results.iter().any(failed)) {
-            self.producer().record_failure();
-        }
-        let outcomes = Vec::from_iter(response?.into_iter().flat_map(batch::expand_result).map(to_outcome));
-        if outcomes.len() != count {
-            return Err(Status::internal("the server did not return one result per message"));
-        }
-        Ok(outcomes)
-    }
-
-    /// If the topic has reached its producer limit and this client assigned all deduplication keys in
-    /// `request`, removes those keys and returns true. The caller then pushes again.
-    fn clear_keys_on_producer_limit(
-        &self,
-        request: &mut PushRequest,
-        response: &Result<Vec<PushResult>, Status>,
-    ) -> bool {
-        let mut producer = self.producer();
-        let own = request.messages.iter().all(|message| producer.is_own(&message.producer_id))
-            && request.batch.as_ref().is_none_or(|batch| producer.is_own(&batch.producer_id));
-        let should_clear = own && response.as_ref().is_err_and(is_producer_limit);
-        if should_clear {
-            producer.disable_for_topic(&request.topic);
-            request.messages.iter_mut().for_each(clear_dedup_key);
-            if let Some(batch) = &mut request.batch {
-                (batch.producer_id, batch.producer_sequence) = (Bytes::new(), 0);
+        let mut done = Vec::with_capacity(messages.len());
+        let mut pending = Vec::from_iter(messages.into_iter().enumerate().map(|(index, message)| Push {
+            index,
+            outgoing: Outgoing::new(message, self.partition),
+            outcome: None,
+            has_call_failed: false,
+        }));
+        for _ in 0..ROUNDS_MAX {
+            let sent = self.assign_and_send(&header, pending).await;
+            if sent.iter().any(|push| push.error().is_some()) {
+                self.producer().record_failure();
+            }
+            let (misassigned, others): (Vec<_>, Vec<_>) = sent.into_iter().partition(Push::is_misassigned);
+            done.extend(others);
+            pending = misassigned;
+            if !self.prepare_next_round(topic, &mut pending) {
+                break;
             }
         }
-        should_clear
+        done.append(&mut pending);
+        done.sort_unstable_by_key(|push| push.index);
+        if done.iter().all(|push| push.has_call_failed) {
+            // The error may claim that nothing was stored only if that holds for every message.
+            let failed = done.into_iter().max_by_key(|push| push.outgoing.maybe_stored);
+            return Err(failed
+                .and_then(|push| push.into_outcome().err())
+                .expect("a message has failed")
+                .status);
+        }
+        Ok(done.into_iter().map(Push::into_outcome).collect())
     }
 
-    /// Sends a push request, and retries it for as long as it fails as a whole and a retry is safe.
-    async fn call_push(
-        &self,
-        request: &PushRequest,
-        mut params: CallParams,
-    ) -> Result<Vec<PushResult>, Status> {
+    /// Sends messages in one call, or in one for each partition if they are compressed. Returns them in any order.
+    async fn assign_and_send(&self, header: &PushRequest, mut pushes: Vec<Push>) -> Vec<Push> {
+        let (topic, process) = (&header.topic, &self.inner.process);
+        let rules = self.assignment_rules(topic);
+        self.producer().assign(process, topic, rules, pushes.iter_mut().map(|push| &mut push.outgoing));
+        if !rules.compresses {
+            return self.call_push(header, pushes).await;
+        }
+        let mut parts = BTreeMap::<u32, Vec<Push>>::new();
+        for push in pushes {
+            parts.entry(push.outgoing.message.partition.unwrap_or(0)).or_default().push(push);
+        }
+        let calls = Vec::from_iter(parts.into_values().map(|part| self.call_push(header, part)));
+        stream::iter(calls).buffer_unordered(CALLS_MAX).concat().await
+    }
+
+    /// Corrects the partitions and deduplication keys that this client has assigned to `misassigned`. Returns whether any
+    /// message has changed.
+    fn prepare_next_round(&self, topic: &str, misassigned: &mut [Push]) -> bool {
+        let may_drop_keys = misassigned
+            .iter()
+            .all(|push| push.outgoing.may_drop_key() || !push.error().is_some_and(is_producer_limit));
+        let mut has_changed = false;
+        for push in misassigned {
+            if let Some(Cause::WrongPartition(count)) = push.error().map(Cause::of) {
+                self.inner.partition_counts.set(topic, count);
+                has_changed |= push.outgoing.adapt_to(count);
+            } else if may_drop_keys {
+                self.producer().disable_for_topic(topic);
+                push.outgoing.reset();
+                has_changed = true;
+            }
+        }
+        has_changed
+    }
+
+    /// Sends one request. Then sends the messages of each partition again, for as long as they all fail and a retry is
+    /// safe. Returns the messages in any order.
+    async fn call_push(&self, header: &PushRequest, mut pushes: Vec<Push>) -> Vec<Push> {
         self.inner.deposit();
-        let mut attempts = self.new_attempt_counts();
-        let mut maybe_stored = false;
+        let (mut attempts, mut deadline) = (self.new_attempt_counts(), self.deadline(Duration::ZERO));
+        let mut done = Vec::new();
         loop {
-            let endpoint = self.select_endpoint(&attempts, params.deadline).await;
-            let response = self.attempt(endpoint, push_service::PUSH, request, params).await;
-            let response = response.map(|response| response.results);
-            let error = match &response {
-                // The caller must handle unknown outcomes, and the server has already retried definite
-                // failures.
-                Ok(_) if params.kind == RetrySafety::Push => None,
-                Ok(results) => batch_error(results),
-                Err(error) => Some(error.clone()),
-            };
-            let Some(error) = error else { return final_result(maybe_stored, response) };
-            if !may_have_stored(&response) && self.wait_for_quota(&error).await {
-                params.deadline = self.deadline(Duration::ZERO);
+            let messages = Vec::from_iter(pushes.iter().map(|push| push.outgoing.message.clone()));
+            let kind = RetrySafety::for_push(&messages);
+            let (messages, batch) =
+                batch::pack(messages, self.inner.options.compression, &self.inner.process);
+            let request = PushRequest { messages, batch, ..header.clone() };
+            let endpoint = self.select_endpoint(&attempts, deadline).await;
+            let params = CallParams { class: TrafficClass::Records, kind, deadline, wait: Duration::ZERO };
+            let response = self.attempt(endpoint, push_service::PUSH, &request, params).await;
+            match response.and_then(|response| single_results(response, pushes.len())) {
+                Ok(results) => done.extend(self.record_results(&header.topic, &mut pushes, results, kind)),
+                Err(error) => pushes.iter_mut().for_each(|push| push.record(Err(error.clone().into()), true)),
+            }
+            let Some(error) = pushes.first().and_then(Push::error).cloned() else { return done };
+            if is_not_stored(&error) && self.wait_for_quota(&error).await {
+                deadline = self.deadline(Duration::ZERO);
                 continue;
             }
             attempts[endpoint] += 1;
-            let decision = retry_decision(params.kind, &error);
+            let decision = retry_decision(kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {
                 // The outcome is unknown, so the caller must handle the error. The next call avoids this
                 // endpoint.
                 self.inner.record_failure(endpoint);
             }
-            if !self.wait_for_retry(decision, endpoint, &attempts, params.deadline).await {
-                return final_result(maybe_stored, response);
+            if !self.wait_for_retry(decision, endpoint, &attempts, deadline).await {
+                done.append(&mut pushes);
+                return done;
             }
-            maybe_stored |= may_have_stored(&response);
         }
+    }
+
+    /// Records the result of each of `pushes`. Removes and returns those that must not be sent again, because a message of
+    /// their partition was stored or has failed for good.
+    fn record_results(
+        &self,
+        topic: &str,
+        pushes: &mut Vec<Push>,
+        results: Vec<PushResult>,
+        kind: RetrySafety,
+    ) -> Vec<Push> {
+        let is_retryable = |result: &PushResult| {
+            let error = result.error.as_ref().filter(|_| result.receipt.is_empty());
+            error.is_some_and(|error| retry_decision(kind, &from_message(error)) != RetryDecision::Final)
+        };
+        let settled = BTreeSet::from_iter(
+            results.iter().filter(|result| !is_retryable(result)).map(|result| result.partition),
+        );
+        if let Some((push, result)) = pushes.iter().zip(&results).find(|(_, result)| result.error.is_none()) {
+            self.inner.partition_counts.learn(topic, result.partitions, push.outgoing.chosen_among());
+        }
+        let mut done = Vec::with_capacity(pushes.len());
+        for (mut push, result) in std::mem::take(pushes).into_iter().zip(results) {
+            let is_settled = settled.contains(&result.partition);
+            push.record(to_outcome(result), false);
+            if is_settled { done.push(push) } else { pushes.push(push) }
+        }
+        done
     }
 
     /// Pushes one message of any size, and waits until it reaches the ack level `level`.
@@ -233,37 +333,21 @@ impl Client {
     }
 }
 
-/// Returns the first error if every message failed and none has a receipt.
-fn batch_error(results: &[PushResult]) -> Option<Status> {
-    let fails = |result: &PushResult| result.error.is_some() && result.receipt.is_empty();
-    let first = results.first().and_then(|result| result.error.as_ref());
-    first.filter(|_| results.iter().all(fails)).map(from_message)
-}
-
-/// Returns whether the attempt may have stored any message.
-fn may_have_stored(response: &Result<Vec<PushResult>, Status>) -> bool {
-    match response {
-        Err(error) => !is_not_stored(error),
-        Ok(results) => results
-            .iter()
-            .any(|result| result.error.as_ref().is_none_or(|error| !is_not_stored(&from_message(error)))),
-    }
-}
-
-/// Returns the result of the last attempt. If an earlier attempt may have stored messages, removes the "not
-/// stored" marker from all errors.
-fn final_result(
-    maybe_stored: bool,
-    response: Result<Vec<PushResult>, Status>,
-) -> Result<Vec<PushResult>, Status> {
-    if !maybe_stored {
-        return response;
-    }
-    let mut results = response.map_err(|error| mark_maybe_stored(&error))?;
-    for error in results.iter_mut().filter_map(|result| result.error.as_mut()) {
-        *error = to_message(&mark_maybe_stored(&from_message(error)));
+/// Returns one result for each of the `count` messages of a request.
+fn single_results(response: PushResponse, count: usize) -> Result<Vec<PushResult>, Status> {
+    let results = Vec::from_iter(response.results.into_iter().flat_map(batch::expand_result));
+    if results.len() != count {
+        return Err(Status::internal("the server did not return one result per message"));
     }
     Ok(results)
+}
+
+/// Returns the outcome of a message's last attempt, without the "not stored" marker if any attempt may have stored it.
+pub(crate) fn final_outcome(mut outcome: PushOutcome, maybe_stored: bool) -> PushOutcome {
+    if let (true, Err(failure)) = (maybe_stored, &mut outcome) {
+        failure.status = mark_maybe_stored(&failure.status);
+    }
+    outcome
 }
 
 /// Returns whether the error means that a topic has too many producers, or a producer has too many gaps.
@@ -277,6 +361,7 @@ pub(crate) fn to_outcome(result: PushResult) -> PushOutcome {
     match &result.error {
         None => Ok(Pushed {
             receipt: result.receipt,
+            partition: Partition::new(result.partition).unwrap_or_default(),
             message_id: (result.message_id > 0).then_some(result.message_id),
             reached,
             datacenters: result.datacenters,

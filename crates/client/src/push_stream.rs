@@ -22,9 +22,9 @@ const QUEUED_MAX: usize = 256;
 
 /// An ordered stream of pushes to one topic, created by [`Client::push_stream`].
 ///
-/// Messages get their IDs in the order in which they are passed to [`PushStream::send`]. A background task sends
-/// them in batches, and reports each result as soon as the server returns it. Dropping the stream does not cancel
-/// the messages that it has already accepted.
+/// The messages of a partition get their IDs in the order in which they are passed to [`PushStream::send`]. Partitions are
+/// chosen as in [`Client::push`]. A background task sends the messages in batches, and reports each result as soon as the
+/// server returns it. Dropping the stream does not cancel the messages that it has already accepted.
 #[derive(Debug)]
 pub struct PushStream {
     queue: mpsc::Sender<Vec<QueuedPush>>,
@@ -80,8 +80,9 @@ impl PushStream {
         self.queue(message, None, checked).await
     }
 
-    /// Like [`PushStream::send`], but sends 1 to 1,000 messages with at most 4 MiB in one request. Those that are neither
-    /// delayed nor duplicates get consecutive IDs, unless only some of them have to be [sent again](StreamOptions::reopen).
+    /// Like [`PushStream::send`], but sends 1 to 1,000 messages with at most 4 MiB together. Those of one partition that
+    /// are neither delayed nor duplicates get consecutive IDs, unless only some of them have to be
+    /// [sent again](StreamOptions::reopen).
     ///
     /// # Errors
     /// No message is sent after an error.

@@ -8,15 +8,22 @@ use std::ops::Range;
 use std::time::Duration;
 
 use memchr::memmem;
-use trunkline_api::v1::{ExpiredRange, Message, ReceivedMessage};
+use tokio::time::sleep;
+use trunkline_api::cause::Cause;
+use trunkline_api::status::{reason, unavailable};
+use trunkline_api::v1::{ExpiredRange, Message, ReceivedMessage, StartPosition};
 use trunkline_api::{Status, check};
+use trunkline_types::PartitionCount;
 use trunkline_types::limits::READ_MESSAGES_MAX;
 
 use crate::client::Client;
 use crate::seek::StartAt;
+use crate::topics::retained_ids;
 
 /// How long a read waits for a new message.
 const FOLLOW_WAIT: Duration = Duration::from_secs(20);
+/// The pause before a search that follows several partitions checks again for new messages.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a read waits for a message that exists, but has not reached the responding store yet.
 const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
 /// The number of messages in the first read of a backward search.
@@ -70,7 +77,7 @@ pub struct SearchPage {
     pub bytes_read: u64,
 }
 
-/// A search in one topic, created by [`Client::search`]. It proceeds in bounded steps, so the caller decides how much
+/// A search in one partition, created by [`Client::search`]. It proceeds in bounded steps, so the caller decides how much
 /// work it may do.
 #[derive(Debug)]
 pub struct Search {
@@ -86,9 +93,22 @@ pub struct Search {
     window: u64,
 }
 
+/// A search in all partitions of a topic, created by [`Client::search_partitions`]. The partitions take turns, one read
+/// at a time, so the order of the search holds only within each.
+#[derive(Debug)]
+pub struct TopicSearch {
+    /// The search in each partition. There is at least one.
+    searches: Vec<Search>,
+    /// The index of the search that has made the last step.
+    current: usize,
+    /// Whether the search waits for new messages forever.
+    follows: bool,
+}
+
 impl Client {
-    /// Returns the IDs of the retained messages from `from` to `until`. An ID in `until` is included, and a time is not.
-    /// The range never extends beyond the end of the topic in the responding datacenter; see [`Client::current_topic`].
+    /// Returns the IDs of the retained messages from `from` to `until` in [one partition](Client::in_partition). An ID in
+    /// `until` is included, and a time is not. The range never extends beyond the end of the partition in the responding
+    /// datacenter; see [`Client::current_topic`].
     ///
     /// # Errors
     /// Fails like [`Client::message_id_at`].
@@ -98,30 +118,137 @@ impl Client {
         from: StartAt,
         until: StartAt,
     ) -> Result<Range<u64>, Status> {
-        let (found, now_ms) = (self.topic(topic).await?, self.inner.process.wall_clock_ms());
-        let (earliest, end) = (found.earliest.max(1), found.watermark + 1);
-        let mut ids = [earliest, end];
-        let until =
-            if let StartAt::MessageId(id) = until { StartAt::MessageId(id.saturating_add(1)) } else { until };
-        for (id, at) in ids.iter_mut().zip([from, until]) {
-            let resolved = match at {
-                StartAt::Earliest => earliest,
-                StartAt::Latest => end,
-                _ => self.message_id_at(topic, at.start(now_ms)).await?,
-            };
-            *id = resolved.max(earliest).min(end);
-        }
-        Ok(ids[0].min(ids[1])..ids[1])
+        let (_, retained) = self.own_partition(&self.topic(topic).await?)?;
+        let [from, until] = self.bounds(from, until);
+        let from = self.resolve(topic, &retained, from).await?;
+        Ok(within(&retained, from, self.resolve(topic, &retained, until).await?))
     }
 
-    /// Prepares a search among the messages with these `ids`. Needs the `consume` permission, and affects no
-    /// subscription.
+    /// Like [`Client::message_ids`], for each partition of the topic.
+    ///
+    /// # Errors
+    /// Fails like [`Client::message_ids`], and with `WRONG_PARTITION` for an ID if the topic has several partitions.
+    pub async fn message_ids_by_partition(
+        &self,
+        topic: &str,
+        from: StartAt,
+        until: StartAt,
+    ) -> Result<Vec<Range<u64>>, Status> {
+        let found = self.topic(topic).await?;
+        let [from, until] = self.bounds(from, until);
+        let starts = self.resolve_in_partitions(topic, &found, from).await?;
+        let ends = self.resolve_in_partitions(topic, &found, until).await?;
+        let all = retained_ids(&found).into_iter().zip(starts.into_iter().zip(ends));
+        Ok(all.map(|((_, retained), (start, end))| within(&retained, start, end)).collect())
+    }
+
+    /// Returns the positions of the first message of a range, and of the one after its last.
+    fn bounds(&self, from: StartAt, until: StartAt) -> [StartPosition; 2] {
+        let until =
+            if let StartAt::MessageId(id) = until { StartAt::MessageId(id.saturating_add(1)) } else { until };
+        let now_ms = self.inner.process.wall_clock_ms();
+        [from.start(now_ms), until.start(now_ms)]
+    }
+
+    /// Prepares a search among the messages with these `ids` in [one partition](Client::in_partition). Needs the `consume`
+    /// permission, and affects no subscription.
     ///
     /// In the order [`SearchOrder::OldestFirst`], `ids` may start at 0 for the oldest retained message, and end at
     /// `u64::MAX` to wait for new messages forever. Otherwise take them from [`Client::message_ids`].
     pub fn search(&self, topic: &str, filter: MessageFilter, ids: Range<u64>, order: SearchOrder) -> Search {
         let (client, topic) = (self.clone(), topic.to_owned());
         Search { client, topic, filter, order, unread: ids, buffer: VecDeque::new(), window: WINDOW_FIRST }
+    }
+
+    /// Like [`Client::search`], with the `ids` of each partition, such as those of [`Client::message_ids_by_partition`].
+    ///
+    /// If all ranges end at `u64::MAX`, the search also covers further partitions from their oldest retained message on, and
+    /// those that are added later. With several partitions, it checks for new messages four times per second.
+    pub fn search_partitions(
+        &self,
+        topic: &str,
+        filter: MessageFilter,
+        mut ids: Vec<Range<u64>>,
+        order: SearchOrder,
+    ) -> TopicSearch {
+        if ids.is_empty() {
+            ids.push(0..0);
+        }
+        let follows = ids.iter().all(|ids| ids.end == u64::MAX);
+        let is_alone = follows && ids.len() == 1;
+        let searches = PartitionCount::MAX.partitions().zip(ids).map(|(partition, ids)| {
+            if is_alone {
+                // A read that names no partition fails as soon as there are several.
+                return self.in_partition(None).search(topic, filter.clone(), ids, order);
+            }
+            let end = if follows { ids.start } else { ids.end };
+            self.in_partition(partition).search(topic, filter.clone(), ids.start..end, order)
+        });
+        let searches = Vec::from_iter(searches);
+        TopicSearch { current: searches.len() - 1, searches, follows }
+    }
+}
+
+/// Returns the part of `start..end` that is `retained`.
+fn within(retained: &Range<u64>, start: u64, end: u64) -> Range<u64> {
+    let [start, end] = [start, end].map(|id| id.max(retained.start).min(retained.end));
+    start.min(end)..end
+}
+
+impl TopicSearch {
+    /// Like [`Search::next`]. The messages of one page are all in the same partition.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call. A further call continues the search.
+    pub async fn next(&mut self, matches_max: u64) -> Result<Option<SearchPage>, Status> {
+        let count = self.searches.len();
+        // The turn ends when the buffer is empty, so that only one partition has one.
+        let first = self.current + usize::from(self.searches[self.current].buffer.is_empty());
+        let unfinished = (first..first + count)
+            .map(|index| index % count)
+            .find(|index| !self.searches[*index].remaining().is_empty());
+        match unfinished {
+            Some(index) => {
+                self.current = index;
+                match self.searches[index].next(matches_max).await {
+                    Err(error)
+                        if self.follows
+                            && count == 1
+                            && matches!(Cause::of(&error), Cause::WrongPartition(_)) => {}
+                    result => return result,
+                }
+            }
+            None if !self.follows => return Ok(None),
+            None => {}
+        }
+        self.extend().await?;
+        Ok(Some(SearchPage::default()))
+    }
+
+    /// Extends the search to the current end of each partition, and pauses if there is no new message.
+    async fn extend(&mut self) -> Result<(), Status> {
+        let (client, topic) = (self.searches[0].client.clone(), self.searches[0].topic.clone());
+        let found = client.current_topic(&topic).await?;
+        for (partition, retained) in retained_ids(&found) {
+            if partition.index() == self.searches.len() {
+                let filter = self.searches[0].filter.clone();
+                self.searches.push(client.search(&topic, filter, 0..0, SearchOrder::OldestFirst));
+            }
+            let search = &mut self.searches[partition.index()];
+            search.client.partition = Some(partition);
+            let start = if search.unread.start == 0 { retained.start } else { search.unread.start };
+            search.unread = start..retained.end;
+        }
+        if self.searches.iter().all(|search| search.unread.is_empty()) {
+            sleep(FOLLOW_INTERVAL).await;
+            if found.cut_off {
+                return Err(unavailable(
+                    reason::CUT_OFF,
+                    "this datacenter is cut off from the others, and receives no new messages",
+                ));
+            }
+        }
+        Ok(())
     }
 }
 

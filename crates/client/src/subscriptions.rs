@@ -14,6 +14,7 @@ use trunkline_api::v1::{
     SubscriptionOptions, UpdateSubscriptionRequest, pop_service,
 };
 use trunkline_rpc::TrafficClass;
+use trunkline_types::Partition;
 use trunkline_types::limits::{ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, NACK_ERROR_BYTES_MAX, RETRY_DELAY_MAX};
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
@@ -41,12 +42,28 @@ impl Client {
     }
 
     /// Moves a subscription backward or forward in its topic, and returns the updated subscription. The seek is
-    /// applied only once, even if the client retries the call internally.
+    /// applied only once, even if the client retries the call internally. All partitions move at once, so a message ID needs
+    /// [`Client::seek_partition`] if there are several.
     ///
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn seek(&self, topic: &str, consumer: &str, to: StartPosition) -> Result<Subscription, Status> {
         Ok(self.seek_and_count_delayed(topic, consumer, to).await?.0)
+    }
+
+    /// Like [`Client::seek`], but moves only one partition. The others keep their acknowledgements, but the deliveries of
+    /// all partitions end.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn seek_partition(
+        &self,
+        topic: &str,
+        consumer: &str,
+        partition: Partition,
+        to: StartPosition,
+    ) -> Result<Subscription, Status> {
+        self.in_partition(partition).seek(topic, consumer, to).await
     }
 
     /// Like [`Client::seek`], and also returns the number of the topic's delayed messages that are still scheduled. No
@@ -66,6 +83,7 @@ impl Client {
             consumer: consumer.to_owned(),
             to: Some(to),
             seek_id: format!("{:016x}{:016x}", random(), random()),
+            partition: self.partition_number(),
         };
         let response = self.call_idempotent(pop_service::SEEK, &request).await?;
         Ok((response.subscription.ok_or_else(missing_subscription)?, response.delayed_messages))
@@ -226,7 +244,8 @@ impl Client {
     /// at most 50 s, for the first message.
     ///
     /// # Errors
-    /// Returns the status of the failed call.
+    /// Returns the status of the failed call: `WRONG_PARTITION` if the topic has several partitions. Use
+    /// [`Client::read_partition`] or [`Client::search_partitions`] then.
     pub async fn read(
         &self,
         topic: &str,
@@ -236,6 +255,21 @@ impl Client {
     ) -> Result<ReadResponse, Status> {
         let request = ReadRequest { topic: topic.to_owned(), from, max_messages, ..ReadRequest::default() };
         self.send_read(request, wait).await
+    }
+
+    /// Like [`Client::read`], for one partition.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `WRONG_PARTITION` if the topic does not have the partition.
+    pub async fn read_partition(
+        &self,
+        topic: &str,
+        partition: Partition,
+        from: u64,
+        max_messages: u32,
+        wait: Duration,
+    ) -> Result<ReadResponse, Status> {
+        self.in_partition(partition).read(topic, from, max_messages, wait).await
     }
 
     /// Like [`Client::read`], but starts at the first message that was ordered at or after `time`.
@@ -255,7 +289,8 @@ impl Client {
 
     async fn send_read(&self, request: ReadRequest, wait: Duration) -> Result<ReadResponse, Status> {
         let wait = wait.min(WAIT_MAX);
-        let request = ReadRequest { wait: wait_to_proto(wait), ..request };
+        let request =
+            ReadRequest { wait: wait_to_proto(wait), partition: self.partition_number(), ..request };
         let deadline = self.deadline(wait);
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
         self.call(pop_service::READ, &request, params).await

@@ -6,6 +6,7 @@ mod connecting;
 mod consuming;
 mod credentials;
 mod large;
+mod partitions;
 mod producers;
 mod searching;
 mod streams;

@@ -1,13 +1,15 @@
 //! Client methods for the calls of `TopicService`.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
     ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest, topic_service,
 };
-use trunkline_api::{Message, Status, method::Unary};
+use trunkline_api::{Message, Status, method::Unary, partitions};
 use trunkline_rpc::TrafficClass;
+use trunkline_types::{Partition, PartitionCount};
 
 use crate::client::{CallParams, Client, IDEMPOTENT};
 
@@ -51,8 +53,8 @@ impl Client {
         response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }
 
-    /// Returns a topic's description, and the range of its message IDs that can be read in the datacenter that
-    /// answers the call.
+    /// Returns a topic's description, and for each partition the range of message IDs that can be read in the datacenter
+    /// that answers the call.
     ///
     /// # Errors
     /// Returns the status of the failed call.
@@ -72,6 +74,26 @@ impl Client {
         };
         self.inner.record_cut_off(endpoint);
         Ok(self.topic(topic).await.unwrap_or(found))
+    }
+
+    /// Returns the number of a topic's partitions.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn partition_count(&self, topic: &str) -> Result<PartitionCount, Status> {
+        Ok(self.topic(topic).await?.topic.unwrap_or_default().partition_count())
+    }
+
+    /// Returns [this client's partition](Self::in_partition) of the topic `found`, and its retained IDs.
+    ///
+    /// # Errors
+    /// `WRONG_PARTITION`, as a read would return it.
+    pub(crate) fn own_partition(&self, found: &GetTopicResponse) -> Result<(Partition, Range<u64>), Status> {
+        let mut all = retained_ids(found);
+        let count =
+            u32::try_from(all.len()).ok().and_then(PartitionCount::new).unwrap_or(PartitionCount::MAX);
+        let partition = partitions::named("partition", self.partition_number(), count)?;
+        Ok((partition, all.swap_remove(partition.index()).1))
     }
 
     /// Deletes a topic, and returns whether it existed.
@@ -101,4 +123,14 @@ impl Client {
         )
         .await
     }
+}
+
+/// Returns each partition of a topic, with the IDs that can be read in the datacenter that has responded.
+pub(crate) fn retained_ids(found: &GetTopicResponse) -> Vec<(Partition, Range<u64>)> {
+    let further = found.partitions.iter().skip(1).map(|info| (info.earliest, info.watermark));
+    let all = std::iter::once((found.earliest, found.watermark)).chain(further);
+    PartitionCount::MAX
+        .partitions()
+        .zip(all.map(|(earliest, watermark)| earliest.max(1)..watermark + 1))
+        .collect()
 }

@@ -1,8 +1,8 @@
 //! Transforms each message of one topic into exactly one message of another, even if the program is killed.
 //!
-//! Each output has a fixed producer ID, and the ID of its input as the sequence number. An input is acknowledged only
-//! after its output is ordered. If the program is killed in between, it pushes the output again, and the cluster
-//! discards the duplicate.
+//! Each output has a fixed producer ID for the partition of its input, and the ID of that input as the sequence number. An
+//! input is acknowledged only after its output is ordered. If the program is killed in between, it pushes the output
+//! again, and the cluster discards the duplicate.
 //!
 //! Messages with the same key keep their order. Other messages can overtake each other if the program restarts before
 //! the server has noticed the end of the old connection, because the two then count as separate clients.
@@ -18,11 +18,11 @@ use futures::stream::FuturesOrdered;
 use trunkline_client::api::{
     AckLevel, AckMode, Earliest, Message, StartPosition, SubscriptionOptions, start_position,
 };
-use trunkline_client::{ConsumeOptions, Event, StreamOptions};
+use trunkline_client::{ConsumeOptions, Event, Partition, StreamOptions};
 use trunkline_examples::{connect, message_with_payload, parse_arguments};
 
-/// The first half of the producer ID. Each program that pushes to the output topic needs its own prefix.
-const PRODUCER_PREFIX: [u8; 8] = *b"capitals";
+/// The start of the producer ID. Each program that pushes to the output topic needs its own prefix.
+const PRODUCER_PREFIX: [u8; 4] = *b"caps";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
@@ -37,10 +37,12 @@ async fn main() -> anyhow::Result<()> {
         ..SubscriptionOptions::default()
     };
     client.subscribe(&from, &name, options).await?;
-    // Message IDs start at 1 in every topic, including a recreated one, so the producer ID includes the topic
-    // ID.
+    // Message IDs start at 1 in every partition, including those of a recreated topic, so the producer ID includes the
+    // topic ID and the partition.
     let topic = client.topic(&from).await?.topic.context("the response contains no topic")?;
-    let producer = [PRODUCER_PREFIX, topic.topic_id.to_be_bytes()].concat();
+    let producer = |partition: Partition| {
+        [&PRODUCER_PREFIX[..], &topic.topic_id.to_be_bytes(), &partition.get().to_be_bytes()].concat()
+    };
     // The output stream keeps the order, so a message need not wait for the ack of the previous one of its key.
     let options = ConsumeOptions { one_per_key: false, ..ConsumeOptions::default() };
     let mut sources = client.consume(&from, &name, options);
@@ -53,14 +55,18 @@ async fn main() -> anyhow::Result<()> {
             event = sources.next() => match event {
                 Some(Ok(Event::Message(source))) => {
                     let message = Message {
-                        producer_id: producer.clone().into(),
+                        producer_id: producer(source.partition()).into(),
                         producer_sequence: source.id(),
+                        // Each partition deduplicates separately, so a repeated output must go to the same one.
+                        partition: Some(0),
                         ..transform(&message_with_payload(&client, &from, &source).await?)
                     };
                     let pending = output.send(message).await?;
                     in_flight.push_back(async { (source, pending.outcome().await) });
                 }
-                Some(Ok(Event::Expired { from, to })) => bail!("messages {from} to {} have expired", to - 1),
+                Some(Ok(Event::Expired { partition, from, to })) => {
+                    bail!("messages {from} to {} of partition {partition} have expired", to - 1)
+                }
                 Some(Err(error)) => return Err(error.into()),
                 None => return Ok(()),
             },

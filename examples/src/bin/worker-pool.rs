@@ -67,12 +67,15 @@ async fn work(client: Client, topic: String, command: Vec<String>) -> anyhow::Re
     while let Some(event) = messages.next().await {
         let delivery = match event? {
             Event::Message(delivery) => delivery,
-            Event::Expired { from, to } => {
-                eprintln!("messages {from} to {} have expired and are skipped", to - 1);
+            Event::Expired { partition, from, to } => {
+                eprintln!(
+                    "messages {from} to {} of partition {partition} have expired and are skipped",
+                    to - 1
+                );
                 continue;
             }
         };
-        let id = delivery.id();
+        let id = delivery.partitioned_id();
         let outcome = async {
             run_command(command.clone(), message_with_payload(&client, &topic, &delivery).await?).await
         };

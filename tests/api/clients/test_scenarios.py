@@ -1,7 +1,7 @@
 """One table of scenarios for the Python package, the Rust client and the command line, with TLS and a token.
 
-A row has a step of `drivers.py`, its arguments and its result. Three steps do not involve the client: `idle` lets a time
-limit pass, and an operator runs `update` and `purge`.
+A row has a step of `drivers.py`, its arguments and its result. Four steps do not involve the client: `idle` lets a time
+limit pass, and an operator runs `create`, `update` and `purge`.
 """
 
 import re
@@ -111,6 +111,15 @@ SCENARIOS = {
         ("cancel", {"delay_id": 1}, 1),
         ("delayed", {}, [[2, "kept"]]),
     ],
+    "key stays in order in its partition": [
+        ("create", {"partitions": 3}, None),
+        ("subscribe", {}, None),
+        # These keys belong to the partitions 2 and 1.
+        *pushes(LARGE, "small", key="k0"),
+        *receives(LARGE, "small"),
+        *pushes("other", key="k3"),
+        *receives("other"),
+    ],
     "errors have their reason": [
         *pushes("a"),
         ("push", {"payload": "b", "key": "k" * 1025}, Failure("INVALID: .*key")),
@@ -132,6 +141,8 @@ def test_scenario(secured, topic, driver, name):
     for row, (step, arguments, expected) in enumerate(SCENARIOS[name], 1):
         if step == "idle":
             time.sleep(arguments["seconds"])
+        elif step == "create":
+            operator.CreateTopic(options=arguments)
         elif step == "update":
             operator.UpdateSubscription(options=arguments)
         elif step == "purge":

@@ -39,6 +39,18 @@ def buffer():
     return Buffer(100, 1 << 20, one_per_key=True)
 
 
+def test_same_id_in_two_partitions_is_two_jobs_in_the_order_of_the_server(buffer):
+    deliveries = [
+        {"token": bytes([order]), "order": order, "message": {"partition": partition, "message_id": id_, "message": {"key": key}}}
+        for order, (partition, id_, key) in enumerate([(1, 7, "k"), (0, 7, "other"), (0, 3, "k")], 2)
+    ]
+    buffer.receive(message_class("ConsumeResponse")(deliveries=deliveries, terms={"keys_ordered": True}), 0)
+    first, second = take_all(buffer)
+    assert (first.job, second.job) == ((1, 7), (0, 7))
+    buffer.give_back(first)
+    assert list(buffer.releases) == [bytes([4])]
+
+
 @pytest.mark.parametrize("key, empty", [("k", ""), (b"\xff", b"")])
 def test_key_waits_for_its_ack_and_others_do_not(buffer, key, empty):
     receive(buffer, (1, key), (2, key), (3, "other"), (4, empty), (5, empty))

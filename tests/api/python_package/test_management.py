@@ -11,6 +11,7 @@ from trunkline._options import decode_options, encode_options, path_of
 from trunkline._proto import _spellings, message_class
 
 TOPIC_OPTIONS = {
+    "partitions": 1,
     "default_ack_level": "ordered",
     "message_bytes_max": 1000,
     "labels": {"team": "shop"},
@@ -19,6 +20,7 @@ TOPIC_OPTIONS = {
     "retain_until_acknowledged": 7200,
     "retain_within_limits": True,
     "declared_lost_below": 0,
+    "partitions_lost_below": {},
     "default_ttl": 60,
     "compression": "zstd",
 }
@@ -41,8 +43,8 @@ SUBSCRIPTION_OPTIONS = {
 
 @pytest.mark.parametrize("kind", [trunkline.TopicOptions, trunkline.SubscriptionOptions, trunkline.Webhook])
 def test_type_hints_have_every_option_of_the_protos(kind):
-    # Only the server sets `restore`.
-    fields = {field.name: field for field in message_class(kind.__name__).DESCRIPTOR.fields if field.name != "restore"}
+    # Only the server sets the fields of a restore.
+    fields = {field.name: field for field in message_class(kind.__name__).DESCRIPTOR.fields if not field.name.startswith("restore")}
     assert {path_of(name).split(".")[0] for name in kind.__annotations__} == fields.keys()
     for name, field in fields.items():
         if field.enum_type:

@@ -8,12 +8,14 @@ from ._consumer import AsyncConsumer, Consumer
 from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError
 from ._message import AsyncMessage, Message, StoredMessage
 from ._options import SubscriptionOptions, TopicOptions, Webhook
+from ._partitions import partition_for_key
 from ._producer import NewMessage, PushResult
 from ._reading import AsyncTail, Page, Tail
 from ._results import (
     CancelResult,
     DeadLetter,
     DelayedMessage,
+    PartitionDescription,
     Receipt,
     RedriveResult,
     Subscription,
@@ -37,6 +39,7 @@ __all__ = [
     "NewMessage",
     "NotStoredError",
     "Page",
+    "PartitionDescription",
     "PushError",
     "PushResult",
     "Receipt",
@@ -53,6 +56,7 @@ __all__ = [
     "Webhook",
     "connect",
     "connect_async",
+    "partition_for_key",
 ]
 
 # Stubs that an application generates from the protos are named `trunkline.v1`. This keeps them importable.

@@ -69,6 +69,7 @@ class Compressor:
             producer_id=first.producer_id,
             producer_sequence=first.producer_sequence,
             ttl=first.ttl if first.HasField("ttl") else None,
+            partition=first.partition if first.HasField("partition") else None,
         )
 
 
@@ -81,6 +82,7 @@ def _fits(message: Any, first: Any, offset: int) -> bool:
         message.producer_id == first.producer_id
         and message.producer_sequence == (first.producer_sequence + offset if first.producer_id else 0)
         and (message.HasField("ttl"), message.ttl) == (first.HasField("ttl"), first.ttl)
+        and (message.HasField("partition"), message.partition) == (first.HasField("partition"), first.partition)
         and not (message.HasField("delay") or message.HasField("deliver_at"))
         and message.timestamp.seconds >= 0
         and len(key_bytes_of(message) or b"") <= KEY_BYTES_MAX

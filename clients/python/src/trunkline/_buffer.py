@@ -27,13 +27,19 @@ PROCESSING_SHARE = 1 / 10
 # The number of acknowledged messages whose redelivery is recognized while their acks are not committed.
 FINISHED_MAX = 10_000
 
+# The partition and the ID of a message.
+Job = tuple[int, int]
+
 
 @dataclass(eq=False)
 class Held:
     """A delivery that the consumer has received."""
 
     delivery: Any
+    partition: int
     id: int
+    # `Delivery.order`, which comes before the ID in the order of processing.
+    order: int
     token: bytes
     generation: int
     # Empty if the message need not stay in order with others.
@@ -55,6 +61,13 @@ class Held:
     # When the extension was sent that has no response yet.
     extended_at: float | None = None
 
+    @property
+    def job(self) -> Job:
+        return self.partition, self.id
+
+    def follows(self, other: "Held") -> bool:
+        return (self.order, self.id) > (other.order, other.id)
+
 
 class Buffer:
     """Decides what happens to each delivery. The stream sends the tokens that it adds to `acks` and `releases`."""
@@ -64,20 +77,20 @@ class Buffer:
         self.ack_deadline = 30.0
         self.acks: deque[bytes] = deque()
         self.releases: deque[bytes] = deque()
-        # The acks that are not committed yet, with the generation and the ID of each message.
-        self.unconfirmed: dict[bytes, tuple[int, int] | None] = {}
+        # The acks that are not committed yet, with the generation and the job of each.
+        self.unconfirmed: dict[bytes, tuple[int, Job] | None] = {}
         self._max_messages, self._max_bytes = max_messages, max_bytes
         self._terms = message_class("DeliveryTerms")()
         # The deliveries that are neither settled nor known to have ended, by token, and their total size.
         self._held: dict[bytes, Held] = {}
         self._bytes = 0
-        # Those that the application has not taken, by ID in the order of arrival.
-        self._waiting: OrderedDict[int, Held] = OrderedDict()
+        # Those that the application has not taken, in the order of arrival.
+        self._waiting: OrderedDict[Job, Held] = OrderedDict()
         self._busy_keys: dict[bytes, Held] = {}
-        # The messages that the application is processing, by ID, even if their deliveries have ended.
-        self._processing: weakref.WeakValueDictionary[int, Held] = weakref.WeakValueDictionary()
-        # The generation and the ID of each message whose ack is not committed, even if it was rejected.
-        self._finished: OrderedDict[tuple[int, int], None] = OrderedDict()
+        # The messages that the application is processing, even if their deliveries have ended.
+        self._processing: weakref.WeakValueDictionary[Job, Held] = weakref.WeakValueDictionary()
+        # The generation and the job of each message whose ack is not committed, even if it was rejected.
+        self._finished: OrderedDict[tuple[int, Job], None] = OrderedDict()
         # The unconfirmed acks that were sent during an extension. An error for such a token can belong to either.
         self._ambiguous: set[bytes] = set()
         # The number of messages to buffer. It drops to 0 when they go stale, and grows when the application has to
@@ -108,7 +121,9 @@ class Buffer:
             ttl = (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
             held = Held(
                 delivery,
+                received.partition,
                 received.message_id,
+                delivery.order,
                 delivery.token,
                 terms.generation_id,
                 key=(key_bytes_of(message) or b"") if terms.keys_ordered else b"",
@@ -160,7 +175,7 @@ class Buffer:
         """Acknowledges a taken message, and a redelivery of it that has arrived meanwhile."""
         self._settle(held)
         self._acknowledge(held)
-        if (copy := self._waiting.get(held.id)) and copy.generation == held.generation:
+        if (copy := self._waiting.get(held.job)) and copy.generation == held.generation:
             self._remove(copy)
             self._acknowledge(copy)
 
@@ -172,7 +187,7 @@ class Buffer:
         """Forgets a delivery that is not acknowledged, and releases the later messages of its key."""
         self._settle(held)
         if held.key:
-            for later in [one for one in self._waiting.values() if one.key == held.key and one.id > held.id]:
+            for later in [one for one in self._waiting.values() if one.key == held.key and one.follows(held)]:
                 self._release(later)
 
     def release_waiting(self) -> None:
@@ -235,17 +250,18 @@ class Buffer:
         return next((self._busy_keys[one.key] for one in self._waiting.values() if one.key in self._busy_keys), None)
 
     def _add(self, held: Held) -> None:
-        if (held.generation, held.id) in self._finished:
+        if (held.generation, held.job) in self._finished:
             self._acknowledge(held)
             return
-        if earlier := self._waiting.get(held.id):
+        if earlier := self._waiting.get(held.job):
             # That delivery has ended. The later messages of its key must not overtake the new one.
             self.give_back(earlier)
-        if running := self._processing.get(held.id):
+        if running := self._processing.get(held.job):
             self._remove(running)
             # After a failover, the running job takes over the new delivery. Otherwise it has used up its time.
             if running.is_orphaned and running.generation == held.generation:
                 running.token, running.is_orphaned, running.extended_at = held.token, False, None
+                running.order = held.order
                 held = running
         self._insert(held)
 
@@ -253,9 +269,9 @@ class Buffer:
         self._held[held.token] = held
         self._bytes += held.size
         if not held.is_taken:
-            self._waiting[held.id] = held
+            self._waiting[held.job] = held
             return
-        self._processing[held.id] = held
+        self._processing[held.job] = held
         if held.key and self.one_per_key:
             self._busy_keys[held.key] = held
 
@@ -263,15 +279,15 @@ class Buffer:
         if self._held.get(held.token) is held:
             del self._held[held.token]
             self._bytes -= held.size
-        if self._waiting.get(held.id) is held:
-            del self._waiting[held.id]
+        if self._waiting.get(held.job) is held:
+            del self._waiting[held.job]
         if self._busy_keys.get(held.key) is held:
             del self._busy_keys[held.key]
 
     def _settle(self, held: Held) -> None:
         self._remove(held)
-        if self._processing.get(held.id) is held:
-            del self._processing[held.id]
+        if self._processing.get(held.job) is held:
+            del self._processing[held.job]
 
     def _release(self, held: Held) -> None:
         self._remove(held)
@@ -280,7 +296,7 @@ class Buffer:
     def _acknowledge(self, held: Held) -> None:
         if held.is_acknowledged:
             return
-        finished = self.unconfirmed[held.token] = held.generation, held.id
+        finished = self.unconfirmed[held.token] = held.generation, held.job
         self.acks.append(held.token)
         if held.extended_at is not None:
             self._ambiguous.add(held.token)

@@ -38,6 +38,7 @@ from ._results import (
     CancelResult,
     DeadLetter,
     DelayedMessage,
+    PartitionDescription,
     Receipt,
     RedriveResult,
     Subscription,
@@ -128,6 +129,7 @@ class _Calls(_State[M, TailT]):
         payload: Payload | None,
         *,
         key: str | bytes | None = None,
+        partition: int | None = None,
         attributes: Mapping[str, str] | None = None,
         headers: Headers | None = None,
         timestamp: datetime | None = None,
@@ -146,6 +148,8 @@ class _Calls(_State[M, TailT]):
             payload: Up to 100,000,000 bytes. Text is encoded as UTF-8. Consumers can tell None from an empty payload.
             key: Messages with the same key are delivered in ID order, and processed one at a time. "" means no key, and
                 b"" is an empty key, which orders nothing either.
+            partition: By default the key chooses it; see `partition_for_key`. With a `producer_id`, it must be set if
+                the topic has several, and each partition has its own sequence numbers.
             headers: Pairs of a name and a value. Unlike in `attributes`, their order is kept, names can repeat, and
                 values can be binary or None.
             timestamp: Any time from 1970 on, which is stored in milliseconds. It has no effect on order or retention.
@@ -164,6 +168,7 @@ class _Calls(_State[M, TailT]):
         message = NewMessage(
             payload,
             key=key,
+            partition=partition,
             attributes=attributes,
             headers=headers,
             timestamp=timestamp,
@@ -188,12 +193,13 @@ class _Calls(_State[M, TailT]):
         """Pushes any number of messages in order, and returns their results. See `push`.
 
         A batch is not atomic. It is sent in requests of up to 1,000 messages and 3 MiB, and ends at the first one that
-        fails. The messages of a request that are neither delayed nor duplicates get consecutive IDs. If only some of
-        them have to be retried, they come after the others.
+        fails. The messages of a request and partition that are neither delayed nor duplicates get consecutive IDs. If
+        only some of them have to be retried, they come after the others.
 
         Args:
             compression: Compresses the messages of each request together, if they have the same TTL, no delay, and no
-                producer ID or one with consecutive sequence numbers. It needs the extra `trunkline[compression]`.
+                producer ID or one with consecutive sequence numbers. It needs the extra `trunkline[compression]`, and
+                one request after another for each partition.
 
         Raises:
             NotStoredError: None of the messages will ever be delivered.
@@ -207,7 +213,8 @@ class _Calls(_State[M, TailT]):
     async def get_receipt(self, receipt: str) -> Receipt:
         """Returns the current state of the message that has this `PushResult.receipt`."""
         response = await self._call("GetReceipt", **receipt_fields(receipt))
-        return Receipt(get_field(response, "state"), response.message_id or None, list(response.datacenters))
+        state = get_field(response, "state")
+        return Receipt(state, response.message_id or None, list(response.datacenters), response.partition)
 
     async def subscribe(
         self, topic: str, consumer: str, *, require_topic: bool = False, **options: Unpack[SubscriptionOptions]
@@ -251,7 +258,7 @@ class _Calls(_State[M, TailT]):
         Args:
             ack: Acknowledges the message before returning it. A crash, or cancelling the call, can then lose it.
             shard: See `consume`.
-            on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
+            on_expired: See `consume`.
         """
         subscriber, seconds = self._subscriber(topic, consumer), to_seconds("wait", wait)
         popper = self._session.popper
@@ -262,47 +269,62 @@ class _Calls(_State[M, TailT]):
         topic: str,
         start: Position = "earliest",
         *,
+        partition: int | None = None,
         max_messages: int = 1_000,
         wait: Seconds = 0,
         topic_id: int | None = None,
     ) -> Page:
-        """Returns the messages from `start` on, in ID order, without a subscription.
+        """Returns the messages of one partition from `start` on, in ID order, without a subscription.
 
         Args:
             start: "earliest", "latest", a message ID or a time.
+            partition: Must be set if the topic has several.
             max_messages: At most 1,000. A page can be shorter because of its size.
             wait: The time to wait for the first message.
             topic_id: The `topic_id` of an earlier page. The call fails with NOT_FOUND if the topic has since been
                 deleted and created again.
         """
         count, seconds = to_count("max_messages", max_messages, 1_000), to_seconds("wait", wait)
-        return await self._reader(topic).read(start, count, seconds, topic_id)
+        return await self._reader(topic).read(partition, start, count, seconds, topic_id)
 
     async def tail(
-        self, topic: str, start: Position = "latest", *, follow: bool = True, on_expired: OnExpired | None = None
+        self,
+        topic: str,
+        start: Position = "latest",
+        *,
+        partition: int | None = None,
+        follow: bool = True,
+        on_expired: OnExpired | None = None,
     ) -> TailT:
-        """Returns an iterator over the messages from `start` on, in ID order, without a subscription.
+        """Returns an iterator over the messages from `start` on, without a subscription. Each partition is in ID order.
 
         It neither skips nor repeats a message when it moves to another datacenter.
 
         Args:
             start: "earliest", "latest" (the end of the topic during this call), a message ID or a time.
+            partition: Defaults to all, including those that are added later. Several partitions are checked for new
+                messages four times per second. A message ID needs a partition if the topic has several.
             follow: Waits for new messages, and retries for as long as necessary. If False, the iteration ends after
                 the message that is the newest during this call; see `newest_id`.
-            on_expired: Called with the IDs of messages that retention has removed. By default, they are logged.
+            on_expired: Called with the IDs of messages that retention has removed, as in `consume`.
         """
-        return await self._reader(topic).tail(self._tail_class, start, follow, _callback(on_expired))
+        return await self._reader(topic).tail(self._tail_class, partition, start, follow, _callback(on_expired))
 
-    async def newest_id(self, topic: str) -> int:
+    async def newest_id(self, topic: str, *, partition: int | None = None) -> int:
         """Returns the highest message ID that can be read in the client's datacenter, or 0 if there has been none.
 
         The client leaves a datacenter that is cut off. If it cannot, it logs a warning, and the ID may be out of date.
+        `partition` must be set if the topic has several.
         """
-        return int((await self._session.connection.current_topic(topic)).watermark)
+        return await self._reader(topic).newest_id(partition)
 
-    async def seek(self, topic: str, consumer: str, to: Position) -> Subscription:
-        """Makes a subscription continue at "earliest", "latest", a message ID or a time. Its deliveries end."""
-        response = await self._call("Seek", topic=topic, consumer=consumer, to=to, seek_id=uuid.uuid4().hex)
+    async def seek(self, topic: str, consumer: str, to: Position, *, partition: int | None = None) -> Subscription:
+        """Makes a subscription continue at "earliest", "latest", a message ID or a time. Its deliveries end.
+
+        All partitions move, unless `partition` names one. A message ID needs it if the topic has several.
+        """
+        names = {"topic": topic, "consumer": consumer}
+        response = await self._call("Seek", to=to, partition=partition, seek_id=uuid.uuid4().hex, **names)
         with self._session.lock:
             for receiver in self._session.receivers:
                 if (receiver.subscriber.topic, receiver.subscriber.consumer) == (topic, consumer):
@@ -330,10 +352,11 @@ class _Calls(_State[M, TailT]):
         """Returns a topic's options, its range of message IDs, and its size and rates."""
         response = await self._call("GetTopic", topic=topic)
         stats = get_field(response, "stats")
-        return TopicDescription(*topic_fields(response.topic), response.earliest, response.watermark, stats)
+        parts = [PartitionDescription(p.earliest, p.watermark, get_field(p, "stats")) for p in response.partitions]
+        return TopicDescription(*topic_fields(response.topic), response.earliest, response.watermark, stats, parts)
 
     async def update_topic(self, topic: str, **options: Unpack[TopicOptions]) -> Topic:
-        """Changes the options that you pass. None resets an option to its default."""
+        """Changes the options that you pass. None resets an option to its default, except for `partitions`."""
         changes, paths = dict(options), update_paths(options)
         if kept := options_to_keep(options):
             current = decode_options(TopicOptions, (await self._call("GetTopic", topic=topic)).topic.options)
@@ -400,7 +423,7 @@ class _Calls(_State[M, TailT]):
         fields = {"topic": topic, "consumer": consumer, "dead_letter_topic": dead_letter_topic}
         for page, letter in await self._session.connection.items("ListDeadLetters", "dead_letters", limit, **fields):
             payload = await self._downloader.payload(page.dead_letter_topic, letter.message)
-            own = ("original_id", "attempts", "reason", "error", "redriven", "unverified")
+            own = ("original_id", "original_partition", "attempts", "reason", "error", "redriven", "unverified")
             letters.append(DeadLetter(**fields_of(letter.message, payload) | {n: getattr(letter, n) for n in own}))
         return letters
 
@@ -433,7 +456,7 @@ class _Calls(_State[M, TailT]):
         return result
 
     async def list_delayed(self, topic: str, *, limit: int | None = None) -> list[DelayedMessage]:
-        """Returns the first `limit` delayed messages that are not due yet, in push order. Defaults to all.
+        """Returns the first `limit` delayed messages that are not due yet, by partition in push order. Defaults to all.
 
         A message is listed once its push has reached the ack level "ordered".
         """
@@ -524,7 +547,8 @@ class Client(_State[Message, Tail]):
             one_per_key: Returns a message only after the previous one with its key is acknowledged. Set it to False to
                 hold several, for example to acknowledge them together. A nacked one then comes again after later ones.
             shard: `(index, count)` selects one of `count` fixed subsets of the keys. Each needs a running client.
-            on_expired: Called with the IDs of messages that expired before delivery. By default, they are logged.
+            on_expired: Called with the IDs of messages that expired before delivery, and with their `partition` if it
+                has a parameter of that name. By default, they are logged.
         """
         return Consumer(self._receiver(topic, consumer, max_messages, max_bytes, one_per_key, shard, on_expired))
 

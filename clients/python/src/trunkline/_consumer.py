@@ -21,6 +21,7 @@ from ._buffer import Buffer, Held
 from ._connection import Attempt, log
 from ._errors import TrunklineError, from_rpc, from_status
 from ._message import AsyncMessage, M, Message, OnExpired, fields_of, ids_of, report_expired
+from ._partitions import id_text
 from ._popping import Delivery, Subscriber
 from ._process import current_process
 from ._proto import encode, message_class
@@ -113,7 +114,7 @@ class Receiver(Generic[M]):
             if item is None:
                 self._warn_of_busy_key()
             elif not isinstance(item, Held):
-                report_expired(self.subscriber.topic, ids_of(item), self._on_expired)
+                report_expired(self.subscriber.topic, item.partition, ids_of(item), self._on_expired)
                 with self._lock:
                     self._buffer.ack_range(item.token)
                 self._writable.notify()
@@ -125,8 +126,8 @@ class Receiver(Generic[M]):
             blocker = self._buffer.blocker()
         if blocker and not self._has_warned_of_key:
             self._has_warned_of_key = True
-            text = "messages of %s wait for the ack of message %d, which has their key; see `one_per_key` of `consume`"
-            log.warning(text, self.subscriber.topic, blocker.id)
+            text = "messages of %s wait for the ack of message %s, which has their key; see `one_per_key` of `consume`"
+            log.warning(text, self.subscriber.topic, id_text(*blocker.job))
 
     def release_buffered(self) -> None:
         with self._lock:
@@ -204,7 +205,7 @@ class Receiver(Generic[M]):
         subscriber, received = self.subscriber, held.delivery.message
         try:
             with _tracing.span("receive", subscriber.topic, subscriber.consumer, received.message.attributes) as span:
-                span.set_message_id(held.id)
+                span.set_message_id(*held.job)
                 payload = await subscriber.payload(held.delivery)
         except BaseException as error:
             is_final = isinstance(error, TrunklineError) and not error.retryable
@@ -212,7 +213,7 @@ class Receiver(Generic[M]):
             # NOT_FOUND means that the message has expired since its delivery.
             if not isinstance(error, TrunklineError) or (is_final and error.code != grpc.StatusCode.NOT_FOUND):
                 raise
-            log.warning("cannot download message %d of %s: %s", held.id, subscriber.topic, error)
+            log.warning("cannot download message %s of %s: %s", id_text(*held.job), subscriber.topic, error)
             return None
         if received.HasField("large"):
             with self._lock:

@@ -39,6 +39,7 @@ class Downloader:
         if not received.HasField("large"):
             return bytes(received.message.payload)
         request = encode("FetchRequest", topic=topic, message_id=received.message_id, consumer=consumer, token=token)
+        request.partition = received.partition
         chunks = self._take_kept(received.large)
         most_chunks = len(chunks)
 

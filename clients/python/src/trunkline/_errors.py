@@ -30,6 +30,8 @@ class TrunklineError(Exception):
     _is_not_sent = False
     # Whether the cause is a quota that passes with time.
     _is_throttled = False
+    # The number of the topic's partitions, if the reason is "WRONG_PARTITION".
+    _partitions = 0
 
     def __init__(self, code: StatusCode, message: str, reason: str = "", retry_delay: float | None = None) -> None:
         super().__init__(code, message)
@@ -73,6 +75,7 @@ def from_status(status: Any) -> TrunklineError:
     error = TrunklineError(code, status.message, info.reason, delay)
     error._is_not_stored = info.metadata.get("stored") == "no" and code not in (StatusCode.INTERNAL, *_NO_RESPONSE)
     error._is_throttled = info.metadata.get("throttled") == "yes"
+    error._partitions = int(info.metadata.get("partitions", "0"))
     return error
 
 

@@ -1,7 +1,8 @@
 """The messages that an application receives."""
 
+import inspect
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from types import TracebackType
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _tracing
 from ._connection import log
+from ._partitions import id_text
 from ._proto import Seconds, to_seconds
 from ._waiting import blocking
 
@@ -24,7 +26,8 @@ ATTRIBUTES_BYTES_MAX = 16 << 10
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 Header = tuple[str, bytes | None]
-OnExpired = Callable[[range], None]
+# Gets a range of IDs, and their `partition` if it has a parameter with that name.
+OnExpired = Callable[..., None]
 M = TypeVar("M", bound="Delivered")
 
 
@@ -32,8 +35,9 @@ M = TypeVar("M", bound="Delivered")
 class StoredMessage:
     """A message of a topic.
 
-    `id` is its position in the topic, starting at 1. `expire_time` is the end of its TTL, and `due_time` the end of its
-    delay. A dead letter or a redriven message has `original_id`, the ID under which it was first pushed.
+    `id` is its position in its `partition`, starting at 1. `expire_time` is the end of its TTL, and `due_time` the end
+    of its delay. A dead letter or a redriven message has `original_id` and `original_partition`, under which it was
+    first pushed.
 
     `payload` is None if it was pushed as None. `key` is None if there is none, and bytes if it is empty or not UTF-8.
     `headers` is the whole list with which the message was pushed, including its attributes. `attributes` has the last
@@ -41,6 +45,7 @@ class StoredMessage:
     """
 
     id: int
+    partition: int = field(repr=False)
     payload: bytes | None
     key: str | bytes | None
     attributes: dict[str, str]
@@ -50,14 +55,17 @@ class StoredMessage:
     expire_time: datetime | None = field(repr=False)
     due_time: datetime | None = field(repr=False)
     original_id: int | None = field(repr=False)
+    original_partition: int | None = field(repr=False)
 
 
 def fields_of(received: Any, payload: bytes) -> dict[str, Any]:
     """Converts a ReceivedMessage to the fields of `StoredMessage`."""
     return {
         "id": received.message_id,
+        "partition": received.partition,
         **content_of(received.message, payload),
         "original_id": received.provenance.original_id or None,
+        "original_partition": received.provenance.partition if received.provenance.original_id else None,
         "push_time": _time(received, "push_time"),
         "expire_time": _time(received, "expire_time"),
         "due_time": _time(received, "due_time"),
@@ -116,12 +124,17 @@ def ids_of(expired: Any) -> range:
     return range(getattr(expired, "from"), expired.to)
 
 
-def report_expired(topic: str, ids: range, on_expired: OnExpired | None) -> None:
+def report_expired(topic: str, partition: int, ids: range, on_expired: OnExpired | None) -> None:
     """Passes the IDs of expired messages to the application's function, or logs them."""
-    if on_expired:
-        on_expired(ids)
-    else:
-        log.warning("messages %d to %d of %s expired before delivery", ids.start, ids.stop - 1, topic)
+    if not on_expired:
+        first, last = id_text(partition, ids.start), id_text(partition, ids.stop - 1)
+        log.warning("messages %s to %s of %s expired before delivery", first, last, topic)
+        return
+    takes_partition = False
+    # Some built-in functions have no signature.
+    with suppress(ValueError):
+        takes_partition = "partition" in inspect.signature(on_expired).parameters
+    on_expired(ids, **({"partition": partition} if takes_partition else {}))
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,7 +148,7 @@ class Delivered(StoredMessage):
 
     def _begin(self) -> None:
         span = _tracing.span("process", self._delivery.topic, self._delivery.consumer, self.attributes)
-        self._block.enter_context(span).set_message_id(self.id)
+        self._block.enter_context(span).set_message_id(self.partition, self.id)
 
 
 class AsyncMessage(Delivered):

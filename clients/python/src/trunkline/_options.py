@@ -14,18 +14,21 @@ from ._proto import Position, Seconds, get_field, message_class, set_field
 class TopicOptions(TypedDict, total=False):
     """The options of a topic. docs/reference/api.md has their limits.
 
+    partitions: The number of partitions. Defaults to 1. It can be raised, which moves most keys, but not lowered.
     default_ack_level: The level of pushes that state none. Defaults to "local".
     message_bytes_max: The size limit of a message. Defaults to 100,000,000.
     labels: Metadata for the application.
     retention_age: The age at which messages expire. Defaults to 100 days.
-    retention_bytes: Older messages expire when the topic exceeds this size. Defaults to no limit.
+    retention_bytes: Older messages expire when a partition exceeds this size. Defaults to no limit.
     retain_until_acknowledged: Keeps unacknowledged messages up to this age.
     retain_within_limits: Makes `retain_until_acknowledged` yield to `retention_bytes` and to quotas.
     declared_lost_below: Lets readers skip the messages below this ID that are corrupt on every replica.
+    partitions_lost_below: The same for the partitions from 1 on, by partition.
     default_ttl: The TTL of messages that are pushed without one.
     compression: Compresses the messages that their producer has not compressed. Defaults to none.
     """
 
+    partitions: int | None
     default_ack_level: AckLevel | None
     message_bytes_max: int | None
     labels: Mapping[str, str] | None
@@ -34,6 +37,7 @@ class TopicOptions(TypedDict, total=False):
     retain_until_acknowledged: Seconds | None
     retain_within_limits: bool | None
     declared_lost_below: int | None
+    partitions_lost_below: Mapping[int, int] | None
     default_ttl: Seconds | None
     compression: Compression | None
 
@@ -96,6 +100,7 @@ _PATHS = {
 # The options that one path of an update mask replaces together. Resetting the first resets the others.
 _GROUPS = {
     "dead_letter": ("dead_letter_topic", "max_attempts", "dead_letter_ttl_expired"),
+    "declared_lost_below": ("declared_lost_below", "partitions_lost_below"),
     "retain_until_acknowledged": ("retain_until_acknowledged", "retain_within_limits"),
 }
 
@@ -129,6 +134,8 @@ def decode_options(kind: type, message: Any) -> Any:
         policy, _, field = path_of(name).rpartition(".")
         value = (get_field(message, policy) or {}).get(field) if policy else get_field(message, field)
         options[name] = (value["min"], value["max"]) if name == "retry_delay" and value else value
+    if "partitions" in options:
+        options["partitions"] = message.partitions or 1
     return options
 
 

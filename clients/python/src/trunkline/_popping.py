@@ -126,7 +126,7 @@ class Popper:
                 request.client_id = client.name
                 response = await subscriber.connection.poll("Pop", request, deadline)
                 for expired in response.expired:
-                    report_expired(topic, ids_of(expired), on_expired)
+                    report_expired(topic, expired.partition, ids_of(expired), on_expired)
                     await subscriber.call("Ack", expired.token)
                 if response.deliveries:
                     break
@@ -134,7 +134,7 @@ class Popper:
                     return None
                 reservation.close()
             delivery = response.deliveries[0]
-            span.set_message_id(delivery.message.message_id)
+            span.set_message_id(delivery.message.partition, delivery.message.message_id)
             span.link(delivery.message.message.attributes)
             on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
             settler = Delivery(subscriber, delivery.token, on_settled)

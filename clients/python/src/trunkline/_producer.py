@@ -1,8 +1,12 @@
-"""Pushes messages with producer IDs and sequence numbers, so that retries are deduplicated."""
+"""Pushes messages with producer IDs and sequence numbers, so that retries are deduplicated.
+
+Each partition deduplicates separately. A message that may have been stored therefore keeps its partition and number.
+"""
 
 import os
 import re
 import threading
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import KW_ONLY, dataclass
@@ -17,7 +21,8 @@ from . import _tracing
 from ._batch import Compression, Compressor
 from ._connection import SLOW_BYTES_PER_SECOND, Attempt, Connection, log
 from ._errors import MaybeStoredError, NotStoredError, PushError, TrunklineError, from_status
-from ._message import are_headers_allowed, headers_of
+from ._message import are_headers_allowed, headers_of, key_bytes_of
+from ._partitions import partition_for_key
 from ._proto import Seconds, encode, message_class, set_field
 
 AckLevel = Literal["none", "local", "ordered", "everywhere"]
@@ -32,8 +37,12 @@ BATCH_BYTES_MAX = 3 << 20
 PRODUCER_ID_BYTES = 16
 # The producer ID is replaced after this many failed pushes, because each leaves a gap and the server allows 1,023.
 FAILURES_MAX = 256
-# The producer ID is also replaced after this many topics, which bounds the memory for sequence numbers.
-TOPICS_MAX = 1 << 16
+# The producer ID is also replaced after this many partitions of all topics, which bounds the memory.
+SEQUENCES_MAX = 1 << 16
+# The most times that the messages of a request get partitions and sequence numbers.
+ROUNDS_MAX = 4
+# The messages without a key go to one partition for this long, so that the server can store them together.
+KEYLESS_PERIOD_NS = 16_000_000
 
 
 @dataclass(frozen=True)
@@ -43,6 +52,7 @@ class NewMessage:
     payload: Payload | None
     _: KW_ONLY
     key: str | bytes | None = None
+    partition: int | None = None
     attributes: Mapping[str, str] | None = None
     headers: Headers | None = None
     timestamp: datetime | None = None
@@ -57,14 +67,16 @@ class NewMessage:
 class PushResult:
     """The result of a successful push.
 
-    `message_id` is None below the ack level "ordered", and for a delayed message. `duplicate` is true if the server
-    has recognized the producer ID and sequence number, which also happens when the client retries. The `receipt` of
-    a compressed message can have the form RECEIPT.OFFSET, which are the two fields of a GetReceiptRequest.
+    `message_id` is the ID in `partition`. It is None below the ack level "ordered", and for a delayed message.
+    `duplicate` is true if the server has recognized the producer ID and sequence number, which also happens when the
+    client retries. The `receipt` of a compressed message can have the form RECEIPT.OFFSET, which are the two fields of
+    a GetReceiptRequest.
     """
 
     message_id: int | None
     receipt: str
     duplicate: bool
+    partition: int = 0
 
 
 class _Push:
@@ -73,6 +85,7 @@ class _Push:
     def __init__(self, new: NewMessage, trace_context: dict[str, str]) -> None:
         self.message = encode(
             "Message",
+            partition=new.partition,
             attributes=new.attributes,
             timestamp=new.timestamp,
             null_payload=new.payload is None,
@@ -93,6 +106,32 @@ class _Push:
         self.result: PushResult | None = None
         self.error: TrunklineError | None = None
         self.is_maybe_stored = False
+        # Whether the client has set the producer ID.
+        self.is_numbered = False
+        # If the client has chosen the partition, the number of partitions that it has assumed. Otherwise 0.
+        self.chosen_among = 0
+
+    def reset(self) -> None:
+        """Removes the producer ID and the partition, if the client has set them."""
+        if self.is_numbered:
+            self.message.producer_id, self.message.producer_sequence = b"", 0
+        if self.chosen_among:
+            self.message.ClearField("partition")
+        self.is_numbered, self.chosen_among = False, 0
+
+    def adapt_to(self, partitions: int) -> bool:
+        """Prepares a retry after "WRONG_PARTITION". Returns whether the message has changed."""
+        if self.chosen_among in (0, partitions) or (self.is_maybe_stored and self.message.HasField("partition")):
+            return False
+        if self.is_maybe_stored:
+            # A message that names no partition can have been stored only in the first.
+            self.message.partition = 0
+        else:
+            self.reset()
+        return True
+
+    def is_safe_to_repeat(self) -> bool:
+        return bool(self.message.producer_id) or not self.is_maybe_stored
 
     def fail(self, error: TrunklineError) -> None:
         self.error = error
@@ -165,6 +204,13 @@ def _requests(pushes: list[_Push]) -> Iterator[list[_Push]]:
         yield part
 
 
+def _by_partition(pushes: list[_Push]) -> list[list[_Push]]:
+    parts: dict[int, list[_Push]] = {}
+    for push in pushes:
+        parts.setdefault(push.message.partition, []).append(push)
+    return list(parts.values())
+
+
 class Producer:
     """Numbers and sends the messages of one process."""
 
@@ -175,7 +221,10 @@ class Producer:
     def _replace_id(self) -> None:
         # The prefix marks the ID as generated, so the server can forget it after a day.
         self._id, self._failures = b"\xff" * 4 + os.urandom(12), 0
-        self._sequences: dict[str, int] = {}
+        # The last sequence number, by topic and partition.
+        self._sequences: dict[tuple[str, int], int] = {}
+        # The numbers of partitions that servers have reported, by topic. The default is 1.
+        self._partitions: dict[str, int] = {}
 
     async def push(
         self,
@@ -193,42 +242,82 @@ class Producer:
             pushes = [_Push(message, context) for message in messages]
             try:
                 for part in _requests(pushes):
-                    await self._send_numbered(header, part, compressor)
+                    await self._assign_and_send(header, part, compressor)
             except TrunklineError as cause:
                 error = _push_error(cause, any(push.result or push.is_maybe_stored for push in pushes))
                 error.results = [push.outcome(cause) for push in pushes]
                 raise error from None
             results = [push.result for push in pushes if push.result]
             if len(results) == 1:
-                span.set_message_id(results[0].message_id)
+                span.set_message_id(results[0].partition, results[0].message_id)
             else:
                 span.set_message_count(len(results))
             return results
 
-    async def _send_numbered(self, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
-        numbered = [push for push in pushes if not (push.message.producer_id or push.message.producer_sequence)]
-        with self._lock:
-            if self._failures >= FAILURES_MAX or len(self._sequences) >= TOPICS_MAX:
-                self._replace_id()
-            for push in numbered:
-                sequence = self._sequences[header.topic] = self._sequences.get(header.topic, 0) + 1
-                push.message.producer_id, push.message.producer_sequence = self._id, sequence
+    async def _assign_and_send(self, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
+        """Sends the messages of one request. A compressed request holds only one partition."""
+        numbers = True
         try:
-            await self._send(header, pushes, compressor)
-        except TrunklineError as error:
-            failed = [push for push in pushes if not push.result]
-            is_rejected = not any(push.is_maybe_stored for push in failed) and set(failed) <= set(numbered)
-            if error.reason != "PRODUCER_LIMIT" or not is_rejected:
-                raise
-            if not self._has_warned:
-                self._has_warned = True
-                log.warning("pushing to %s without deduplication: %s", header.topic, error.message)
-            for push in failed:
-                push.message.producer_id, push.message.producer_sequence = b"", 0
-            await self._send(header, failed, compressor)
+            for rounds_left in reversed(range(ROUNDS_MAX)):
+                self._assign(header.topic, pushes, numbers, compressor is not None)
+                try:
+                    for part in _by_partition(pushes) if compressor else [pushes]:
+                        await self._send(header, part, compressor)
+                    return
+                except TrunklineError as error:
+                    pushes = [push for push in pushes if not push.result]
+                    if not rounds_left or not self._correct(header.topic, pushes, error):
+                        raise
+                    numbers &= error.reason != "PRODUCER_LIMIT"
         finally:
             with self._lock:
-                self._failures += sum(not push.result for push in numbered)
+                self._failures += sum(push.is_numbered and not push.result for push in pushes)
+
+    def _assign(self, topic: str, pushes: list[_Push], numbers: bool, compresses: bool) -> None:
+        """Gives the messages without a producer ID a partition if they need one, and a sequence number."""
+        with self._lock:
+            if self._failures >= FAILURES_MAX or max(len(self._sequences), len(self._partitions)) >= SEQUENCES_MAX:
+                self._replace_id()
+            count = self._partitions.get(topic, 1)
+            keyless = hash((self._id, time.monotonic_ns() // KEYLESS_PERIOD_NS)) % count
+            for push in pushes:
+                message = push.message
+                if message.producer_id or message.producer_sequence:
+                    continue
+                if (numbers or compresses) and not message.HasField("partition"):
+                    push.chosen_among = count
+                    # A message that names no partition is rejected if the topic has more than one.
+                    if count > 1:
+                        key = key_bytes_of(message)
+                        message.partition = keyless if key is None else partition_for_key(key, count)
+                if numbers:
+                    place = topic, message.partition
+                    self._sequences[place] = message.producer_sequence = self._sequences.get(place, 0) + 1
+                    message.producer_id, push.is_numbered = self._id, True
+
+    def _correct(self, topic: str, failed: list[_Push], error: TrunklineError) -> bool:
+        """Corrects the partitions or producer IDs that the client has assigned. Returns whether to send again."""
+        if error.reason == "WRONG_PARTITION" and error._partitions:
+            with self._lock:
+                self._partitions[topic] = error._partitions
+            changed = sum(push.adapt_to(error._partitions) for push in failed)
+            return changed > 0 and all(push.is_safe_to_repeat() for push in failed)
+        if error.reason != "PRODUCER_LIMIT" or any(push.is_maybe_stored or not push.is_numbered for push in failed):
+            return False
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("pushing to %s without deduplication: %s", topic, error.message)
+        for push in failed:
+            push.reset()
+        return True
+
+    def _learn(self, topic: str, reported: int, assumed: int) -> None:
+        """Applies the number of partitions in a result. `assumed` is the `chosen_among` of its message."""
+        with self._lock:
+            current = self._partitions.get(topic, 1)
+            # A lower number means that the topic was created again, unless the message was sent before it grew.
+            if reported > current or reported < current == assumed:
+                self._partitions[topic] = reported
 
     async def _send(self, header: Any, pushes: list[_Push], compressor: Compressor | None) -> None:
         """Sends one request, and then repeats those of its messages that have failed."""
@@ -247,12 +336,14 @@ class Producer:
                     push.fail(from_status(result.error))
                 else:
                     push.result = _result(result, offset)
+            if stored := [result for result in results if not result.HasField("error")]:
+                self._learn(header.topic, stored[0].partitions or 1, pending[0].chosen_among)
             if errors := [push.error for push in pending if push.error and not push.result]:
                 # An error that no retry can fix ends the call.
                 raise min(errors, key=lambda error: error.retryable)
 
         def may_retry(_: TrunklineError) -> bool:
-            return all(push.result or push.message.producer_id or not push.is_maybe_stored for push in pushes)
+            return all(push.result or push.is_safe_to_repeat() for push in pushes)
 
         await self._connection.retry(run, sum(push.size for push in pushes) / SLOW_BYTES_PER_SECOND, may_retry)
 
@@ -260,7 +351,8 @@ class Producer:
 def _result(result: Any, offset: int) -> PushResult:
     """Returns the result of the message at `offset` among those for which the server's PushResult stands."""
     receipt = f"{result.receipt}.{offset}" if result.receipt and offset else result.receipt
-    return PushResult(result.message_id + offset if result.message_id else None, receipt, result.duplicate)
+    message_id = result.message_id + offset if result.message_id else None
+    return PushResult(message_id, receipt, result.duplicate, result.partition)
 
 
 def receipt_fields(receipt: str) -> dict[str, Any]:

@@ -127,6 +127,9 @@ def _set_message(target: Any, kind: Any, value: Any, argument: str) -> None:
             set_field(target, "message_id" if isinstance(value, int) else "time", value, argument)
         case "StartPosition", _:
             raise ValueError(f'{argument} must be "earliest", "latest", a message ID or a datetime, not {value!r}')
+        case _, Mapping() if _is_map(kind) and kind.fields_by_name["key"].type != FieldDescriptor.TYPE_STRING:
+            for number, inner in value.items():
+                target[_scalar(kind.fields[0], number, argument)] = _scalar(kind.fields[1], inner, argument)
         case _, Mapping() if _is_map(kind):
             for name, text in value.items():
                 if not (isinstance(name, str) and isinstance(text, str)):

@@ -7,11 +7,14 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, TypeVar
 
+import grpc
+
 from . import _tracing
 from ._connection import Connection, log
 from ._download import Downloader
 from ._errors import TrunklineError
 from ._message import OnExpired, StoredMessage, fields_of, ids_of, report_expired
+from ._partitions import named_partition, newest_ids
 from ._proto import Position, encode, set_field
 from ._waiting import block, let_others_run
 
@@ -19,13 +22,15 @@ from ._waiting import block, let_others_run
 LARGE_BYTES_MAX = 16 << 20
 # Seconds that `tail` waits in one call of `read`.
 TAIL_WAIT = 5.0
+# Seconds after which a `tail` of several partitions checks again for new messages.
+TAIL_INTERVAL = 0.25
 
 TailT = TypeVar("TailT", bound="_Tail")
 
 
 @dataclass(frozen=True)
 class Page:
-    """The result of `read`.
+    """The result of `read`, for one partition.
 
     To continue, pass `next_id` as `start`, together with `topic_id`. More messages can be read at once if `next_id` is
     at most `newest_id`. `expired` has the requested IDs that retention has removed.
@@ -45,12 +50,15 @@ class Reader:
     connection: Callable[[], Connection]
     downloader: Downloader
 
-    async def read(self, start: Position, max_messages: int, wait: float, topic_id: int | None) -> Page:
+    async def read(
+        self, partition: int | None, start: Position, max_messages: int, wait: float, topic_id: int | None
+    ) -> Page:
         request = encode("ReadRequest", topic=self.topic, max_messages=max_messages, topic_id=topic_id)
+        set_field(request, "partition", partition, "partition")
         deadline = time.monotonic() + wait
         _check_start(start)
         if start == "latest":
-            start = (await self.connection().current_topic(self.topic)).watermark + 1
+            start = await self.newest_id(partition) + 1
         if start != "earliest":
             set_field(request, "from_time" if isinstance(start, datetime) else "from", start, "start")
         with _tracing.span("read", self.topic) as span:
@@ -63,11 +71,27 @@ class Reader:
             span.link(*(message.attributes for message in page.messages))
             return page
 
-    async def tail(self, kind: type[TailT], start: Position, follow: bool, on_expired: OnExpired | None) -> TailT:
+    async def newest_id(self, partition: int | None) -> int:
+        found = await self.connection().current_topic(self.topic)
+        return newest_ids(found)[named_partition(found, partition)]
+
+    async def tail(
+        self, kind: type[TailT], partition: int | None, start: Position, follow: bool, on_expired: OnExpired | None
+    ) -> TailT:
         _check_start(start)
-        response = await self.connection().current_topic(self.topic)
-        start = response.watermark + 1 if start == "latest" else start
-        return kind(self, start, response.topic.topic_id, None if follow else response.watermark, on_expired)
+        found = await self.connection().current_topic(self.topic)
+        newest = dict(enumerate(newest_ids(found)))
+        if partition is not None or isinstance(start, int):
+            number = named_partition(found, partition)
+            newest = {number: newest[number]}
+        cursors = [_Cursor(number, last + 1 if start == "latest" else start) for number, last in newest.items()]
+        if follow and len(cursors) == 1:
+            # A read that names no partition fails as soon as there are several.
+            cursors[0].partition = partition
+        else:
+            for cursor, last in zip(cursors, newest.values(), strict=True):
+                cursor.last_id = last
+        return kind(self, cursors, found.topic.topic_id, follow, on_expired)
 
     async def _page(self, response: Any) -> Page:
         messages: list[StoredMessage] = []
@@ -86,35 +110,72 @@ def _check_start(start: Position) -> None:
     encode("SubscriptionOptions", start="None" if start is None else start)
 
 
+@dataclass
+class _Cursor:
+    """The progress of a `tail` in one partition."""
+
+    partition: int | None
+    start: Position
+    # None if reads wait for new messages.
+    last_id: int | None = None
+
+    def is_read(self) -> bool:
+        first_id = max(self.start, 1) if isinstance(self.start, int) else 1
+        return self.last_id is not None and self.last_id < first_id
+
+
 class _Tail:
     def __init__(
-        self, reader: Reader, start: Position, topic_id: int, last_id: int | None, on_expired: OnExpired | None
+        self, reader: Reader, cursors: list[_Cursor], topic_id: int, follows: bool, on_expired: OnExpired | None
     ) -> None:
-        self._reader, self._start, self._topic_id = reader, start, topic_id
-        self._last_id, self._on_expired = last_id, on_expired
+        self._reader, self._cursors, self._topic_id = reader, cursors, topic_id
+        self._follows, self._on_expired = follows, on_expired
         self._messages: deque[StoredMessage] = deque()
-        self._is_read = last_id == 0
+        # The cursors that have more to read. They take turns.
+        self._unread = deque(cursor for cursor in cursors if not cursor.is_read())
 
     async def _next(self) -> StoredMessage | None:
         await let_others_run()
-        while not self._messages and not self._is_read:
+        while not self._messages and (self._unread or self._follows):
             try:
-                await self._read()
+                await (self._read() if self._unread else self._extend())
             except TrunklineError as error:
-                if not error.retryable or self._last_id is not None or await self._reader.connection().sleep(1):
+                if error.reason == "WRONG_PARTITION" and self._cursors[0].partition is None:
+                    self._cursors[0].partition = 0
+                    self._unread.clear()
+                    continue
+                if not error.retryable or not self._follows or await self._reader.connection().sleep(1):
                     raise
                 log.warning("retrying to read %s: %s", self._reader.topic, error)
         return self._messages.popleft() if self._messages else None
 
     async def _read(self) -> None:
-        start, last_id = self._start, self._last_id
+        cursor = self._unread[0]
+        last_id = None if self._follows else cursor.last_id
         # With a last ID, it waits only if this datacenter is behind the one that has reported that ID.
-        waits = last_id is None or (isinstance(start, int) and start <= last_id)
-        page = await self._reader.read(start, 1_000, TAIL_WAIT if waits else 0, self._topic_id)
+        wait = TAIL_WAIT if cursor.last_id is None or isinstance(cursor.start, int) else 0
+        page = await self._reader.read(cursor.partition, cursor.start, 1_000, wait, self._topic_id)
         for ids in page.expired:
-            report_expired(self._reader.topic, ids, self._on_expired)
+            report_expired(self._reader.topic, cursor.partition or 0, ids, self._on_expired)
         self._messages.extend(message for message in page.messages if last_id is None or message.id <= last_id)
-        self._start, self._is_read = page.next_id, last_id is not None and page.next_id > last_id
+        cursor.start = page.next_id
+        self._unread.popleft()
+        if not cursor.is_read():
+            self._unread.append(cursor)
+
+    async def _extend(self) -> None:
+        """Moves the last ID of each partition to its current end, and pauses if there is no new message."""
+        connection, topic = self._reader.connection(), self._reader.topic
+        found = await connection.current_topic(topic)
+        if found.topic.topic_id != self._topic_id:
+            raise TrunklineError(grpc.StatusCode.NOT_FOUND, f"topic {topic} has been deleted and created again")
+        for number, last in enumerate(newest_ids(found)):
+            if number == len(self._cursors):
+                self._cursors.append(_Cursor(number, "earliest"))
+            self._cursors[number].last_id = last
+        self._unread.extend(cursor for cursor in self._cursors if not cursor.is_read())
+        if not self._unread:
+            await connection.sleep(TAIL_INTERVAL)
 
 
 class AsyncTail(_Tail):

@@ -18,12 +18,8 @@ class Topic:
 
 
 @dataclass(frozen=True)
-class TopicDescription(Topic):
-    """A topic with its range of message IDs in the datacenter that has responded.
-
-    `newest_id` is 0 if there has been no message. `stats` has the fields of `TopicStats` in docs/reference/api.md, such
-    as "retained_bytes", and is None if no store has reported them.
-    """
+class PartitionDescription:
+    """The range of message IDs and the size of one partition. See `TopicDescription`."""
 
     earliest_id: int
     newest_id: int
@@ -31,8 +27,22 @@ class TopicDescription(Topic):
 
 
 @dataclass(frozen=True)
+class TopicDescription(Topic):
+    """A topic with the range of message IDs that partition 0 has in the datacenter that has responded.
+
+    `newest_id` is 0 if there has been no message. `stats` has the fields of `TopicStats` in docs/reference/api.md, such
+    as "retained_bytes", and is None if no store has reported them. It covers all `partitions`.
+    """
+
+    earliest_id: int
+    newest_id: int
+    stats: dict[str, Any] | None
+    partitions: list[PartitionDescription]
+
+
+@dataclass(frozen=True)
 class Subscription:
-    """A subscription. All messages up to the ID `position` are acknowledged or skipped."""
+    """A subscription. All messages of partition 0 up to the ID `position` are acknowledged or skipped."""
 
     topic: str
     consumer: str
@@ -99,13 +109,14 @@ class CancelResult:
 
 @dataclass(frozen=True)
 class Receipt:
-    """The state of a pushed message, its ID if it is known, and the datacenters that have it on disk."""
+    """The state of a pushed message, its partition, its ID if it is known, and the datacenters that store it."""
 
     state: Literal[
         "pending", "ordered", "topic-deleted", "never-stored", "duplicate", "expired", "scheduled", "released"
     ]
     message_id: int | None
     datacenters: list[str]
+    partition: int = 0
 
 
 def topic_fields(topic: Any) -> tuple[str, int, TopicOptions]:

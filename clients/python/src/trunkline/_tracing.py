@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from ._errors import TrunklineError
+from ._partitions import id_text
 
 try:
     from opentelemetry import trace
@@ -58,9 +59,9 @@ class Span:
     def __init__(self, span: Any = None) -> None:
         self._span = span if span and span.is_recording() else None
 
-    def set_message_id(self, message_id: int | None) -> None:
+    def set_message_id(self, partition: int, message_id: int | None) -> None:
         if self._span and message_id:
-            self._span.set_attribute("messaging.message.id", str(message_id))
+            self._span.set_attribute("messaging.message.id", id_text(partition, message_id))
 
     def set_message_count(self, count: int) -> None:
         if self._span:

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use trunkline_api::v1::{Message, ReceivedMessage};
 use trunkline_api::{Status, status};
+use trunkline_types::{Partition, PartitionedId};
 
 use super::outstanding::{Outcome, Started};
 use super::shared::Shared;
@@ -55,9 +56,19 @@ impl Delivery {
         Self { received, attempt: delivery.attempt, nacks: delivery.nacks, started: Some(started), consumer }
     }
 
-    /// Returns the ID of the message in its topic.
+    /// Returns the ID of the message in its partition.
     pub fn id(&self) -> u64 {
         self.received.message_id
+    }
+
+    /// Returns the partition that holds the message.
+    pub fn partition(&self) -> Partition {
+        self.partitioned_id().partition
+    }
+
+    /// Returns the partition and the ID, which together identify the message in its topic.
+    pub fn partitioned_id(&self) -> PartitionedId {
+        self.received.partitioned_id()
     }
 
     /// Returns the message. A large message arrives with an empty payload, which must be downloaded with

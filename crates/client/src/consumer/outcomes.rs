@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1::{ConsumeNack, ConsumeRequest};
 use trunkline_api::{Status, ack_token};
+use trunkline_types::PartitionedId;
 use trunkline_types::limits::TOKENS_MAX;
 
 use crate::batch::single_tokens;
@@ -21,7 +22,7 @@ pub(super) type AckReply = oneshot::Sender<Result<(), Status>>;
 #[derive(Debug, Default)]
 pub(super) struct PendingAck {
     /// The ID of the message, if a redelivery of that ID would be the same job.
-    pub(super) id: Option<u64>,
+    pub(super) id: Option<PartitionedId>,
     pub(super) reply: Option<AckReply>,
     /// Whether an extension with the same token is unanswered. The next error may then belong to that extension.
     pub(super) follows_extension: bool,
@@ -32,7 +33,7 @@ pub(super) struct PendingAck {
 pub(super) struct Outcomes {
     acks: BTreeMap<Bytes, PendingAck>,
     /// The tokens in `acks`, by [`PendingAck::id`].
-    ack_tokens: BTreeMap<u64, Bytes>,
+    ack_tokens: BTreeMap<PartitionedId, Bytes>,
     /// The tokens in `acks` that have not been sent on the current stream.
     unsent_acks: BTreeSet<Bytes>,
     /// The tokens in `acks` that must not be merged. See [`Self::resend_separately`].
@@ -64,7 +65,7 @@ impl Outcomes {
     }
 
     /// If message `id` has an unconfirmed ack, repeats that ack with the `token` of a redelivery, and returns true.
-    pub(super) fn ack_again(&mut self, id: u64, token: &Bytes) -> bool {
+    pub(super) fn ack_again(&mut self, id: PartitionedId, token: &Bytes) -> bool {
         let Some(earlier) = self.ack_tokens.get(&id).cloned() else { return false };
         let Some(ack) = self.take_ack(&earlier) else { return false };
         self.ack(token.clone(), PendingAck { follows_extension: false, ..ack });
@@ -171,7 +172,8 @@ mod tests {
     async fn unconfirmed_acks_are_resent() {
         let (mut outcomes, token) = (Outcomes::default(), Bytes::from_static(b"a"));
         let (reply, mut result) = oneshot::channel();
-        outcomes.ack(token.clone(), PendingAck { id: Some(1), reply: Some(reply), follows_extension: true });
+        let id = PartitionedId::default();
+        outcomes.ack(token.clone(), PendingAck { id: Some(id), reply: Some(reply), follows_extension: true });
         let is_sent = |outcomes: &mut Outcomes| !outcomes.next_request().acks.is_empty();
         assert!(is_sent(&mut outcomes));
         assert!(!is_sent(&mut outcomes), "the ack is in flight");
@@ -185,6 +187,6 @@ mod tests {
         assert!(is_sent(&mut outcomes));
         assert!(outcomes.complete_ack(&token, Ok(())));
         assert!(matches!(result.try_recv(), Ok(Ok(()))));
-        assert!(outcomes.is_empty() && !outcomes.ack_again(1, &token));
+        assert!(outcomes.is_empty() && !outcomes.ack_again(id, &token));
     }
 }

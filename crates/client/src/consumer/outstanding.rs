@@ -3,7 +3,8 @@
 //! A delivery is first *buffered*, and then *started*, when the application receives it. These rules decide which
 //! deliveries start (see `DeliveryTerms` in the API reference):
 //!
-//! - The lowest ID starts first, unless another message of its key has started and is not settled.
+//! - The first in the [order of the server](Rank) starts first, unless another message of its key has started and is not
+//!   settled.
 //! - If a message is not acknowledged, the buffered messages of its key are released. No others can be on their way,
 //!   because the stream has `one_batch_per_key`.
 //! - A message whose TTL has passed is released.
@@ -23,10 +24,10 @@ use trunkline_api::v1::{
     self, ConsumeExtension, ConsumeNack, ConsumeRequest, ConsumeResponse, DeliveryTerms, ExpiredRange,
 };
 use trunkline_api::{Code, Status, check};
-use trunkline_types::hash64;
 use trunkline_types::limits::{
     ACK_DEADLINE_DEFAULT, ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, EXPIRED_RANGES_MAX, TOKENS_MAX,
 };
+use trunkline_types::{PartitionedId, hash64};
 
 use super::outcomes::{AckReply, Outcomes, PendingAck};
 use crate::batch::single_tokens;
@@ -44,10 +45,20 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before a rejected ack is sent again, if the server suggests none.
 const ACK_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// The place of a delivery in the buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// The value of [`Outstanding::dispatchers`] at its arrival, because each dispatcher has its own order.
+    dispatcher: u64,
+    /// `Delivery.order`.
+    order: u64,
+    id: PartitionedId,
+}
+
 /// Identifies a started delivery.
 #[derive(Debug)]
 pub(super) struct Started {
-    id: u64,
+    id: PartitionedId,
     generation_id: u64,
     /// The token with which the delivery started.
     pub(super) token: Bytes,
@@ -86,6 +97,7 @@ enum Renewal {
 /// A buffered or started delivery.
 #[derive(Debug)]
 struct Held {
+    rank: Rank,
     token: Bytes,
     /// The hash of the message's key, if the key must be processed in order.
     key: Option<u64>,
@@ -112,12 +124,12 @@ struct Buffered {
 #[derive(Debug)]
 pub(super) struct Outstanding {
     options: ConsumeOptions,
-    /// The deliveries by message ID. A started one is missing if it belongs to an earlier generation, or has ended at
+    /// The deliveries by message. A started one is missing if it belongs to an earlier generation, or has ended at
     /// the limit on its processing time.
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<PartitionedId, Held>,
     /// The IDs in `held`, by token.
-    ids: BTreeMap<Bytes, u64>,
-    buffer: BTreeMap<u64, Buffered>,
+    ids: BTreeMap<Bytes, PartitionedId>,
+    buffer: BTreeMap<Rank, Buffered>,
     /// The keys of the started deliveries in `held`.
     busy_keys: BTreeSet<u64>,
     expired: VecDeque<ExpiredRange>,
@@ -132,6 +144,8 @@ pub(super) struct Outstanding {
     /// The terms and the ack deadline of the latest deliveries.
     terms: DeliveryTerms,
     ack_deadline: Duration,
+    /// The number of times that the dispatcher has changed.
+    dispatchers: u64,
     renew_at: Option<Instant>,
     probed_at: Option<Instant>,
     pub(super) outcomes: Outcomes,
@@ -152,6 +166,7 @@ impl Outstanding {
             window: options.messages_max.into(),
             terms: DeliveryTerms::default(),
             ack_deadline: ACK_DEADLINE_DEFAULT,
+            dispatchers: 0,
             renew_at: None,
             probed_at: None,
             outcomes: Outcomes::default(),
@@ -219,13 +234,15 @@ impl Outstanding {
             self.outcomes.forget_ids();
         } else if terms.dispatcher_id != self.terms.dispatcher_id {
             self.release_endable();
+            self.dispatchers += 1;
         }
         self.terms = terms;
     }
 
     fn add(&mut self, delivery: v1::Delivery, now: Instant) {
         let Some(received) = &delivery.message else { return };
-        let (id, token, ends_at) = (received.message_id, delivery.token.clone(), now + self.ack_deadline);
+        let (id, token, ends_at) =
+            (received.partitioned_id(), delivery.token.clone(), now + self.ack_deadline);
         if self.outcomes.ack_again(id, &token) {
             return;
         }
@@ -248,8 +265,9 @@ impl Outstanding {
         let wait_max = limit.min(self.options.processing_time_max) / BUFFER_TIME_DIVISOR;
         let renewal = if terms.acknowledged { Renewal::Unnecessary } else { Renewal::Idle };
         self.ids.insert(token.clone(), id);
-        self.held.insert(id, Held { token, key, received_at: now, ends_at, renewal, started_as: None });
-        self.buffer.insert(id, Buffered { delivery: Box::new(delivery), bytes, wait_max, ttl });
+        let rank = Rank { dispatcher: self.dispatchers, order: delivery.order, id };
+        self.held.insert(id, Held { rank, token, key, received_at: now, ends_at, renewal, started_as: None });
+        self.buffer.insert(rank, Buffered { delivery: Box::new(delivery), bytes, wait_max, ttl });
         self.bytes += bytes;
     }
 
@@ -288,16 +306,18 @@ impl Outstanding {
             return Some(Next::Expired(range));
         }
         loop {
-            let is_free = |id: &u64| self.held[id].key.is_none_or(|key| !self.busy_keys.contains(&key));
-            let id = self.buffer.keys().copied().find(is_free)?;
+            let is_free =
+                |rank: &Rank| self.held[&rank.id].key.is_none_or(|key| !self.busy_keys.contains(&key));
+            let rank = self.buffer.keys().copied().find(is_free)?;
+            let id = rank.id;
             let (key, waited) = (self.held[&id].key, now.duration_since(self.held[&id].received_at));
-            if self.is_stale(id, now) {
+            if self.is_stale(rank, now) {
                 self.release_stale();
-            } else if self.buffer[&id].ttl.is_some_and(|ttl| waited >= ttl) {
+            } else if self.buffer[&rank].ttl.is_some_and(|ttl| waited >= ttl) {
                 self.release(id);
                 self.release_key(key);
             } else {
-                let Buffered { delivery, bytes, .. } = self.buffer.remove(&id)?;
+                let Buffered { delivery, bytes, .. } = self.buffer.remove(&rank)?;
                 let token = delivery.token.clone();
                 self.held.get_mut(&id)?.started_as = Some(token.clone());
                 self.busy_keys.extend(key);
@@ -308,12 +328,12 @@ impl Outstanding {
         }
     }
 
-    /// Returns whether the buffered message `id` has too little time left to start. That is also so if the server has
-    /// not confirmed the renewals, for example in a partition.
-    fn is_stale(&self, id: u64, now: Instant) -> bool {
-        let held = &self.held[&id];
+    /// Returns whether the buffered message at `rank` has too little time left to start. That is also so if the server has
+    /// not confirmed the renewals, for example because the client is cut off.
+    fn is_stale(&self, rank: Rank, now: Instant) -> bool {
+        let held = &self.held[&rank.id];
         held.renewal != Renewal::Unnecessary
-            && (now.duration_since(held.received_at) >= self.buffer[&id].wait_max
+            && (now.duration_since(held.received_at) >= self.buffer[&rank].wait_max
                 || now + self.ack_deadline / DEADLINE_MARGIN_DIVISOR >= held.ends_at)
     }
 
@@ -362,21 +382,22 @@ impl Outstanding {
     }
 
     fn release_where(&mut self, matches: impl Fn(&Held) -> bool) {
-        for id in Vec::from_iter(self.buffer.keys().copied().filter(|id| matches(&self.held[id]))) {
+        for id in Vec::from_iter(self.buffer.keys().map(|rank| rank.id).filter(|id| matches(&self.held[id])))
+        {
             self.release(id);
         }
     }
 
-    fn release(&mut self, id: u64) {
+    fn release(&mut self, id: PartitionedId) {
         if let Some(held) = self.remove(id) {
             self.outcomes.release(held.token);
         }
     }
 
-    fn remove(&mut self, id: u64) -> Option<Held> {
+    fn remove(&mut self, id: PartitionedId) -> Option<Held> {
         let held = self.held.remove(&id)?;
         self.ids.remove(&held.token);
-        self.bytes -= self.buffer.remove(&id).map_or(0, |buffered| buffered.bytes);
+        self.bytes -= self.buffer.remove(&held.rank).map_or(0, |buffered| buffered.bytes);
         if let Some(key) = held.key.filter(|_| held.started_as.is_some()) {
             self.busy_keys.remove(&key);
         }
@@ -399,7 +420,8 @@ impl Outstanding {
 
     /// Returns when to call [`Self::probe`], or `None` if the first buffered delivery cannot be extended now.
     pub(super) fn probe_at(&self) -> Option<Instant> {
-        let held = self.held.get(self.buffer.keys().next()?).filter(|held| held.renewal == Renewal::Idle)?;
+        let held =
+            self.held.get(&self.buffer.keys().next()?.id).filter(|held| held.renewal == Renewal::Idle)?;
         Some(self.probed_at.map_or(held.received_at, |at| at.max(held.received_at)) + PROBE_INTERVAL)
     }
 
@@ -408,7 +430,7 @@ impl Outstanding {
         if self.probe_at()? > now {
             return None;
         }
-        let held = self.held.get_mut(self.buffer.keys().next()?)?;
+        let held = self.held.get_mut(&self.buffer.keys().next()?.id)?;
         (held.renewal, self.probed_at) = (Renewal::Sent(now + self.ack_deadline), Some(now));
         let deadline = prost_types::Duration::try_from(self.ack_deadline).ok();
         let extensions = vec![ConsumeExtension { token: held.token.clone(), deadline }];
@@ -421,7 +443,7 @@ impl Outstanding {
     /// than the renewal interval.
     pub(super) fn renew(&mut self, now: Instant) -> Vec<ConsumeRequest> {
         self.renew_at = Some(now + self.ack_deadline / RENEWALS_PER_DEADLINE);
-        if self.buffer.keys().any(|&id| self.is_stale(id, now)) {
+        if self.buffer.keys().any(|&rank| self.is_stale(rank, now)) {
             self.release_stale();
         }
         let deadline = prost_types::Duration::try_from(self.ack_deadline).ok();
@@ -439,7 +461,7 @@ impl Outstanding {
             }
         }
         for id in ended {
-            tracing::warn!(id, "a message has reached processing_time_max, and is delivered again");
+            tracing::warn!(%id, "a message has reached processing_time_max, and is delivered again");
             let key = self.remove(id).and_then(|held| held.key);
             self.release_key(key);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::cause::Cause;
 use trunkline_api::check::size;
 use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason_of, throttle_delay};
 use trunkline_api::v1::{
@@ -15,15 +16,16 @@ use trunkline_api::v1::{
 };
 use trunkline_api::{Code, Status};
 use trunkline_rpc::{Receiver, Sender, TrafficClass};
+use trunkline_types::PartitionCount;
 use trunkline_types::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX};
 
 use crate::batch;
 use crate::client::Client;
 use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
-use crate::producer::{Producer, clear_dedup_key};
+use crate::producer::{AssignmentRules, Outgoing, Producer};
 use crate::push::{self, PushError, PushOutcome, is_producer_limit};
-use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, retry_decision};
 
 /// The extra time, beyond the server's deadline for a message, after which the stream is considered dead.
 const GRACE: Duration = Duration::from_secs(5);
@@ -46,7 +48,7 @@ pub(super) struct QueuedPush {
 /// A message that has no result yet.
 #[derive(Debug)]
 struct PendingMessage {
-    message: Message,
+    outgoing: Outgoing,
     large: Option<SharedPayload>,
     reply: oneshot::Sender<PushOutcome>,
     _permit: Option<OwnedSemaphorePermit>,
@@ -58,22 +60,17 @@ struct PendingMessage {
     queued_at: Instant,
     /// The number of times that the message has been rejected or interrupted and queued again.
     retries: u32,
-    /// Whether an attempt may have stored the message. Later attempts never clear this flag.
-    maybe_stored: bool,
 }
 
 impl PendingMessage {
-    fn complete(self, mut outcome: PushOutcome) {
-        if let (true, Err(failure)) = (self.maybe_stored, &mut outcome) {
-            failure.status = mark_maybe_stored(&failure.status);
-        }
+    fn complete(self, outcome: PushOutcome) {
         // The caller may have dropped the result handle.
-        let _ = self.reply.send(outcome);
+        let _ = self.reply.send(push::final_outcome(outcome, self.outgoing.maybe_stored));
     }
 
     /// Returns whether the message is safe to send twice.
     fn kind(&self) -> RetrySafety {
-        RetrySafety::for_push(std::slice::from_ref(&self.message))
+        RetrySafety::for_push(std::slice::from_ref(&self.outgoing.message))
     }
 }
 
@@ -94,6 +91,9 @@ pub(super) struct Worker {
     finished: bool,
     /// Whether any sent message may have been stored. Messages sent on a new stream could overtake it.
     maybe_stored_any: bool,
+    /// Whether a result has reported the number of partitions. All later messages name their partition, so that growth
+    /// does not end the stream.
+    knows_partitions: bool,
     /// The end of the backoff after a rejection. Nothing is sent before this time.
     paused_until: Instant,
     /// The last time at which a quota has delayed the stream. The timeouts of its messages count from there.
@@ -112,6 +112,8 @@ struct OpenStream {
     next_index: u64,
     /// Whether any result has arrived, other than a producer limit error that led to a resend.
     has_result: bool,
+    /// Whether the next request must wait for a result. See [`Worker::assign`].
+    awaits_result: bool,
 }
 
 /// The status and in-flight messages of a stream that has ended.
@@ -144,6 +146,7 @@ impl Worker {
             batch_since: now,
             finished: false,
             maybe_stored_any: false,
+            knows_partitions: false,
             paused_until: now,
             throttled_at: None,
         }
@@ -179,6 +182,15 @@ impl Worker {
                     large: None,
                 },
             };
+            if let Cause::WrongPartition(count) = Cause::of(&end.status) {
+                let status = end.status.clone();
+                self.requeue_or_fail(end);
+                if !self.adapt_to(count) || (self.maybe_stored_any && !self.options.reopen) {
+                    return self.fail_all(&status);
+                }
+                retry_deadline = self.client.deadline(Duration::ZERO);
+                continue;
+            }
             let has_results = (end.in_flight.len() as u64) < end.sent_count;
             // Only a stream that has stored nothing is sure to keep its order on the next one.
             let keeps_order = !self.maybe_stored_any && is_not_stored(&end.status);
@@ -206,6 +218,17 @@ impl Worker {
         }
     }
 
+    /// Corrects the partitions that the client has chosen for the waiting messages, because the topic has `count`
+    /// partitions. Returns whether any message has changed.
+    fn adapt_to(&mut self, count: PartitionCount) -> bool {
+        self.client.inner.partition_counts.set(&self.topic, count);
+        let mut has_changed = false;
+        for pending in &mut self.batch {
+            has_changed |= pending.outgoing.adapt_to(count);
+        }
+        has_changed
+    }
+
     /// Handles the in-flight messages of an ended stream. A message is queued again if it was certainly not
     /// stored, or if it has a producer ID and `reopen` is set. All other messages fail.
     fn requeue_or_fail(&mut self, end: StreamEnd) {
@@ -222,8 +245,8 @@ impl Worker {
                 self.fail(pending, not_stored(&end.status).into());
             } else if certain || (is_resendable && self.has_time_to_retry(&pending)) {
                 not_stored_count += u64::from(certain);
-                pending.maybe_stored |= !certain;
-                self.batch_bytes += size(&pending.message);
+                pending.outgoing.maybe_stored |= !certain;
+                self.batch_bytes += size(&pending.outgoing.message);
                 self.batch.push_front(pending);
             } else {
                 self.fail(pending, unknown_outcome(&end.status));
@@ -233,7 +256,7 @@ impl Worker {
     }
 
     fn fail(&mut self, pending: PendingMessage, failure: PushError) {
-        if self.producer.is_own(&pending.message.producer_id) {
+        if self.producer.is_own(&pending.outgoing.message.producer_id) {
             self.producer.record_failure();
         }
         pending.complete(Err(failure));
@@ -258,26 +281,19 @@ impl Worker {
         !self.batch.is_empty()
     }
 
-    /// Adds a group of messages to the batch, and assigns their deduplication keys if that is enabled.
+    /// Adds a group of messages to the batch.
     fn add_to_batch(&mut self, group: Vec<QueuedPush>) {
         let now = Instant::now();
         if self.batch.is_empty() {
             self.batch_since = now;
         }
         self.last_group += 1;
-        for QueuedPush { mut message, large, reply, permit } in group {
-            if self.client.assigns_producer_ids {
-                self.producer.assign_keys(
-                    &self.client.inner.process,
-                    &self.topic,
-                    std::slice::from_mut(&mut message),
-                );
-            }
+        for QueuedPush { message, large, reply, permit } in group {
             self.batch_bytes += size(&message);
             let may_compress =
                 large.is_none() && self.client.inner.options.compression != Compression::Unspecified;
             self.batch.push_back(PendingMessage {
-                message,
+                outgoing: Outgoing::new(message, self.client.partition),
                 large,
                 reply,
                 _permit: permit,
@@ -285,7 +301,6 @@ impl Worker {
                 may_compress,
                 queued_at: now,
                 retries: 0,
-                maybe_stored: false,
             });
         }
     }
@@ -305,6 +320,7 @@ impl Worker {
             in_flight: BTreeMap::new(),
             next_index: 0,
             has_result: false,
+            awaits_result: false,
         })
     }
 
@@ -315,7 +331,7 @@ impl Worker {
             let full = self.batch.len() >= BATCH_MESSAGES_MAX || self.batch_bytes >= self.options.batch_bytes;
             let due = full || self.finished || self.options.linger.is_zero();
             let paused = Instant::now() < self.paused_until;
-            if stream.sending.is_none() && !self.batch.is_empty() && !paused && (due || self.lingered()) {
+            if stream.is_ready() && !self.batch.is_empty() && !paused && (due || self.lingered()) {
                 self.take_ready();
                 self.send(stream);
             }
@@ -324,7 +340,7 @@ impl Worker {
             if self.finished && idle {
                 return None;
             }
-            let linger = (!self.batch.is_empty() && stream.sending.is_none())
+            let linger = (!self.batch.is_empty() && stream.is_ready())
                 .then(|| (self.batch_since + self.options.linger).max(self.paused_until));
             let result_deadline = stream.in_flight.values().next().map(|&(_, until)| {
                 self.throttled_at.map_or(until, |at| until.max(at + DEADLINE_MAX + GRACE))
@@ -394,7 +410,7 @@ impl Worker {
             if pending.large.is_some() {
                 return index.max(1);
             }
-            bytes += size(&pending.message);
+            bytes += size(&pending.outgoing.message);
             if index >= BATCH_MESSAGES_MAX || bytes > BATCH_BYTES_MAX {
                 break;
             }
@@ -408,44 +424,71 @@ impl Worker {
         len
     }
 
-    /// Starts sending the next request.
+    /// Assigns partitions and deduplication keys. Returns whether later messages must wait for a result of these.
+    ///
+    /// At first, the client may wrongly assume one partition. The server then ends the stream, and a new one keeps the order
+    /// only if nothing was stored. So a request that would pass in any case must report the number before others follow.
+    fn assign(&mut self, messages: &mut [PendingMessage]) -> bool {
+        let rules = AssignmentRules {
+            names_only_partition: self.knows_partitions,
+            ..self.client.assignment_rules(&self.topic)
+        };
+        let outgoing = messages.iter_mut().map(|pending| &mut pending.outgoing);
+        self.producer.assign(&self.client.inner.process, &self.topic, rules, outgoing);
+        let needs_one_partition = |pending: &PendingMessage| {
+            pending.outgoing.message.partition.is_none() && !pending.outgoing.message.producer_id.is_empty()
+        };
+        !self.knows_partitions
+            && rules.count == PartitionCount::ONE
+            && (rules.numbers || rules.compresses)
+            && !messages.iter().any(needs_one_partition)
+    }
+
+    /// Starts sending the next request, or one for each partition if the messages are compressed.
     fn send(&mut self, stream: &mut OpenStream) {
-        let sender = stream.sender.clone();
-        let first = stream.next_index == 0;
         let (now, len) = (Instant::now(), self.next_request_len());
-        let (mut messages, mut compression) = (Vec::new(), self.client.inner.options.compression);
-        let (mut large, mut until) = (None, now + self.result_timeout());
-        for pending in self.batch.drain(..len) {
-            let message = pending.message.clone();
-            self.batch_bytes = self.batch_bytes.saturating_sub(size(&message));
-            if let Some(source) = pending.large.clone() {
-                large =
-                    Some((LargeMessage { message: Some(message), payload_bytes: source.bytes() }, source));
-                (stream.large, until) = (Some(stream.next_index), now + UPLOAD_TIMEOUT);
-            } else {
-                messages.push(message);
-            }
-            if !pending.may_compress {
-                compression = Compression::Unspecified;
-            }
+        let mut next = Vec::from_iter(self.batch.drain(..len));
+        self.batch_since = now;
+        stream.awaits_result = self.assign(&mut next);
+        let compresses = next.iter().all(|pending| pending.may_compress);
+        let compression =
+            if compresses { self.client.inner.options.compression } else { Compression::Unspecified };
+        let part_of =
+            |pending: &PendingMessage| pending.outgoing.message.partition.filter(|_| compresses).unwrap_or(0);
+        next.sort_by_key(part_of);
+        let source = next.first().and_then(|pending| pending.large.clone());
+        let mut requests = Vec::new();
+        for part in next.chunk_by(|left, right| part_of(left) == part_of(right)) {
+            let mut messages = Vec::from_iter(part.iter().map(|pending| pending.outgoing.message.clone()));
+            let large = source
+                .as_ref()
+                .map(|source| LargeMessage { message: messages.pop(), payload_bytes: source.bytes() });
+            let (messages, batch) = batch::pack(messages, compression, &self.client.inner.process);
+            let first = stream.next_index == 0 && requests.is_empty();
+            requests.push(PushStreamRequest {
+                topic: if first { self.topic.clone() } else { String::new() },
+                messages,
+                ack_level: if first { self.options.level } else { AckLevel::Unspecified }.into(),
+                large,
+                chunk: None,
+                require_topic: self.client.requires_topic,
+                batch,
+            });
+        }
+        let mut until = now + self.result_timeout();
+        if source.is_some() {
+            (stream.large, until) = (Some(stream.next_index), now + UPLOAD_TIMEOUT);
+        }
+        for pending in next {
+            self.batch_bytes = self.batch_bytes.saturating_sub(size(&pending.outgoing.message));
             stream.in_flight.insert(stream.next_index, (pending, until));
             stream.next_index += 1;
         }
-        self.batch_since = now;
-        let (large, source) = large.unzip();
-        let (messages, batch) = batch::pack(messages, compression, &self.client.inner.process);
-        let request = PushStreamRequest {
-            topic: if first { self.topic.clone() } else { String::new() },
-            messages,
-            ack_level: if first { self.options.level } else { AckLevel::Unspecified }.into(),
-            large,
-            chunk: None,
-            require_topic: self.client.requires_topic,
-            batch,
-        };
-        let chunk_bytes = self.client.inner.options.chunk_bytes;
+        let (sender, chunk_bytes) = (stream.sender.clone(), self.client.inner.options.chunk_bytes);
         stream.sending = Some(Box::pin(async move {
-            sender.send(&request).await?;
+            for request in requests {
+                sender.send(&request).await?;
+            }
             match source {
                 Some(source) => source.send(&sender, chunk_bytes).await,
                 None => Ok(()),
@@ -456,7 +499,7 @@ impl Worker {
     /// Processes one response. Returns an error if the worker should abandon this stream for another
     /// endpoint.
     fn handle_response(&mut self, stream: &mut OpenStream, response: PushStreamResponse) -> Option<Status> {
-        let (mut retries, mut failover_error) = (Vec::new(), None);
+        let (mut retries, mut failover_error, mut reported) = (Vec::new(), None, None);
         if response.throttled {
             self.throttled_at = Some(Instant::now());
         }
@@ -468,6 +511,9 @@ impl Worker {
             if stream.large == Some(index) {
                 // The message already has its result, so its remaining chunks need not be sent.
                 (stream.large, stream.sending) = (None, None);
+            }
+            if result.error.is_none() {
+                reported = Some((result.partitions, pending.outgoing.chosen_among()));
             }
             let outcome = push::to_outcome(result);
             if self.clear_keys_on_producer_limit(stream.has_result, &mut pending, &outcome) {
@@ -486,7 +532,7 @@ impl Worker {
             }
             match (self.retry_delay(&pending, &outcome), outcome) {
                 (Some(pause), Err(failure)) => {
-                    pending.maybe_stored |= !is_not_stored(&failure.status);
+                    pending.outgoing.maybe_stored |= !is_not_stored(&failure.status);
                     // Fail over only on a repeated failure: the first time, the server may just not have
                     // noticed yet that a store is down.
                     let is_cut_off = matches!(
@@ -502,10 +548,14 @@ impl Worker {
                 (None, Err(failure)) => self.fail(pending, failure),
             }
         }
+        if let Some((partitions, assumed)) = reported {
+            self.client.inner.partition_counts.learn(&self.topic, partitions, assumed);
+            (self.knows_partitions, stream.awaits_result) = (true, false);
+        }
         for (pause, mut pending) in retries.into_iter().rev() {
             pending.retries += 1;
             self.paused_until = self.paused_until.max(Instant::now() + pause);
-            self.batch_bytes += size(&pending.message);
+            self.batch_bytes += size(&pending.outgoing.message);
             self.batch.push_front(pending);
         }
         // Stay on this stream if an in-flight message has no producer ID, because it could not be sent again.
@@ -526,15 +576,11 @@ impl Worker {
         outcome: &PushOutcome,
     ) -> bool {
         let is_limit = outcome.as_ref().is_err_and(|failure| is_producer_limit(&failure.status));
-        // A message that may have been stored under its key must keep the key.
-        let may_clear_key = |candidate: &PendingMessage| {
-            self.producer.is_own(&candidate.message.producer_id) && !candidate.maybe_stored
-        };
-        if !is_limit || (has_result && !self.options.reopen) || !may_clear_key(pending) {
+        if !is_limit || (has_result && !self.options.reopen) || !pending.outgoing.may_drop_key() {
             return false;
         }
-        let unsent = self.batch.iter_mut().filter(|candidate| may_clear_key(candidate));
-        unsent.chain([pending]).for_each(|candidate| clear_dedup_key(&mut candidate.message));
+        let unsent = self.batch.iter_mut().filter(|candidate| candidate.outgoing.may_drop_key());
+        unsent.chain([pending]).for_each(|candidate| candidate.outgoing.reset());
         self.producer.disable_for_topic(&self.topic);
         true
     }
@@ -568,6 +614,11 @@ impl Worker {
 }
 
 impl OpenStream {
+    /// Returns whether the next request may be sent.
+    fn is_ready(&self) -> bool {
+        self.sending.is_none() && (!self.awaits_result || self.in_flight.is_empty())
+    }
+
     /// Starts the result deadline of the large message, now that its last chunk has been sent.
     fn on_upload_finished(&mut self) {
         let sent = self.large.take().and_then(|index| self.in_flight.get_mut(&index));

@@ -51,10 +51,11 @@ async fn only_messages_with_shared_properties_are_compressed() {
     let fixture = Fixture::new();
     let numbered =
         |producer_sequence| Message { producer_id: vec![7; 16].into(), producer_sequence, ..message(100) };
-    let cases: [(Change, bool); 6] = [
+    let cases: [(Change, bool); 7] = [
         (|_| {}, true),
         (|second| second.key = "k".to_owned(), true),
         (|second| second.producer_sequence = 7, false),
+        (|second| second.partition = Some(1), false),
         (|second| second.producer_id = vec![8; 16].into(), false),
         (|second| second.ttl = Duration::from_secs(1).try_into().ok(), false),
         (|second| second.delay = Duration::ZERO.try_into().ok(), false),
@@ -196,8 +197,12 @@ fn serve_batch(fixture: &Fixture, records: Bytes) -> Log<Range<u16>> {
                 if let Some(start) = request.start {
                     let received =
                         ReceivedMessage { message_id: 10, records: records.clone(), ..Default::default() };
-                    let whole =
-                        v1::Delivery { message: Some(received), attempt: 1, token: token(0..4), nacks: 0 };
+                    let whole = v1::Delivery {
+                        message: Some(received),
+                        attempt: 1,
+                        token: token(0..4),
+                        ..Default::default()
+                    };
                     let single = trunkline_testkit::fakes::delivery(1);
                     response.deliveries.push(if start.accept_batches { whole } else { single });
                     response.ack_deadline = Duration::from_secs(30).try_into().ok();
