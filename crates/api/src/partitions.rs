@@ -60,7 +60,8 @@ pub fn of_message(
     }
 }
 
-fn wrong_partition(message: String, count: PartitionCount) -> Status {
+/// Returns the error of [`named`] with another `message`. `count` is the number of the topic's partitions.
+pub fn wrong_partition(message: String, count: PartitionCount) -> Status {
     let error = not_stored(&failed_precondition(reason::WRONG_PARTITION, message));
     with_metadata(&error, "partitions", count.to_string())
 }

@@ -8,8 +8,9 @@
 //! - [`entry`]: the commands in the Raft log.
 //! - [`apply_result`]: the results that proposers receive.
 //! - [`subscription`]: the state of one subscription.
+//! - [`Progress`]: its state in one partition.
 //! - [`idle`]: decides when an idle subscription is deleted.
-//! - [`History`]: the part of a subscription's state that outlasts a seek, with [`FilterHistory`] and [`Redrives`].
+//! - [`History`]: the part of that state that outlasts a seek, with [`FilterHistory`] and [`Redrives`].
 
 pub mod apply_result;
 pub mod entry;
@@ -22,6 +23,7 @@ mod format;
 mod history;
 mod ids;
 mod options;
+mod progress;
 mod redrives;
 #[cfg(test)]
 #[allow(clippy::single_range_in_vec_init, reason = "one range is meant")]
@@ -31,7 +33,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use trunkline_types::limits::{DELETED_WITH_REDRIVES_MAX, SUBSCRIPTIONS_PER_GROUP_MAX};
-use trunkline_types::{ConsumerName, FencingToken, MessageId, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
 pub use apply_result::ApplyResult;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedrives, Seek, Update};
@@ -39,11 +41,12 @@ pub(crate) use errors::ERROR_OVERHEAD_BYTES;
 pub use errors::StoredErrors;
 pub use filters::{FilterChange, FilterHistory, Filters};
 pub use format::DecodeError;
-pub use history::History;
+pub use history::{History, HistoryLimits};
 pub use options::Options;
+pub use progress::{AckSummary, Progress};
 pub use redrives::Redrives;
 pub use subscription::{
-    AckSummary, AttemptCounts, DeadLetterDedupKeys, DispatcherNode, RetryDelay, Subscription,
+    AttemptCounts, DeadLetterDedupKeys, DispatcherNode, PartitionCommit, RetryDelay, Subscription,
 };
 
 /// Identifies a subscription by its topic ID and consumer name. The key uses the topic's ID and not its name, so
@@ -66,7 +69,7 @@ pub struct Positions {
     /// The subscriptions that are deleted when they are idle.
     with_idle_limit: BTreeSet<SubscriptionKey>,
     /// The redrives of deleted subscriptions. The next subscription with the same name inherits them.
-    orphaned: BTreeMap<SubscriptionKey, Redrives>,
+    orphaned: BTreeMap<SubscriptionKey, BTreeMap<Partition, Redrives>>,
     subscriptions_max: usize,
 }
 
@@ -156,10 +159,10 @@ impl Positions {
         Page { subscriptions, next_after: None }
     }
 
-    /// Returns the position of the slowest subscription to `topic` in this group, or `None` if there is no
+    /// Returns the lowest position in `partition` among this group's subscriptions to `topic`, or `None` if there is no
     /// subscription. A position is the highest ID up to which all messages are acknowledged.
-    pub fn lowest_position(&self, topic: TopicId) -> Option<MessageId> {
-        self.of_topic(topic).map(|(_, subscription)| subscription.position()).min()
+    pub fn lowest_position(&self, topic: TopicId, partition: Partition) -> Option<MessageId> {
+        self.of_topic(topic).map(|(_, subscription)| subscription.position(partition)).min()
     }
 
     /// Applies the entry committed at Raft log index `index`. The result depends only on the arguments and
@@ -215,7 +218,7 @@ impl Positions {
             return ApplyResult::Full;
         }
         let mut subscription = create.into_subscription(index);
-        subscription.history.redrives.add(self.orphaned.remove(&key).unwrap_or_default());
+        subscription.inherit(self.orphaned.remove(&key).unwrap_or_default());
         self.insert(subscription.clone());
         ApplyResult::Created(Box::new(subscription))
     }
@@ -227,29 +230,22 @@ impl Positions {
         if subscription.fencing_token != acquire.token_seen {
             return ApplyResult::AcquireConflict(Box::new(subscription.clone()));
         }
-        subscription.fencing_token = FencingToken(subscription.fencing_token.0.saturating_add(1));
-        subscription.dispatcher = Some(acquire.dispatcher);
-        subscription.filter_change = None;
+        subscription.fence(Some(acquire.dispatcher));
         subscription.record_activity();
         ApplyResult::Acquired(Box::new(subscription.clone()))
     }
 
     fn commit(&mut self, commit: Commit) -> ApplyResult {
-        let Some(subscription) = self.subscriptions.get_mut(&(commit.topic_id, commit.consumer.clone()))
-        else {
+        let Some(subscription) = self.subscriptions.get_mut(&(commit.topic_id, commit.consumer)) else {
             return ApplyResult::NotFound;
         };
         if !subscription.is_current(commit.instance, commit.generation, commit.fencing_token) {
             return ApplyResult::Fenced(Box::new(subscription.clone()));
         }
-        if !subscription.merge_acknowledged(&commit.acknowledged) {
+        if !subscription.merge_partitions(commit.partitions) {
             return ApplyResult::TooManyRanges;
         }
-        subscription.release(&commit.released);
-        subscription.merge_counts(commit.counts, &commit.errors);
-        subscription.merge_dead_letter_keys(commit.dead_letter_keys);
-        subscription.history.acknowledge(&subscription.acknowledged, commit.expired_end);
-        subscription.revisit();
+        subscription.merge_failures(commit.dead_letter_keys, &commit.errors);
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
         ApplyResult::Committed
@@ -271,7 +267,7 @@ impl Positions {
         if !is_same || subscription.generation != seek.generation_seen {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
-        let previous_dispatcher = subscription.start_generation(seek.start_id, seek.end_id, seek.seek_id);
+        let previous_dispatcher = subscription.start_generation(seek.partitions, seek.seek_id);
         ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
     }
 
@@ -284,8 +280,8 @@ impl Positions {
         if subscription.instance != update.instance || !is_expected {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
-        let filter = &update.options.values.filter;
-        let changes_filter = update.filter_from.is_some_and(|from| subscription.change_filter(filter, from));
+        let (filter, from) = (&update.options.values.filter, &update.filter_from);
+        let changes_filter = !from.is_empty() && subscription.change_filter(filter, from);
         if has_options && !changes_filter {
             return ApplyResult::Updated(Box::new(subscription.clone()));
         }
@@ -304,34 +300,38 @@ impl Positions {
         let is_same = self.subscriptions.get(&key).is_some_and(|current| current.instance == delete.instance);
         let removed = if is_same { self.remove(&key) } else { None };
         let Some(removed) = removed else { return ApplyResult::NotFound };
-        self.keep_orphaned(key, removed.history.redrives);
+        let redrives = removed.partitions.into_iter().map(|progress| progress.history.redrives);
+        self.keep_orphaned(key, PartitionCount::MAX.partitions().zip(redrives).collect());
         ApplyResult::Deleted { previous_dispatcher: removed.dispatcher }
     }
 
     fn record_redrives(&mut self, record: RecordRedrives) -> ApplyResult {
-        let RecordRedrives { topic_id, consumer, mut copies, replaced, first_redrives } = record;
+        let RecordRedrives { topic_id, consumer, partition, mut copies, replaced, first_redrives } = record;
         let key = (topic_id, consumer);
         if let Some(subscription) = self.subscriptions.get_mut(&key) {
-            subscription.history.record_redrives(copies, first_redrives);
-            subscription.history.redrives.remove(&replaced);
-            subscription.history.acknowledge(&subscription.acknowledged, MessageId(0));
+            subscription.record_redrives(partition, copies, &replaced, first_redrives);
             subscription.record_activity();
         } else {
-            copies.add(self.orphaned.remove(&key).unwrap_or_default());
+            let mut redrives = self.orphaned.remove(&key).unwrap_or_default();
+            copies.add(redrives.remove(&partition).unwrap_or_default());
             copies.remove(&replaced);
-            self.keep_orphaned(key, copies);
+            redrives.insert(partition, copies);
+            self.keep_orphaned(key, redrives);
         }
         ApplyResult::Committed
     }
 
     /// Keeps the redrives of a deleted subscription. At the limit, those of another subscription to the same topic make
     /// room.
-    fn keep_orphaned(&mut self, key: SubscriptionKey, redrives: Redrives) {
+    fn keep_orphaned(&mut self, key: SubscriptionKey, mut redrives: BTreeMap<Partition, Redrives>) {
+        redrives.retain(|_, copies| !copies.is_empty());
         if redrives.is_empty() {
             return;
         }
+        let limits = HistoryLimits::new(redrives.len());
+        redrives.values_mut().for_each(|copies| copies.keep_newest(limits.ranges));
         let mut others = self.orphaned_of(key.0);
-        others.sort_by_key(|other| self.orphaned[other].has_unacknowledged());
+        others.sort_by_key(|other| self.orphaned[other].values().any(Redrives::has_unacknowledged));
         if others.len() >= DELETED_WITH_REDRIVES_MAX {
             self.orphaned.remove(&others[0]);
         }

@@ -134,9 +134,8 @@ impl World {
             topic,
             consumer: consumer(),
             options,
-            start_id: MessageId(1),
+            partitions: vec![(MessageId(1), Default::default())],
             token_key: TokenKey(7, 8),
-            history: Default::default(),
         };
         positions.apply(1, Entry::Create(create));
         let mut world = Self {
@@ -166,14 +165,18 @@ impl World {
         self.take_over(0);
         self.servers[1] = Server::default();
         for _ in 0..10_000 {
-            if self.found().position().0 == self.last {
+            if self.found().partitions[0].position().0 == self.last {
                 break;
             }
             self.pop(0, 0, 6, usize::MAX, ResponseOutcome::Received, false);
             self.advance(200);
             self.commit(0, 0, true, true);
         }
-        assert_eq!(self.found().position().0, self.last, "everything is acknowledged in the end");
+        assert_eq!(
+            self.found().partitions[0].position().0,
+            self.last,
+            "everything is acknowledged in the end"
+        );
         let all = (1..=self.last).all(|id| self.processed.contains(&id));
         assert!(all || self.mode == AckMode::Immediate, "every message was delivered");
     }

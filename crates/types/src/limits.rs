@@ -526,6 +526,7 @@ pub const READ_THROUGH_AFTER: Duration = Duration::from_millis(200);
 pub const SUBSCRIPTIONS_PER_GROUP_MAX: usize = 1 << 20;
 /// Maximum number of separate ranges of acknowledged IDs in one subscription. Acknowledging out of order creates
 /// ranges: the IDs 5, 6 and 9 form the two ranges 5–6 and 9. An unacknowledged message lies between any two ranges.
+/// Each partition after the first adds one to the limit.
 pub const ACKNOWLEDGED_RANGES_MAX: usize = 50_001;
 /// The interval at which a pop server commits the acknowledgements of all its subscriptions together. An
 /// acknowledgement is committed sooner if a client is waiting for the commit.
@@ -551,10 +552,13 @@ pub const RESERVED_MAX: u64 = 500;
 /// Maximum number of delivery attempt counters that one subscription stores. Each counter belongs to one
 /// unacknowledged message.
 pub const DELIVERY_COUNTS_MAX: usize = 50_000;
-/// Maximum number of ranges of IDs in each part of a subscription's history, such as its unacknowledged redrives.
+/// Maximum number of ranges of IDs in each part of a subscription's history, such as its unacknowledged redrives. The
+/// partitions have equal shares.
 pub const HISTORY_RANGES_MAX: usize = 5_000;
-/// Maximum number of earlier filters that one subscription remembers.
+/// Maximum number of earlier filters that one subscription remembers in each partition.
 pub const EARLIER_FILTERS_MAX: usize = 8;
+/// Like [`EARLIER_FILTERS_MAX`], for all partitions together. It keeps a restored subscription within one Raft entry.
+pub const EARLIER_FILTERS_TOTAL_MAX: usize = 2_048;
 /// Maximum number of deleted subscriptions of one topic whose redrives a position group remembers.
 pub const DELETED_WITH_REDRIVES_MAX: usize = 16;
 /// Maximum redelivery delay of a nacked message.

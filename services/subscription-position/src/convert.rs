@@ -5,13 +5,15 @@ use std::ops::Range;
 
 use trunkline_api::subscription_options::StoredOptions;
 use trunkline_delivery::position::{
-    AttemptCounts, DispatcherNode, Options, RetryDelay, StoredErrors, Subscription,
+    AttemptCounts, DispatcherNode, History, HistoryLimits, Options, PartitionCommit, Progress, RetryDelay,
+    StoredErrors, Subscription,
 };
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
-    ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, SUBSCRIPTION_OPTIONS_BYTES_MAX,
+    ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX, NAME_BYTES_MAX, PARTITIONS_MAX,
+    SUBSCRIPTION_OPTIONS_BYTES_MAX,
 };
-use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, TopicName};
+use trunkline_types::{ConsumerName, IntervalSet, MessageId, NodeId, Partition, PartitionedId, TopicName};
 use trunkline_wire::convert::{Malformed, from_dead_letter_keys};
 use trunkline_wire::internal;
 
@@ -61,25 +63,82 @@ pub(crate) fn dispatcher(dispatcher: Option<internal::Dispatcher>) -> Result<Dis
     Ok(DispatcherNode { node: NodeId(node), datacenter, address })
 }
 
+pub(crate) fn partition(number: u32) -> Result<Partition, Malformed> {
+    Partition::new(number).ok_or(Malformed("partition"))
+}
+
+/// Returns the initial state of each partition. The histories are cut to their limits, so that they fit in a Raft entry.
+pub(crate) fn starts(
+    partitions: &[internal::PartitionStart],
+) -> Result<Vec<(MessageId, History)>, Malformed> {
+    if !(1..=PARTITIONS_MAX as usize).contains(&partitions.len()) {
+        return Err(Malformed("partitions"));
+    }
+    let (limits, mut starts) = (HistoryLimits::new(partitions.len()), Vec::new());
+    for start in partitions {
+        let mut history = History::from_message(start.history.as_ref()).ok_or(Malformed("history"))?;
+        history.limit(limits);
+        starts.push((MessageId(start.start_id), history));
+    }
+    Ok(starts)
+}
+
+pub(crate) fn seeks(
+    partitions: &[internal::PartitionSeek],
+) -> Result<BTreeMap<Partition, Range<MessageId>>, Malformed> {
+    if partitions.is_empty() {
+        return Err(Malformed("partitions"));
+    }
+    partitions
+        .iter()
+        .map(|seek| Ok((partition(seek.partition)?, MessageId::range(seek.start_id..seek.end_id))))
+        .collect()
+}
+
+pub(crate) fn filter_from(ids: &[u64]) -> Result<Vec<MessageId>, Malformed> {
+    if ids.len() > PARTITIONS_MAX as usize {
+        return Err(Malformed("filter_from"));
+    }
+    Ok(ids.iter().copied().map(MessageId).collect())
+}
+
 pub(crate) fn ranges(ranges: &[internal::Range]) -> Result<IntervalSet, Malformed> {
-    if ranges.len() > ACKNOWLEDGED_RANGES_MAX || ranges.iter().any(|range| range.from >= range.to) {
+    let ranges_max = ACKNOWLEDGED_RANGES_MAX + PARTITIONS_MAX as usize;
+    if ranges.len() > ranges_max || ranges.iter().any(|range| range.from >= range.to) {
         return Err(Malformed("acknowledged"));
     }
     Ok(ranges.iter().map(|range| range.from..range.to).collect())
 }
 
-pub(crate) fn counts(
-    counts: &[internal::DeliveryCount],
-) -> Result<BTreeMap<MessageId, AttemptCounts>, Malformed> {
-    if counts.len() > DELIVERY_COUNTS_MAX {
+/// Splits the packed IDs of a commit by partition.
+pub(crate) fn partition_commits(
+    commit: &internal::CommitRequest,
+) -> Result<BTreeMap<Partition, PartitionCommit>, Malformed> {
+    let mut parts: BTreeMap<Partition, PartitionCommit> = BTreeMap::new();
+    for packed in ranges(&commit.acknowledged)?.iter() {
+        let (partition, ids) = PartitionedId::unpack_range(packed).ok_or(Malformed("acknowledged"))?;
+        parts.entry(partition).or_default().acknowledged.insert(MessageId::raw_range(&ids));
+    }
+    for packed in ranges(&commit.released)?.iter() {
+        let (partition, ids) = PartitionedId::unpack_range(packed).ok_or(Malformed("released"))?;
+        parts.entry(partition).or_default().released.insert(MessageId::raw_range(&ids));
+    }
+    for &packed in &commit.expired_ends {
+        let end = PartitionedId::unpack(packed).ok_or(Malformed("expired_ends"))?;
+        let part = parts.entry(end.partition).or_default();
+        part.expired_end = part.expired_end.max(end.id);
+    }
+    if commit.delivery_counts.len() > DELIVERY_COUNTS_MAX {
         return Err(Malformed("delivery_counts"));
     }
-    let count = |one: &internal::DeliveryCount| {
+    for one in &commit.delivery_counts {
+        let failed = PartitionedId::unpack(one.message_id).ok_or(Malformed("delivery_counts"))?;
         let delay = (one.delay_ms > 0)
             .then_some(RetryDelay { ends_at_ms: one.delay_ends_at_ms, length_ms: one.delay_ms });
-        (MessageId(one.message_id), AttemptCounts { deliveries: one.deliveries, nacks: one.nacks, delay })
-    };
-    Ok(counts.iter().map(count).collect())
+        let counts = AttemptCounts { deliveries: one.deliveries, nacks: one.nacks, delay };
+        parts.entry(failed.partition).or_default().counts.insert(failed.id, counts);
+    }
+    Ok(parts)
 }
 
 pub(crate) fn errors(counts: &[internal::DeliveryCount]) -> StoredErrors {
@@ -100,33 +159,56 @@ fn encode_counts(Subscription { counts, errors, .. }: &Subscription) -> Vec<inte
 
 /// Encodes the complete state of a subscription.
 pub(crate) fn encode_full(subscription: &Subscription) -> internal::StoredSubscription {
-    let range = |range: Range<u64>| internal::Range { from: range.start, to: range.end };
-    let acknowledged = subscription.acknowledged.iter().map(range).collect();
+    let encode = |progress: &Progress| internal::PartitionProgress {
+        acknowledged: progress.acknowledged.iter().map(encode_range).collect(),
+        history: Some(progress.history.to_message()),
+        ..summarize(progress)
+    };
     let delivery_counts = encode_counts(subscription);
     let dead_letter_keys = from_dead_letter_keys(&subscription.dead_letter_keys);
     internal::StoredSubscription {
         delivery_counts,
         dead_letter_keys,
-        history: Some(subscription.history.to_message()),
-        ..with_acknowledged(subscription, acknowledged)
+        ..with_partitions(subscription, subscription.partitions.iter().map(encode).collect())
     }
 }
 
 /// Encodes a subscription for a listing: acknowledged IDs only up to the position, and no delivery counts,
 /// deduplication keys or history.
 pub(crate) fn encode_summary(subscription: &Subscription) -> internal::StoredSubscription {
-    let (from, to) = (subscription.start_id.0, subscription.position().0 + 1);
-    let acknowledged = if from < to { vec![internal::Range { from, to }] } else { Vec::new() };
-    with_acknowledged(subscription, acknowledged)
+    with_partitions(subscription, subscription.partitions.iter().map(summarize).collect())
 }
 
-fn with_acknowledged(
+/// Encodes a subscription for a dispatcher that it has fenced off. It has no progress, because one response can reject
+/// hundreds of commits.
+pub(crate) fn encode_owner(subscription: &Subscription) -> internal::StoredSubscription {
+    with_partitions(subscription, Vec::new())
+}
+
+fn summarize(progress: &Progress) -> internal::PartitionProgress {
+    let (done, summary) = (progress.start_id.0..progress.position().0 + 1, progress.ack_summary());
+    internal::PartitionProgress {
+        start_id: progress.start_id.0,
+        acknowledged: if done.is_empty() { Vec::new() } else { vec![encode_range(done)] },
+        ack_summary: Some(internal::AckSummary {
+            end: summary.end.0,
+            unacknowledged: summary.unacknowledged,
+        }),
+        history: None,
+        filter_from: progress.history.filters.current_from().0,
+    }
+}
+
+fn encode_range(range: Range<u64>) -> internal::Range {
+    internal::Range { from: range.start, to: range.end }
+}
+
+fn with_partitions(
     subscription: &Subscription,
-    acknowledged: Vec<internal::Range>,
+    partitions: Vec<internal::PartitionProgress>,
 ) -> internal::StoredSubscription {
     let dispatcher = subscription.dispatcher.as_ref().map(to_dispatcher);
     let Options { values, dead_letter_owner, webhook_owner } = subscription.options.clone();
-    let summary = subscription.ack_summary();
     internal::StoredSubscription {
         topic_id: subscription.topic_id.0,
         topic: subscription.topic.as_str().to_owned(),
@@ -134,8 +216,7 @@ fn with_acknowledged(
         instance: subscription.instance,
         options: Some(values),
         generation: subscription.generation.0,
-        start_id: subscription.start_id.0,
-        acknowledged,
+        partitions,
         dispatcher,
         fencing_token: subscription.fencing_token.0,
         delivery_counts: Vec::new(),
@@ -146,13 +227,7 @@ fn with_acknowledged(
         token_key_1: subscription.token_key.1,
         dead_letter_owner: dead_letter_owner.map(String::from).unwrap_or_default(),
         webhook_owner: webhook_owner.map(String::from).unwrap_or_default(),
-        ack_summary: Some(internal::AckSummary {
-            end: summary.end.0,
-            unacknowledged: summary.unacknowledged,
-        }),
-        history: None,
-        filter_from: subscription.history.filters.current_from().0,
-        filter_changed: subscription.filter_change.is_some(),
+        filter_changed: subscription.has_filter_change(),
         holds_messages: subscription.holds_messages,
     }
 }
@@ -183,6 +258,18 @@ mod tests {
         {
             assert_eq!(options(Some(values), "", ""), Err(Malformed("options")));
         }
+        let packed = |partition: u64, id: u64| (partition << 50) + id;
+        for (from, to) in [(packed(1, 5), packed(2, 5)), (packed(1_024, 5), packed(1_024, 6)), (1, 1 << 49)] {
+            let commit = internal::CommitRequest {
+                acknowledged: vec![internal::Range { from, to }],
+                ..Default::default()
+            };
+            assert_eq!(partition_commits(&commit), Err(Malformed("acknowledged")), "{from}..{to}");
+        }
+        assert!(starts(&[]).is_err() && seeks(&[]).is_err());
+        assert!(
+            seeks(&[internal::PartitionSeek { partition: PARTITIONS_MAX, start_id: 1, end_id: 1 }]).is_err()
+        );
         assert!(ranges(&[internal::Range { from: 3, to: 3 }]).is_err());
         assert!(dispatcher(None).is_err());
     }

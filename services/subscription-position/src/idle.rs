@@ -86,7 +86,6 @@ async fn look_up(ctx: &NodeContext, member: &GroupMember, idle: DeleteIdle) -> O
         let positions = member.state.read();
         positions
             .find(idle.delete.topic_id, &idle.delete.consumer)?
-            .history
             .topic_with_waiting_dead_letters()
             .cloned()
     };

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::status;
+use trunkline_api::{Message as _, status};
 use trunkline_delivery::position::{
-    Acquire, ApplyResult, Commit, Create, Delete, Entry, History, RecordRedrives, Redrives, Seek, Update,
+    Acquire, ApplyResult, Commit, Create, Delete, Entry, RecordRedrives, Redrives, Seek, Update,
 };
 use trunkline_delivery::token::TokenKey;
 use trunkline_ports::NodeContext;
 use trunkline_ports::services::PositionService;
 use trunkline_rpc::CallContext;
-use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
-use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, MessageId, TopicId};
+use trunkline_types::limits::{COMMITS_PER_CALL_MAX, PAGE_BYTES_MAX, PAGE_SIZE_MAX, POSITION_QUERIES_MAX};
+use trunkline_types::{ConsumerName, FencingToken, Generation, GroupId, Partition, TopicId};
 use trunkline_wire::convert::{Malformed, dead_letter_keys};
 use trunkline_wire::internal::commit_outcome::Outcome;
 use trunkline_wire::internal::{
@@ -57,9 +57,8 @@ impl PositionService for PositionServer {
             topic: convert::topic(request.topic)?,
             consumer: consumer.clone(),
             options: convert::options(request.options, &request.dead_letter_owner, &request.webhook_owner)?,
-            start_id: MessageId(request.start_id),
+            partitions: convert::starts(&request.partitions)?,
             token_key: TokenKey(self.ctx.process.random(), self.ctx.process.random()),
-            history: History::from_message(request.history.as_ref()).ok_or(Malformed("history"))?,
         });
         let (index, result) = loop {
             match self.groups.propose_indexed(member, "create", &entry, until).await? {
@@ -168,8 +167,7 @@ impl PositionService for PositionServer {
             instance: request.instance,
             generation_seen: Generation(request.generation_seen),
             seek_id: request.seek_id,
-            start_id: MessageId(request.start_id),
-            end_id: MessageId(request.end_id),
+            partitions: convert::seeks(&request.partitions)?,
         });
         let (index, result) = self.groups.propose_indexed(member, "seek", &entry, until).await?;
         let (applied, subscription, previous_dispatcher) = match result {
@@ -207,7 +205,7 @@ impl PositionService for PositionServer {
                 &request.webhook_owner_seen,
             )?,
             options: convert::options(request.options, &request.dead_letter_owner, &request.webhook_owner)?,
-            filter_from: (request.filter_from > 0).then_some(MessageId(request.filter_from)),
+            filter_from: convert::filter_from(&request.filter_from)?,
         });
         let (index, result) = self.groups.propose_indexed(member, "update", &entry, until).await?;
         let (updated, subscription) = match result {
@@ -257,6 +255,7 @@ impl PositionService for PositionServer {
         let entry = Entry::RecordRedrives(RecordRedrives {
             topic_id,
             consumer,
+            partition: convert::partition(request.partition)?,
             copies: Redrives::from_messages(&request.copies).ok_or(Malformed("copies"))?,
             replaced: convert::ranges(&request.replaced)?,
             first_redrives: request.first_redrives,
@@ -266,7 +265,7 @@ impl PositionService for PositionServer {
         Ok(RecordRedrivesResponse {})
     }
 
-    /// Returns the lowest position of each topic. The read is linearizable, so it includes every subscription
+    /// Returns the lowest position in each partition. The read is linearizable, so it includes every subscription
     /// that existed when the call began.
     async fn lowest_positions(
         &self,
@@ -277,9 +276,10 @@ impl PositionService for PositionServer {
         at_most("topic_ids", request.topic_ids.len(), POSITION_QUERIES_MAX)?;
         let member = self.groups.get(GroupId::from_u32(request.group).ok_or(Malformed("group"))?)?;
         member.group.confirm(until).await?;
-        let positions = member.state.read();
+        let (layout, positions) = (self.ctx.map().partition_layout(), member.state.read());
         let lowest = |topic_id: u64| {
-            let lowest = positions.lowest_position(TopicId(topic_id));
+            let id = TopicId(topic_id);
+            let lowest = positions.lowest_position(layout.partition_id(id, Partition::FIRST), id.partition());
             LowestPosition {
                 topic_id,
                 no_subscriptions: lowest.is_none(),
@@ -313,12 +313,20 @@ impl PositionService for PositionServer {
         let limit = usize::try_from(request.limit).unwrap_or(PAGE_SIZE_MAX).clamp(1, PAGE_SIZE_MAX);
         let positions = member.state.read();
         let page = positions.page(&request.topic_prefix, topic.as_ref(), consumer.as_ref(), after, limit);
-        let listed = page.subscriptions.into_iter();
-        let listed = listed.filter(|one| !request.webhooks_only || one.options.values.webhook.is_some());
-        let subscriptions = listed.map(convert::encode_summary).collect();
-        let more = page.next_after.is_some();
+        let (listed, mut next_after) = (page.subscriptions.into_iter(), page.next_after);
+        let (mut subscriptions, mut bytes) = (Vec::new(), 0);
+        for one in listed.filter(|one| !request.webhooks_only || one.options.values.webhook.is_some()) {
+            let summary = convert::encode_summary(one);
+            bytes += summary.encoded_len();
+            subscriptions.push(summary);
+            if bytes >= PAGE_BYTES_MAX {
+                next_after = Some((one.topic.clone(), one.consumer.clone()));
+                break;
+            }
+        }
+        let more = next_after.is_some();
         let (scanned_topic, scanned_consumer) =
-            page.next_after.map(|(topic, consumer)| (topic.into(), consumer.into())).unwrap_or_default();
+            next_after.map(|(topic, consumer)| (topic.into(), consumer.into())).unwrap_or_default();
         Ok(PositionListResponse { subscriptions, more, scanned_topic, scanned_consumer, stale })
     }
 }
@@ -351,6 +359,7 @@ impl PositionServer {
     }
 
     async fn commit(&self, request: CommitRequest, until: Instant) -> Result<CommitResponse, PositionError> {
+        let partitions = convert::partition_commits(&request)?;
         let (topic_id, consumer) = (TopicId(request.topic_id), convert::consumer(request.consumer)?);
         let member = self.groups.for_subscription(&self.ctx, topic_id, &consumer)?;
         let entry = Entry::Commit(Commit {
@@ -359,17 +368,14 @@ impl PositionServer {
             instance: request.instance,
             generation: Generation(request.generation),
             fencing_token: FencingToken(request.fencing_token),
-            acknowledged: convert::ranges(&request.acknowledged)?,
-            counts: convert::counts(&request.delivery_counts)?,
-            released: convert::ranges(&request.released)?,
-            expired_end: MessageId(request.expired_end),
+            partitions,
             dead_letter_keys: dead_letter_keys(&request.dead_letter_keys)?,
             holds_messages: request.holds_messages,
             errors: convert::errors(&request.delivery_counts),
         });
         let subscription = match self.groups.propose(member, "commit", &entry, until).await? {
             ApplyResult::Committed => None,
-            ApplyResult::Fenced(subscription) => Some(convert::encode_summary(&subscription)),
+            ApplyResult::Fenced(subscription) => Some(convert::encode_owner(&subscription)),
             ApplyResult::NotFound => return Err(self.reject("commit", PositionError::NotFound)),
             ApplyResult::TooManyRanges => return Err(self.reject("commit", PositionError::TooManyRanges)),
             other => return Err(PositionError::Unexpected(Box::new(other))),

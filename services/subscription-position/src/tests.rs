@@ -1,3 +1,5 @@
+mod partitions;
+
 use std::time::Duration;
 
 use prometheus_client::registry::Registry;
@@ -19,8 +21,8 @@ use trunkline_wire::internal::position_service::{
 };
 use trunkline_wire::internal::{
     AcquireRequest, CommitAllRequest, CommitRequest, CommitResponse, CreateSubscriptionRequest,
-    DeleteSubscriptionRequest, DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest,
-    PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
+    DeleteSubscriptionRequest, DeliveryCount, Dispatcher, Envelope, FindSubscriptionRequest, PartitionSeek,
+    PartitionStart, PositionListRequest, Range, SeekSubscriptionRequest, UpdateSubscriptionRequest,
 };
 
 const TOPIC: u64 = 3 << 16;
@@ -118,7 +120,7 @@ impl Cluster {
             topic: "orders".to_owned(),
             consumer: consumer.to_owned(),
             options: Some(options.normalize().unwrap().into()),
-            start_id,
+            partitions: vec![PartitionStart { start_id, history: None }],
             ..CreateSubscriptionRequest::default()
         }
     }
@@ -167,8 +169,7 @@ impl Cluster {
             instance,
             generation_seen,
             seek_id,
-            start_id,
-            end_id: start_id,
+            partitions: vec![PartitionSeek { partition: 0, start_id, end_id: start_id }],
         }
     }
 
@@ -236,7 +237,7 @@ async fn any_voter_creates_acquires_and_commits() {
     assert_eq!((rejected.committed, rejected.subscription.unwrap().fencing_token), (false, 1));
     for confirmed in [false, true] {
         let found = cluster.call(2, FIND_SUBSCRIPTION, &cluster.find(confirmed)).await.unwrap();
-        assert_eq!(found.subscription.unwrap().acknowledged, [Range { from: 5, to: 9 }]);
+        assert_eq!(found.subscription.unwrap().partitions[0].acknowledged, [Range { from: 5, to: 9 }]);
     }
 }
 
@@ -251,7 +252,8 @@ async fn any_voter_seeks_updates_and_deletes() {
     let seek = cluster.call(2, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
     let current = seek.subscription.unwrap();
     assert_eq!((seek.applied, seek.previous_dispatcher.unwrap().node), (true, 11));
-    assert_eq!((current.generation, current.start_id, current.acknowledged), (1, 2, Vec::new()));
+    let progress = &current.partitions[0];
+    assert_eq!((current.generation, progress.start_id, progress.acknowledged.len()), (1, 2, 0));
     assert_eq!((current.dispatcher, current.fencing_token, current.last_seek), (None, 2, 7));
     let again = cluster.call(0, SEEK_SUBSCRIPTION, &cluster.seek(instance, 0, 7, 2)).await.unwrap();
     assert_eq!((again.applied, again.previous_dispatcher), (true, None));
@@ -398,7 +400,7 @@ async fn list_paginates_and_returns_only_positions() {
             for listed in page.subscriptions {
                 let expected =
                     if listed.consumer == "c" { vec![Range { from: 5, to: 7 }] } else { Vec::new() };
-                assert_eq!(listed.acknowledged, expected);
+                assert_eq!(listed.partitions[0].acknowledged, expected);
                 names.push(listed.consumer);
             }
             if !page.more {

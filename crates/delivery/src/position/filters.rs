@@ -14,13 +14,13 @@ use trunkline_api::v1::{EarlierFilter, RevisitedMessages};
 use trunkline_types::limits::{EARLIER_FILTERS_MAX, FILTER_BYTES_MAX};
 use trunkline_types::{IntervalSet, MessageId};
 
-use super::ids::{decode_set, encode_set, extend_bounded};
+use super::ids::{decode_set, encode_set, extend_bounded, keep_longest};
 use crate::filter::{Filter, FilterError};
 
 /// Filters in ID order, each with the first ID to which it no longer applies.
 type Spans = Vec<(MessageId, String)>;
 
-/// The earlier filters of a subscription, as text. The current one is in its options.
+/// The earlier filters of a subscription in one partition, as text. The current one is in its options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FilterHistory {
     earlier: Spans,
@@ -38,17 +38,26 @@ pub struct FilterChange {
     dispatched: Spans,
 }
 
+impl FilterChange {
+    /// Returns the change for a partition in which the dispatcher applies the outdated filter `dispatched` to all IDs.
+    pub(super) fn of_all(dispatched: String) -> Self {
+        Self { from: MessageId::FIRST, dispatched: vec![(MessageId::MAX, dispatched)] }
+    }
+}
+
 impl FilterHistory {
     /// Returns the first ID to which the current filter applies, or 0 if it applies to all.
     pub fn current_from(&self) -> MessageId {
         self.earlier.last().map_or(MessageId(0), |(until, _)| *until)
     }
 
-    /// Returns whether a change from the ID `from` on would keep the filters of all messages after `position`.
-    pub fn has_room(&self, from: MessageId, position: MessageId) -> bool {
-        self.earlier.len() < EARLIER_FILTERS_MAX
-            || from <= self.current_from()
-            || self.earlier[0].0 <= position.saturating_add(1)
+    /// Returns whether a change from the ID `from` on would keep the filters of all messages after `position`, if
+    /// at most `filters_max` earlier filters are kept.
+    pub fn has_room(&self, from: MessageId, position: MessageId, filters_max: usize) -> bool {
+        let mut kept = self.earlier.iter().map(|(until, _)| *until).filter(|until| *until < from);
+        // The current filter takes one of the places.
+        let forgotten_end = kept.nth_back(filters_max.saturating_sub(1));
+        forgotten_end.is_none_or(|end| end <= position.saturating_add(1))
     }
 
     /// Records that `new` replaces the filter `current` from the ID `from` on. Merges that into `pending`, and returns
@@ -58,6 +67,7 @@ impl FilterHistory {
         current: &str,
         new: &str,
         from: MessageId,
+        filters_max: usize,
         pending: &mut Option<FilterChange>,
     ) -> Option<MessageId> {
         let before = self.spans(current);
@@ -69,8 +79,8 @@ impl FilterHistory {
             start = *until;
         }
         earlier.pop_if(|(_, filter)| filter.as_str() == new);
-        let forgotten_end = earlier.iter().nth_back(EARLIER_FILTERS_MAX).map_or(MessageId(0), |span| span.0);
-        keep_newest(&mut earlier);
+        let forgotten_end = earlier.iter().nth_back(filters_max).map_or(MessageId(0), |span| span.0);
+        keep_newest(&mut earlier, filters_max);
         if current == new && earlier == self.earlier {
             return None;
         }
@@ -94,8 +104,15 @@ impl FilterHistory {
                 self.revisited.push((filter.clone(), ids));
             }
         }
-        keep_newest(&mut self.revisited);
         acknowledged.remove(change.from.0..u64::MAX);
+    }
+
+    /// Forgets revisited IDs until at most `filters_max` sets of `ranges_max` ranges are left.
+    pub(super) fn limit_revisited(&mut self, filters_max: usize, ranges_max: usize) {
+        keep_newest(&mut self.revisited, filters_max);
+        for (_, ids) in &mut self.revisited {
+            keep_longest(ids, ranges_max);
+        }
     }
 
     /// Forgets the acknowledgement of `ids`, which were reserved in ack mode IMMEDIATE but not delivered.
@@ -159,8 +176,8 @@ impl FilterHistory {
     }
 }
 
-fn keep_newest<T>(entries: &mut Vec<T>) {
-    let excess = entries.len().saturating_sub(EARLIER_FILTERS_MAX);
+fn keep_newest<T>(entries: &mut Vec<T>, count: usize) {
+    let excess = entries.len().saturating_sub(count);
     entries.drain(..excess);
 }
 

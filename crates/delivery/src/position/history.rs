@@ -6,13 +6,32 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use trunkline_api::v1::SubscriptionHistory;
+use trunkline_types::limits::{EARLIER_FILTERS_MAX, EARLIER_FILTERS_TOTAL_MAX, HISTORY_RANGES_MAX};
 use trunkline_types::{IntervalSet, MessageId, ProducerSeq, TopicName};
 
 use super::filters::FilterHistory;
-use super::ids::{decode_range, decode_set, encode_range, encode_set, extend_bounded};
+use super::ids::{decode_range, decode_set, encode_range, encode_set, extend_bounded, keep_longest};
 use super::redrives::Redrives;
 
-/// A subscription's record of its earlier acknowledgements, filters, dead letters and redrives.
+/// One partition's share of the limits on a subscription's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistoryLimits {
+    /// The maximum number of ranges in each set of IDs.
+    pub ranges: usize,
+    /// The maximum number of earlier filters.
+    pub filters: usize,
+}
+
+impl HistoryLimits {
+    /// Returns the limits for a subscription that has progress in this many partitions.
+    pub fn new(partitions: usize) -> Self {
+        let partitions = partitions.max(1);
+        let filters = EARLIER_FILTERS_MAX.min(EARLIER_FILTERS_TOTAL_MAX / partitions);
+        Self { ranges: HISTORY_RANGES_MAX / partitions, filters }
+    }
+}
+
+/// A subscription's record of its earlier acknowledgements, filters, dead letters and redrives in one partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The IDs that already existed when the subscription was created or last moved, from its start position on. Both a
@@ -43,6 +62,13 @@ impl History {
     /// Adds `acknowledged` to [`Self::finished`].
     pub fn finish(&mut self, acknowledged: &IntervalSet) {
         extend_bounded(&mut self.finished, acknowledged.iter());
+    }
+
+    /// Forgets the IDs that exceed `limits`. The earlier filters stay, because unacknowledged messages may need them.
+    pub fn limit(&mut self, HistoryLimits { ranges, filters }: HistoryLimits) {
+        keep_longest(&mut self.finished, ranges);
+        self.filters.limit_revisited(filters, ranges);
+        self.redrives.keep_newest(ranges);
     }
 
     /// Records a seek, which discards `acknowledged`.
@@ -76,9 +102,9 @@ impl History {
         }
     }
 
-    /// Records that `count` further messages move to the dead-letter topic `to`.
-    pub(super) fn record_dead_letters(&mut self, count: u64, to: Option<TopicName>) {
-        self.waiting_dead_letters = self.waiting_dead_letters.saturating_add(count);
+    /// Records that a further message moves to the dead-letter topic `to`.
+    pub(super) fn record_dead_letter(&mut self, to: Option<TopicName>) {
+        self.waiting_dead_letters = self.waiting_dead_letters.saturating_add(1);
         self.dead_letter_topic = to.or(self.dead_letter_topic.take());
     }
 
@@ -94,7 +120,7 @@ impl History {
     }
 
     /// Returns the dead-letter topic, if it has received messages that have not been redriven and acknowledged.
-    pub fn topic_with_waiting_dead_letters(&self) -> Option<&TopicName> {
+    pub(super) fn topic_with_waiting_dead_letters(&self) -> Option<&TopicName> {
         self.dead_letter_topic
             .as_ref()
             .filter(|_| self.waiting_dead_letters > 0 || self.redrives.has_unacknowledged())

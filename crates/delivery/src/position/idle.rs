@@ -48,7 +48,7 @@ impl IdleTimers {
     /// Examines the subscriptions that have a limit on their idle time, and returns the deletions that are due. `now_ms`
     /// is a monotonic time in milliseconds.
     ///
-    /// If a subscription may have [waiting dead letters](super::History::topic_with_waiting_dead_letters), the caller must
+    /// If a subscription may have [waiting dead letters](super::Subscription::topic_with_waiting_dead_letters), the caller must
     /// check [`Self::retains_dead_letters`] before it proposes the deletion.
     pub fn check(&mut self, now_ms: u64, positions: &Positions) -> Vec<DeleteIdle> {
         let (mut before, mut due) = (std::mem::take(&mut self.timers), Vec::new());

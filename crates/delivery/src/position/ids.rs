@@ -12,10 +12,15 @@ pub(super) fn extend_bounded(set: &mut IntervalSet, ranges: impl IntoIterator<It
     for range in ranges {
         set.insert(range);
     }
-    if set.range_count() > HISTORY_RANGES_MAX {
+    keep_longest(set, HISTORY_RANGES_MAX);
+}
+
+/// Removes the shortest ranges of `set` until at most `ranges_max` are left.
+pub(super) fn keep_longest(set: &mut IntervalSet, ranges_max: usize) {
+    if set.range_count() > ranges_max {
         let mut all = Vec::from_iter(set.iter());
         all.sort_by_key(|range| Reverse(range.end - range.start));
-        *set = all.into_iter().take(HISTORY_RANGES_MAX).collect();
+        *set = all.into_iter().take(ranges_max).collect();
     }
 }
 

@@ -91,7 +91,7 @@ impl Redrives {
         self.runs.extend(other.runs);
         self.runs.sort_by_key(|run| run.ids.start);
         self.join_runs();
-        self.forget_oldest();
+        self.keep_newest(HISTORY_RANGES_MAX);
     }
 
     /// Marks the copies in `ids` as acknowledged, except those below `from`.
@@ -125,11 +125,12 @@ impl Redrives {
             let rest = ids.gaps(run.ids.clone());
             self.runs.extend(rest.map(|part| Run { first_key: run.key_at(part.start), ids: part, ..run }));
         }
-        self.forget_oldest();
+        self.keep_newest(HISTORY_RANGES_MAX);
     }
 
-    fn forget_oldest(&mut self) {
-        let excess = self.runs.len().saturating_sub(HISTORY_RANGES_MAX);
+    /// Forgets the oldest runs of copies until at most `runs_max` are left.
+    pub(super) fn keep_newest(&mut self, runs_max: usize) {
+        let excess = self.runs.len().saturating_sub(runs_max);
         self.runs.drain(..excess);
     }
 

@@ -1,17 +1,21 @@
 //! The replicated state of one subscription.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DELIVERY_COUNTS_MAX};
 use trunkline_types::{
-    ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, ProducerSeq, TopicId, TopicName,
+    ConsumerName, FencingToken, Generation, IntervalSet, MessageId, NodeId, Partition, PartitionedId,
+    ProducerSeq, TopicId, TopicName,
 };
 
 use super::errors::StoredErrors;
 use super::filters::FilterChange;
-use super::history::History;
+use super::history::HistoryLimits;
 use super::options::Options;
+use super::progress::Progress;
+use super::redrives::Redrives;
 use crate::token::TokenKey;
 
 /// The time for which a message is held back after a failed delivery.
@@ -68,6 +72,21 @@ pub struct AttemptCounts {
 /// for that push. If a new dispatcher repeats the push, it uses the same values, so the topic gets no duplicate.
 pub type DeadLetterDedupKeys = BTreeMap<MessageId, ProducerSeq>;
 
+/// The part of a [`Commit`](super::Commit) that concerns one partition, in that partition's message IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionCommit {
+    /// The newly acknowledged IDs.
+    pub acknowledged: IntervalSet,
+    /// The failed attempts of unacknowledged messages, by ID. They replace the stored counts of those
+    /// messages.
+    pub counts: BTreeMap<MessageId, AttemptCounts>,
+    /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them, and
+    /// these were never delivered. Empty except in a dispatcher's last commit.
+    pub released: IntervalSet,
+    /// The ID after the highest one that the dispatcher has acknowledged as expired or lost, or 0.
+    pub expired_end: MessageId,
+}
+
 /// The pop server that is a subscription's dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DispatcherNode {
@@ -80,6 +99,8 @@ pub struct DispatcherNode {
 }
 
 /// The committed state of a subscription: its options, its acknowledgements and its dispatcher.
+///
+/// The message IDs in `counts`, `dead_letter_keys` and `errors` are [packed](PartitionedId::pack).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     /// The ID of the topic.
@@ -95,10 +116,9 @@ pub struct Subscription {
     pub options: Options,
     /// The number of seeks so far.
     pub generation: Generation,
-    /// The first ID to deliver, as set by the subscription's creation or latest seek.
-    pub start_id: MessageId,
-    /// The acknowledged IDs at or above `start_id`.
-    pub acknowledged: IntervalSet,
+    /// The progress in each partition, in order. A partition without an entry has the default, so a topic can get more
+    /// partitions without a change to its subscriptions.
+    pub partitions: Vec<Progress>,
     /// The current dispatcher. `None` before the first acquisition and after a seek.
     pub dispatcher: Option<DispatcherNode>,
     /// Incremented by each acquisition and each seek, which fences off the previous dispatcher. Starts at 0.
@@ -116,139 +136,179 @@ pub struct Subscription {
     /// The number of entries that have shown that the subscription is in use. It changes only while
     /// the option `delete_after_idle` is set.
     pub activity: u64,
-    /// The state that outlasts a seek.
-    pub history: History,
-    /// Set if the filter has changed since the latest acquisition.
-    pub filter_change: Option<FilterChange>,
+    /// The filter at the latest acquisition, if it has been replaced since. The dispatcher still applies it to the
+    /// partitions that have no progress yet.
+    pub dispatched_filter: Option<String>,
     /// Whether a client held a message at the latest commit.
     pub holds_messages: bool,
     /// The error texts of messages in `counts`.
     pub errors: StoredErrors,
 }
 
-/// The acknowledgements of a subscription, in a constant size. Used to compute its lag.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AckSummary {
-    /// The ID after the highest acknowledged one, or the first ID to deliver if none is acknowledged.
-    pub end: MessageId,
-    /// The number of unacknowledged IDs below `end`.
-    pub unacknowledged: u64,
-}
-
-impl AckSummary {
-    /// Summarizes `acknowledged`, which has no IDs below `start_id`.
-    pub(crate) fn new(start_id: MessageId, acknowledged: &IntervalSet) -> Self {
-        let end = acknowledged.last().map_or(start_id, |last| MessageId(last + 1));
-        Self { end, unacknowledged: end.saturating_since(start_id).saturating_sub(acknowledged.len()) }
-    }
-}
-
 impl Subscription {
-    /// Starts a new generation without acknowledgements or a dispatcher. Returns the previous dispatcher. `end_id` is the
-    /// ID after the topic's last message.
+    /// Returns the position in `partition`: the highest message ID up to which all its messages are acknowledged.
+    pub fn position(&self, partition: Partition) -> MessageId {
+        self.partitions.get(partition.index()).map_or(MessageId(0), Progress::position)
+    }
+
+    /// Returns whether the filter has changed since the latest acquisition.
+    pub fn has_filter_change(&self) -> bool {
+        self.partitions.iter().any(|progress| progress.filter_change.is_some())
+    }
+
+    /// Returns a dead-letter topic that has received messages that have not been redriven and acknowledged. If the
+    /// partitions name several, it prefers that of the current policy, which has the latest dead letters.
+    pub fn topic_with_waiting_dead_letters(&self) -> Option<&TopicName> {
+        let current = self.options.values.dead_letter_topic();
+        let topics =
+            self.partitions.iter().filter_map(|progress| progress.history.topic_with_waiting_dead_letters());
+        topics.max_by_key(|topic| Some(*topic) == current.as_ref())
+    }
+
+    /// Replaces the dispatcher, and returns the previous one.
+    pub(super) fn fence(&mut self, successor: Option<DispatcherNode>) -> Option<DispatcherNode> {
+        self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
+        self.dispatched_filter = None;
+        for progress in &mut self.partitions {
+            progress.filter_change = None;
+        }
+        std::mem::replace(&mut self.dispatcher, successor)
+    }
+
+    /// Starts a new generation without a dispatcher, and returns the previous dispatcher. Each partition in `moved` loses
+    /// its acknowledgements, and continues at the start of its range.
     pub(super) fn start_generation(
         &mut self,
-        start_id: MessageId,
-        end_id: MessageId,
+        moved: BTreeMap<Partition, Range<MessageId>>,
         seek: u64,
     ) -> Option<DispatcherNode> {
         self.generation = Generation(self.generation.0.saturating_add(1));
-        (self.start_id, self.last_seek) = (start_id.max(MessageId::FIRST), seek);
-        self.history.seek(&self.acknowledged, self.start_id..end_id.max(self.start_id));
-        (self.filter_change, self.holds_messages) = (None, false);
-        self.acknowledged = IntervalSet::new();
-        (self.counts, self.errors) = (BTreeMap::new(), StoredErrors::default());
-        self.dead_letter_keys = DeadLetterDedupKeys::new();
-        self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));
-        self.dispatcher.take()
+        (self.last_seek, self.holds_messages) = (seek, false);
+        let limits = self.extend(length_for(&moved));
+        for (partition, replayed) in moved {
+            self.partitions[partition.index()].seek(replayed, limits);
+            self.remove_counts(partition, 0..u64::MAX);
+        }
+        self.merge_failures(DeadLetterDedupKeys::new(), &StoredErrors::default());
+        self.fence(None)
     }
 
-    /// Returns the subscription's position: the highest message ID up to which all messages are acknowledged.
-    pub fn position(&self) -> MessageId {
-        MessageId(self.acknowledged.first_missing(self.start_id.0)).saturating_sub(1)
-    }
-
-    /// Returns the summary of the committed acknowledgements.
-    pub fn ack_summary(&self) -> AckSummary {
-        AckSummary::new(self.start_id, &self.acknowledged)
-    }
-
-    /// Adds the IDs of `added` from `start_id` on, and drops their counts. Returns `false`, and changes nothing, if
-    /// the result would have too many ranges.
-    pub(super) fn merge_acknowledged(&mut self, added: &IntervalSet) -> bool {
-        let start = self.start_id.0;
-        let ranges = || added.iter().map(|range| range.start.max(start)..range.end.max(start));
-        if self.acknowledged.range_count() + added.range_count() > ACKNOWLEDGED_RANGES_MAX {
-            let mut all = self.acknowledged.clone();
-            ranges().for_each(|range| _ = all.insert(range));
-            if all.range_count() > ACKNOWLEDGED_RANGES_MAX {
-                return false;
+    /// Merges a commit's acknowledgements and counts. Returns `false`, and changes nothing, if the acknowledged IDs would
+    /// have too many ranges. Otherwise the caller must then call [`Self::merge_failures`].
+    pub(super) fn merge_partitions(&mut self, parts: BTreeMap<Partition, PartitionCommit>) -> bool {
+        if !self.has_room(&parts) {
+            return false;
+        }
+        let limits = self.extend(length_for(&parts));
+        for (partition, PartitionCommit { acknowledged, counts, released, expired_end }) in parts {
+            for ids in acknowledged.iter() {
+                self.remove_counts(partition, ids);
             }
+            let progress = &mut self.partitions[partition.index()];
+            progress.acknowledge(&acknowledged, &released);
+            let pending = counts.into_iter().filter(|(id, _)| progress.is_pending(*id));
+            let packed = |id| MessageId(PartitionedId { partition, id }.pack());
+            self.counts.extend(pending.map(|(id, counts)| (packed(id), counts)));
+            progress.history.acknowledge(&progress.acknowledged, expired_end);
+            progress.revisit();
+            progress.history.limit(limits);
         }
-        for range in ranges() {
-            self.counts.extract_if(MessageId::range(range.clone()), |_, _| true).for_each(drop);
-            self.acknowledged.insert(range);
-        }
-        true
-    }
-
-    /// Makes IDs that were reserved in ack mode IMMEDIATE unacknowledged again.
-    pub(super) fn release(&mut self, ids: &IntervalSet) {
-        for range in ids.iter() {
-            self.history.filters.release(&range);
-            self.acknowledged.remove(range);
-        }
-    }
-
-    /// Applies the filter `new` from the ID `from` on, and returns whether that changes anything. The caller must then
-    /// store `new` in the options.
-    pub(super) fn change_filter(&mut self, new: &str, from: MessageId) -> bool {
-        let current = &self.options.values.filter;
-        let forgotten_end = self.history.filters.change(current, new, from, &mut self.filter_change);
-        let is_changed = forgotten_end.is_some();
-        // Only its own filter shows whether an acknowledged message was delivered.
-        self.history.remove_from_replay(forgotten_end.unwrap_or_default());
-        if is_changed && from < self.start_id {
-            // After a restore, the replay begins below `start_id`. Those IDs cannot be revisited, so their new filter
-            // does not show whether they were delivered.
-            self.history.remove_from_replay(self.start_id);
-        }
-        self.revisit();
-        is_changed
-    }
-
-    /// Takes back the acknowledgements that the dispatcher has made under a filter that no longer applies.
-    pub(super) fn revisit(&mut self) {
-        if let Some(change) = &self.filter_change {
-            self.history.filters.revisit(change, &mut self.acknowledged);
-        }
-    }
-
-    /// Merges the newer counts and error texts of unacknowledged messages.
-    pub(super) fn merge_counts(
-        &mut self,
-        mut newer: BTreeMap<MessageId, AttemptCounts>,
-        errors: &StoredErrors,
-    ) {
-        newer.retain(|&id, _| id >= self.start_id && !self.acknowledged.contains(id.0));
-        self.counts.extend(newer);
         // Keep the lowest IDs, because they hold the position back.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
         }
-        self.errors.merge(errors, |id| self.counts.contains_key(&id));
+        true
     }
 
-    /// Adds deduplication keys. A key is kept as long as its message has counts.
-    pub(super) fn merge_dead_letter_keys(&mut self, added: DeadLetterDedupKeys) {
-        let is_new =
-            |id: &&MessageId| self.counts.contains_key(*id) && !self.dead_letter_keys.contains_key(*id);
-        let new_count = added.keys().filter(is_new).count() as u64;
-        if new_count > 0 {
-            self.history.record_dead_letters(new_count, self.options.values.dead_letter_topic());
+    /// Returns whether the acknowledged IDs stay within the limit on ranges after `parts` are merged.
+    fn has_room(&self, parts: &BTreeMap<Partition, PartitionCommit>) -> bool {
+        let ranges_max = ACKNOWLEDGED_RANGES_MAX + self.partitions.len().max(length_for(parts)) - 1;
+        let mut total: usize =
+            self.partitions.iter().map(|progress| progress.acknowledged.range_count()).sum();
+        if total + parts.values().map(|part| part.acknowledged.range_count()).sum::<usize>() <= ranges_max {
+            return true;
         }
-        self.dead_letter_keys.extend(added);
+        let unlisted = Progress::default();
+        for (partition, part) in parts {
+            let progress = self.partitions.get(partition.index()).unwrap_or(&unlisted);
+            total =
+                total - progress.acknowledged.range_count() + progress.range_count_with(&part.acknowledged);
+        }
+        total <= ranges_max
+    }
+
+    fn remove_counts(&mut self, partition: Partition, ids: Range<u64>) {
+        let packed = PartitionedId::pack_range(partition, MessageId::range(ids));
+        self.counts.extract_if(MessageId::range(packed), |_, _| true).for_each(drop);
+    }
+
+    /// Adds deduplication keys and newer error texts. Both are kept as long as their message has counts.
+    pub(super) fn merge_failures(&mut self, keys: DeadLetterDedupKeys, errors: &StoredErrors) {
+        self.errors.merge(errors, |id| self.counts.contains_key(&id));
+        for (id, key) in keys {
+            if self.counts.contains_key(&id)
+                && self.dead_letter_keys.insert(id, key).is_none()
+                && let Some(failed) = PartitionedId::unpack(id.0)
+                && let Some(progress) = self.partitions.get_mut(failed.partition.index())
+            {
+                progress.history.record_dead_letter(self.options.values.dead_letter_topic());
+            }
+        }
         self.dead_letter_keys.retain(|id, _| self.counts.contains_key(id));
+    }
+
+    /// Applies the filter `new` from the IDs in `from` on, and to all messages of further partitions. Returns whether that
+    /// changes anything. The caller must then store `new` in the options.
+    pub(super) fn change_filter(&mut self, new: &str, from: &[MessageId]) -> bool {
+        let limits = self.extend(from.len());
+        let (current, mut is_changed) = (&self.options.values.filter, false);
+        for (index, progress) in self.partitions.iter_mut().enumerate() {
+            let from = from.get(index).copied().unwrap_or(MessageId::FIRST);
+            is_changed |= progress.change_filter(current, new, from, limits);
+        }
+        if current != new {
+            self.dispatched_filter.get_or_insert_with(|| current.clone());
+        }
+        is_changed
+    }
+
+    /// Records the copies that a redrive has appended to `partition`. See [`RecordRedrives`](super::RecordRedrives).
+    pub(super) fn record_redrives(
+        &mut self,
+        partition: Partition,
+        copies: Redrives,
+        replaced: &IntervalSet,
+        first_redrives: u64,
+    ) {
+        let limits = self.extend(partition.index() + 1);
+        let Progress { history, acknowledged, .. } = &mut self.partitions[partition.index()];
+        history.record_redrives(copies, first_redrives);
+        history.redrives.remove(replaced);
+        history.acknowledge(acknowledged, MessageId(0));
+        history.limit(limits);
+    }
+
+    /// Adds the redrives of a deleted subscription that had the same name.
+    pub(super) fn inherit(&mut self, redrives: BTreeMap<Partition, Redrives>) {
+        let limits = self.extend(length_for(&redrives));
+        for (partition, copies) in redrives {
+            let history = &mut self.partitions[partition.index()].history;
+            history.redrives.add(copies);
+            history.limit(limits);
+        }
+    }
+
+    /// Makes sure that the first `length` partitions have an entry, and returns the limits that then apply to each.
+    fn extend(&mut self, length: usize) -> HistoryLimits {
+        let limits = HistoryLimits::new(self.partitions.len().max(length));
+        if length > self.partitions.len() {
+            for progress in &mut self.partitions {
+                progress.history.limit(limits);
+            }
+            let filter_change = self.dispatched_filter.clone().map(FilterChange::of_all);
+            self.partitions.resize(length, Progress { filter_change, ..Progress::default() });
+        }
+        limits
     }
 
     /// Records that the subscription is in use.
@@ -259,4 +319,9 @@ impl Subscription {
     pub(super) fn is_current(&self, instance: u64, generation: Generation, token: FencingToken) -> bool {
         (self.instance, self.generation, self.fencing_token) == (instance, generation, token)
     }
+}
+
+/// Returns the length of a list by partition that covers the keys of `map`.
+fn length_for<T>(map: &BTreeMap<Partition, T>) -> usize {
+    map.last_key_value().map_or(0, |(partition, _)| partition.index() + 1)
 }

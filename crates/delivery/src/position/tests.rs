@@ -2,6 +2,7 @@ mod administration;
 mod dead_letter_keys;
 mod filters;
 mod idle;
+mod partitions;
 mod redrives;
 
 use trunkline_api::Message as _;
@@ -9,7 +10,9 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{StartPosition, SubscriptionOptions};
 use trunkline_types::limits::{ACKNOWLEDGED_RANGES_MAX, DEAD_LETTERS_AT_ONCE, DELIVERY_COUNTS_MAX};
-use trunkline_types::{Generation, IntervalSet, NodeId, ProducerId, ProducerSeq};
+use trunkline_types::{
+    FencingToken, Generation, IntervalSet, NodeId, PartitionedId, ProducerId, ProducerSeq,
+};
 
 use super::*;
 use crate::token::TokenKey;
@@ -38,9 +41,8 @@ fn create(name: &str, start: At, start_id: u64) -> Entry {
         topic,
         consumer: consumer(name),
         options: options(start),
-        start_id: MessageId(start_id),
+        partitions: vec![(MessageId(start_id), History::default())],
         token_key: TokenKey(7, 8),
-        history: History::default(),
     })
 }
 
@@ -59,28 +61,33 @@ fn acquire(seen: u64, id: u64) -> Entry {
 }
 
 fn commit(instance: u64, generation: u64, token: u64, ranges: &[std::ops::Range<u64>]) -> Entry {
+    let part =
+        PartitionCommit { acknowledged: ranges.iter().cloned().collect(), ..PartitionCommit::default() };
     Entry::Commit(Commit {
         topic_id: TOPIC,
         consumer: consumer("c"),
         instance,
         generation: Generation(generation),
         fencing_token: FencingToken(token),
-        acknowledged: ranges.iter().cloned().collect(),
-        counts: BTreeMap::new(),
-        released: IntervalSet::new(),
-        expired_end: MessageId(0),
+        partitions: [(Partition::FIRST, part)].into(),
         dead_letter_keys: DeadLetterDedupKeys::new(),
         holds_messages: false,
         errors: StoredErrors::default(),
     })
 }
 
+/// Returns the part of `commit` for partition 0.
+fn part(commit: &mut Commit) -> &mut PartitionCommit {
+    commit.partitions.entry(Partition::FIRST).or_default()
+}
+
 fn commit_counts(counts: &[(u64, u32, u32)], acknowledged: &[std::ops::Range<u64>]) -> Entry {
-    let Entry::Commit(commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
+    let Entry::Commit(mut commit) = commit(9, 0, 1, acknowledged) else { unreachable!() };
     let counts = counts
         .iter()
         .map(|&(id, deliveries, nacks)| (MessageId(id), AttemptCounts { deliveries, nacks, delay: None }));
-    Entry::Commit(Commit { counts: counts.collect(), ..commit })
+    part(&mut commit).counts = counts.collect();
+    Entry::Commit(commit)
 }
 
 fn dispatched() -> Positions {
@@ -94,13 +101,21 @@ fn found(positions: &Positions) -> &Subscription {
     positions.find(TOPIC, &consumer("c")).unwrap()
 }
 
+/// Returns the progress of the subscription "c" in partition 0.
+fn progress(positions: &Positions) -> &Progress {
+    &found(positions).partitions[0]
+}
+
 #[test]
 fn repeated_create_compares_requested_start() {
     let mut positions = Positions::default();
     let ApplyResult::Created(first) = positions.apply(9, create("c", LATEST, 5)) else {
         panic!("not created")
     };
-    assert_eq!((first.instance, first.position().0, first.fencing_token), (9, 4, FencingToken(0)));
+    assert_eq!(
+        (first.instance, first.position(Partition::FIRST).0, first.fencing_token),
+        (9, 4, FencingToken(0))
+    );
     assert_eq!(positions.apply(10, create("c", LATEST, 99)), ApplyResult::Existing(first.clone()));
     assert_eq!(
         positions.apply(11, create("c", At::MessageId(5), 5)),
@@ -142,27 +157,27 @@ fn rejects_outdated_commits() {
         let mut positions = dispatched();
         let ApplyResult::Fenced(current) = positions.apply(11, entry) else { panic!("{case} was accepted") };
         assert_eq!((current.instance, current.fencing_token), (9, FencingToken(1)), "{case}");
-        assert_eq!(found(&positions).position().0, 4, "{case}");
+        assert_eq!(progress(&positions).position().0, 4, "{case}");
     }
     let mut positions = dispatched();
     assert_eq!(positions.apply(11, commit(9, 0, 1, &[5..7])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position().0, 6);
+    assert_eq!(progress(&positions).position().0, 6);
 }
 
 #[test]
 fn position_stops_at_first_gap() {
     let mut positions = dispatched();
     assert_eq!(positions.apply(11, commit(9, 0, 1, &[8..10, 1..6])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position().0, 5, "6 and 7 are not acknowledged");
+    assert_eq!(progress(&positions).position().0, 5, "6 and 7 are not acknowledged");
     assert_eq!(
         positions.apply(12, commit(9, 0, 1, &[])),
         ApplyResult::Committed,
         "an empty commit confirms the token"
     );
     assert_eq!(positions.apply(13, commit(9, 0, 1, &[6..8])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position().0, 9);
+    assert_eq!(progress(&positions).position().0, 9);
     assert_eq!(
-        found(&positions).acknowledged,
+        progress(&positions).acknowledged,
         [5..10].into_iter().collect(),
         "nothing below the start is kept"
     );
@@ -174,7 +189,7 @@ fn acknowledged_ranges_are_bounded() {
     let scattered = |count: u64| (0..count).map(|n| 10 + 2 * n..11 + 2 * n).collect::<Vec<_>>();
     let max = ACKNOWLEDGED_RANGES_MAX as u64;
     assert_eq!(positions.apply(11, commit(9, 0, 1, &scattered(max + 1))), ApplyResult::TooManyRanges);
-    assert!(found(&positions).acknowledged.is_empty(), "the commit had no effect");
+    assert!(progress(&positions).acknowledged.is_empty(), "the commit had no effect");
     assert_eq!(positions.apply(12, commit(9, 0, 1, &scattered(max))), ApplyResult::Committed);
 }
 
@@ -204,18 +219,18 @@ fn keeps_latest_counts_until_acknowledged() {
 fn releasing_reservations_needs_current_token() {
     let mut positions = dispatched();
     positions.apply(11, commit(9, 0, 1, &[5..10]));
-    let Entry::Commit(last) = commit(9, 0, 1, &[10..12]) else { unreachable!() };
-    let last = Commit { released: [7..9, 11..12].into_iter().collect(), ..last };
+    let Entry::Commit(mut last) = commit(9, 0, 1, &[10..12]) else { unreachable!() };
+    part(&mut last).released = [7..9, 11..12].into_iter().collect();
     assert_eq!(positions.apply(12, Entry::Commit(last.clone())), ApplyResult::Committed);
-    let stored: Vec<_> = found(&positions).acknowledged.iter().collect();
-    assert_eq!((stored, found(&positions).position().0), (vec![5..7, 9..11], 6));
+    let stored: Vec<_> = progress(&positions).acknowledged.iter().collect();
+    assert_eq!((stored, progress(&positions).position().0), (vec![5..7, 9..11], 6));
     positions.apply(13, acquire(1, 2));
     positions.apply(14, commit(9, 0, 2, &[7..9]));
     assert!(
         matches!(positions.apply(15, Entry::Commit(last)), ApplyResult::Fenced(_)),
         "the dispatcher was replaced"
     );
-    assert_eq!(found(&positions).position().0, 10);
+    assert_eq!(progress(&positions).position().0, 10);
 }
 
 #[test]
@@ -232,9 +247,8 @@ fn lists_by_topic_then_consumer() {
                 topic: TopicName::new(topic).unwrap(),
                 consumer: consumer(subscriber),
                 options: options(LATEST),
-                start_id: MessageId(1),
+                partitions: vec![(MessageId(1), History::default())],
                 token_key: TokenKey(7, 8),
-                history: History::default(),
             }),
         );
     }
@@ -271,42 +285,53 @@ fn snapshot_round_trips() {
 
 #[test]
 fn largest_commit_fits_in_a_raft_entry() {
-    let id = |n: usize| (1 << 47) + 2 * n as u64;
-    let ranges = Vec::from_iter((0..ACKNOWLEDGED_RANGES_MAX).map(|n| id(n)..id(n) + 1));
-    let Entry::Commit(mut commit) = commit(9, 0, 1, &ranges) else { unreachable!() };
     let delay = RetryDelay::starting(0, 3_600_000).map(|delay| delay.to_commit_time(0, None));
     let counts = AttemptCounts { deliveries: 2_000_000, nacks: 2_000_000, delay };
-    commit.counts = (0..DELIVERY_COUNTS_MAX).map(|n| (MessageId(id(n) + 1), counts)).collect();
-    let key = ProducerSeq { producer: ProducerId([7; 16]), sequence: u64::MAX };
-    commit.dead_letter_keys = (0..DEAD_LETTERS_AT_ONCE).map(|n| (MessageId(id(n) + 1), key)).collect();
-    let text = "x".repeat(1_024);
-    commit.errors = commit.counts.keys().map(|&id| (id, text.as_str())).collect();
-    let bytes = Entry::Commit(commit).encode().len();
-    assert!(bytes < 2 << 20, "{bytes} bytes");
+    let (key, text) = (ProducerSeq { producer: ProducerId([7; 16]), sequence: u64::MAX }, "x".repeat(1_024));
+    for (count, first_id) in [(PartitionCount::ONE, 1_u64 << 47), (PartitionCount::MAX, 1 << 41)] {
+        let Entry::Commit(mut commit) = commit(9, 0, 1, &[]) else { unreachable!() };
+        let (gaps, mut failed) = (DELIVERY_COUNTS_MAX.div_ceil(count.get() as usize), Vec::new());
+        for partition in count.partitions() {
+            let ids = (0..=gaps as u64).map(|n| first_id + 2 * n);
+            let part = PartitionCommit {
+                acknowledged: ids.clone().map(|id| id..id + 1).collect(),
+                counts: ids.skip(1).map(|id| (MessageId(id - 1), counts)).collect(),
+                released: IntervalSet::new(),
+                expired_end: MessageId(first_id),
+            };
+            failed.extend(part.counts.keys().map(|&id| MessageId(PartitionedId { partition, id }.pack())));
+            commit.partitions.insert(partition, part);
+        }
+        commit.dead_letter_keys =
+            failed.iter().rev().take(DEAD_LETTERS_AT_ONCE).map(|&id| (id, key)).collect();
+        commit.errors = failed.iter().rev().map(|&id| (id, text.as_str())).collect();
+        let bytes = Entry::Commit(commit).encode().len();
+        assert!(bytes < 2 << 20, "{bytes} bytes in {count} partitions");
+    }
 }
 
 #[test]
 fn encoding_is_stable_and_versioned() {
     let Entry::Commit(mut delayed) = commit_counts(&[(6, 2, 1)], &[5..6]) else { unreachable!() };
-    delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
+    part(&mut delayed).counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(1, 2));
     let Entry::Delete(delete) = administration::delete(9) else { unreachable!() };
     for (entry, golden) in [
         (
             create("c", At::MessageId(5), 5),
-            "090085801c066f72646572730163040a021805000005070800000000000000000000",
+            "0a0085801c066f72646572730163040a02180500000105000000000000000000000708",
         ),
-        (Entry::Commit(delayed), "090285801c0163090001010506010602010103020000000000"),
-        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "090785801c01630903"),
+        (Entry::Commit(delayed), "0a0285801c01630900010100010506010602010103020000000000"),
+        (Entry::DeleteIdle(DeleteIdle { delete, activity_seen: 3 }), "0a0785801c01630903"),
         (
             acquire(3, 1),
-            "090185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
+            "0a0185801c0163031030303030303030303030303030303031036e79630e3132372e302e302e313a37313033",
         ),
-        (administration::seek(9, 3, 77, 300), "090385801c016309034dac02ac02"),
+        (administration::seek(9, 3, 77, 300), "0a0385801c016309034d0100ac02ac02"),
         (
             administration::update(9, options(LATEST), options(EARLIEST)),
-            "090485801c016309040a020a000000040a021200000000",
+            "0a0485801c016309040a020a000000040a021200000000",
         ),
-        (administration::delete(9), "090585801c016309"),
+        (administration::delete(9), "0a0585801c016309"),
     ] {
         assert_eq!(hex(&entry.encode()), golden);
         assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
@@ -314,9 +339,11 @@ fn encoding_is_stable_and_versioned() {
     assert_eq!(
         hex(&dispatched().snapshot()),
         concat!(
-            "090185801c066f7264657273016309040a020a0000000005000110303030303030303030303030303030",
+            "0a0185801c066f7264657273016309040a020a00000000",
+            "0105000000000000000000000000",
+            "0110303030303030303030303030303030",
             "31036e79630e3132372e302e302e313a373130330100000007080000",
-            "0000000000000000000000000000"
+            "00000000"
         )
     );
 }
@@ -326,7 +353,7 @@ fn rejects_other_versions_and_malformed_bytes() {
     let result = ApplyResult::Existing(Box::new(found(&dispatched()).clone()));
     assert_eq!(ApplyResult::decode(&result.encode()), Ok(result));
     assert_eq!(Entry::decode(&[5, 0]), Err(DecodeError::Version(5)));
-    assert!(matches!(Entry::decode(&[9, 99]), Err(DecodeError::Malformed(_))));
+    assert!(matches!(Entry::decode(&[10, 99]), Err(DecodeError::Malformed(_))));
     let too_long = [administration::delete(9).encode(), vec![0]].concat();
     assert!(matches!(Entry::decode(&too_long), Err(DecodeError::Malformed(_))));
 }
@@ -367,11 +394,11 @@ fn repeated_creation_keeps_dead_letter_owner() {
 fn lowest_position_is_slowest_subscription() {
     let mut positions = dispatched();
     positions.apply(11, create("d", LATEST, 3));
-    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
+    assert_eq!(positions.lowest_position(TOPIC, Partition::FIRST), Some(MessageId(2)));
     positions.apply(12, commit(9, 0, 1, &[5..20]));
-    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(2)));
+    assert_eq!(positions.lowest_position(TOPIC, Partition::FIRST), Some(MessageId(2)));
     for other in [TopicId(TOPIC.0 - 1), TopicId(TOPIC.0 + 1)] {
-        assert_eq!(positions.lowest_position(other), None);
+        assert_eq!(positions.lowest_position(other, Partition::FIRST), None);
     }
 }
 
@@ -414,7 +441,7 @@ fn extreme_stored_counters_do_not_overflow() {
     let mut positions = Positions::default();
     positions.apply(1, create("c", EARLIEST, 1));
     let stored = positions.subscriptions.values_mut().next().unwrap();
-    (stored.start_id, stored.fencing_token) = (MessageId(0), FencingToken(u64::MAX));
-    assert_eq!(positions.lowest_position(TOPIC), Some(MessageId(0)));
+    (stored.partitions[0].start_id, stored.fencing_token) = (MessageId(0), FencingToken(u64::MAX));
+    assert_eq!(positions.lowest_position(TOPIC, Partition::FIRST), Some(MessageId(0)));
     assert!(matches!(positions.apply(2, acquire(u64::MAX, 1)), ApplyResult::Acquired(_)));
 }

@@ -1,9 +1,9 @@
 //! The model's pop servers, which carry out the effects of their dispatchers.
 
 use trunkline_delivery::dispatcher::{AckMode, Dispatcher, Effect, Event, Ownership, Policy, StoreRead};
-use trunkline_delivery::position::{Acquire, ApplyResult, Commit, DispatcherNode, Entry};
+use trunkline_delivery::position::{Acquire, ApplyResult, Commit, DispatcherNode, Entry, PartitionCommit};
 use trunkline_delivery::token::subscription_check;
-use trunkline_types::{MessageId, NodeId};
+use trunkline_types::{MessageId, NodeId, Partition};
 
 use crate::acts::ResponseOutcome;
 use crate::{ACK_DEADLINE_MS, Message, STREAM, Server, TOPIC, WaitingPop, World, consumer, key_of};
@@ -12,7 +12,7 @@ impl World {
     fn apply(&mut self, entry: Entry) -> ApplyResult {
         self.index += 1;
         let result = self.positions.apply(self.index, Entry::decode(&entry.encode()).unwrap());
-        let committed = &self.found().acknowledged;
+        let committed = &self.found().partitions[0].acknowledged;
         for id in committed.iter().flatten().filter(|_| self.mode != AckMode::Immediate) {
             assert!(self.processed.contains(&id), "I5: {id} is acknowledged, and no client has processed it");
         }
@@ -31,8 +31,8 @@ impl World {
             instance: subscription.instance,
             generation: subscription.generation,
             fencing_token: subscription.fencing_token,
-            start_id: subscription.start_id,
-            acknowledged: subscription.acknowledged.clone(),
+            start_id: subscription.partitions[0].start_id,
+            acknowledged: subscription.partitions[0].acknowledged.clone(),
             counts: subscription.counts.clone(),
             errors: subscription.errors.clone(),
             dead_lettering: subscription.dead_letter_keys.keys().copied().collect(),
@@ -96,16 +96,14 @@ impl World {
                 let subscription = state.subscription.as_ref().unwrap();
                 let (instance, generation, token) =
                     (subscription.instance, subscription.generation, subscription.fencing_token);
+                let part = PartitionCommit { acknowledged, counts, released, expired_end: MessageId(0) };
                 let commit = Commit {
                     topic_id: TOPIC,
                     consumer: consumer(),
                     instance,
                     generation,
                     fencing_token: token,
-                    acknowledged,
-                    counts,
-                    released,
-                    expired_end: Default::default(),
+                    partitions: [(Partition::FIRST, part)].into(),
                     dead_letter_keys: [].into(),
                     holds_messages: false,
                     errors: Default::default(),

@@ -189,5 +189,5 @@ impl FakeSubscription {
 pub fn delivery(id: u8) -> Delivery {
     let message = Some(Message { payload: format!("m{id}").into(), ..Message::default() });
     let received = ReceivedMessage { message_id: id.into(), message, ..ReceivedMessage::default() };
-    Delivery { message: Some(received), attempt: 1, token: vec![id].into(), nacks: 0 }
+    Delivery { message: Some(received), attempt: 1, token: vec![id].into(), ..Delivery::default() }
 }

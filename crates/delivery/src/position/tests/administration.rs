@@ -8,8 +8,7 @@ pub(super) fn seek(instance: u64, generation_seen: u64, number: u64, start_id: u
         instance,
         generation_seen,
         seek_id: number,
-        start_id: MessageId(start_id),
-        end_id: MessageId(start_id),
+        partitions: [(Partition::FIRST, MessageId::range(start_id..start_id))].into(),
     })
 }
 
@@ -25,7 +24,7 @@ pub(super) fn update(instance: u64, seen: Options, options: Options) -> Entry {
         instance,
         options_seen: seen,
         options,
-        filter_from: None,
+        filter_from: Vec::new(),
     })
 }
 
@@ -50,8 +49,8 @@ fn seek_fences_previous_generation() {
         panic!("the seek was not applied")
     };
     assert_eq!(previous_dispatcher, Some(node(1)), "this dispatcher must be notified");
-    assert_eq!((subscription.generation, subscription.position().0), (Generation(1), 2));
-    assert!(subscription.acknowledged.is_empty(), "a seek clears acknowledgements");
+    assert_eq!((subscription.generation, subscription.position(Partition::FIRST).0), (Generation(1), 2));
+    assert!(subscription.partitions[0].acknowledged.is_empty(), "a seek clears acknowledgements");
     assert!(subscription.counts.is_empty(), "a seek clears attempt counts");
     assert_eq!((subscription.dispatcher, subscription.fencing_token), (None, FencingToken(2)));
     for (case, entry) in [
@@ -67,7 +66,7 @@ fn seek_fences_previous_generation() {
     );
     assert!(matches!(positions.apply(15, acquire(2, 2)), ApplyResult::Acquired(_)));
     assert_eq!(positions.apply(16, commit(9, 1, 3, &[3..5])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position().0, 4);
+    assert_eq!(progress(&positions).position().0, 4);
 }
 
 #[test]
@@ -82,7 +81,7 @@ fn repeated_and_delayed_seeks_are_ignored() {
             panic!("{again:?}")
         };
         assert_eq!(
-            (subscription.generation, subscription.position().0),
+            (subscription.generation, subscription.position(Partition::FIRST).0),
             (Generation(1), 4),
             "the repeated seek changes nothing"
         );
@@ -94,7 +93,7 @@ fn repeated_and_delayed_seeks_are_ignored() {
     assert!(matches!(positions.apply(17, seek(9, 1, 78, 1)), ApplyResult::SeekApplied { .. }));
     let late = positions.apply(18, seek(9, 0, 77, 3));
     assert!(matches!(late, ApplyResult::Conflict(_)), "a retry of the first seek after the second: {late:?}");
-    assert_eq!((found(&positions).generation, found(&positions).position().0), (Generation(2), 0));
+    assert_eq!((found(&positions).generation, progress(&positions).position().0), (Generation(2), 0));
     let other = positions.apply(19, seek(8, 2, 79, 9));
     assert!(matches!(other, ApplyResult::Conflict(_)), "a seek of a deleted instance: {other:?}");
     let zero = positions.apply(20, seek(9, 1, 0, 9));
@@ -119,7 +118,7 @@ fn update_compares_options_and_keeps_dispatcher() {
     };
     assert_eq!((&updated.options, updated.revision), (&second, 1));
     assert_eq!(
-        (updated.generation, updated.fencing_token, updated.position().0),
+        (updated.generation, updated.fencing_token, updated.position(Partition::FIRST).0),
         (Generation(0), FencingToken(1), 6)
     );
     let ApplyResult::Updated(again) = positions.apply(13, update(9, first.clone(), second.clone())) else {
@@ -154,7 +153,7 @@ fn recreated_subscription_is_new_instance() {
     );
     positions.apply(18, acquire(0, 2));
     assert!(matches!(positions.apply(19, commit(9, 0, 1, &[1..8])), ApplyResult::Fenced(_)));
-    assert_eq!((found(&positions).instance, found(&positions).position().0), (16, 0));
+    assert_eq!((found(&positions).instance, progress(&positions).position().0), (16, 0));
 }
 
 #[test]

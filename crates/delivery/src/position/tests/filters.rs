@@ -10,7 +10,7 @@ fn change(positions: &mut Positions, name: &str, from: u64) {
     let seen = found(positions).options.clone();
     let new = stored(SubscriptionOptions { filter: format!("attributes:{name}"), ..Default::default() });
     let Entry::Update(update) = update(9, seen, new) else { unreachable!() };
-    let entry = Entry::Update(Update { filter_from: Some(MessageId(from)), ..update });
+    let entry = Entry::Update(Update { filter_from: vec![MessageId(from)], ..update });
     assert!(matches!(positions.apply(11, entry), ApplyResult::Updated(_)));
 }
 
@@ -24,12 +24,12 @@ fn filtered() -> Positions {
 
 /// Returns the IDs from 5 to 12 that a new dispatcher would deliver if each message had the attributes `names`.
 fn delivered(positions: &Positions, names: &[&str]) -> Vec<u64> {
-    let subscription = found(positions);
-    let history = History::from_message(Some(&subscription.history.to_message())).unwrap();
+    let (subscription, progress) = (found(positions), progress(positions));
+    let history = History::from_message(Some(&progress.history.to_message())).unwrap();
     let filters = history.filters.parse(&subscription.options.values.filter).unwrap();
     let is_selected =
         |id: u64| filters.selects(MessageId(id), |name| names.contains(&name).then_some(&b""[..]));
-    (5..=12).filter(|&id| !subscription.acknowledged.contains(id) && is_selected(id)).collect()
+    (5..=12).filter(|&id| !progress.acknowledged.contains(id) && is_selected(id)).collect()
 }
 
 #[test]
@@ -41,7 +41,7 @@ fn each_id_keeps_its_filter_after_a_seek() {
     positions.apply(13, seek(9, 0, 77, 5));
     let expected = [vec![5, 6], vec![7, 8], vec![], vec![9, 10, 11, 12]];
     assert_eq!(["a", "b", "c", "d"].map(|name| delivered(&positions, &[name])), expected);
-    assert_eq!(found(&positions).history.filters.current_from(), MessageId(9));
+    assert_eq!(progress(&positions).history.filters.current_from(), MessageId(9));
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn change_revisits_what_the_dispatcher_passes_until_it_is_replaced() {
     positions.apply(13, commit(9, 0, 2, &[5..9]));
     change(&mut positions, "b", 7);
     assert_eq!(positions.apply(14, commit(9, 0, 2, &[9..11])), ApplyResult::Committed);
-    assert_eq!(found(&positions).position(), MessageId(6));
+    assert_eq!(progress(&positions).position(), MessageId(6));
     assert_eq!(delivered(&positions, &["b"]), [7, 8, 9, 10, 11, 12], "the old filter has skipped these");
     assert_eq!(delivered(&positions, &["a", "b"]), [11, 12], "the others were delivered");
 
     positions.apply(15, acquire(2, 2));
     positions.apply(16, commit(9, 0, 3, &[7..12]));
-    assert_eq!(found(&positions).position(), MessageId(11));
+    assert_eq!(progress(&positions).position(), MessageId(11));
     change(&mut positions, "c", 5);
     assert_eq!(delivered(&positions, &["a", "c"]), [11, 12], "the first filter still counts");
     assert_eq!(delivered(&positions, &["b", "c"]), [5, 6, 12]);
@@ -70,8 +70,9 @@ fn released_reservations_are_not_revisited() {
     let mut positions = filtered();
     positions.apply(13, commit(9, 0, 2, &[5..13]));
     change(&mut positions, "b", 5);
-    let Entry::Commit(last) = commit(9, 0, 2, &[]) else { unreachable!() };
-    positions.apply(14, Entry::Commit(Commit { released: [11..13].into_iter().collect(), ..last }));
+    let Entry::Commit(mut last) = commit(9, 0, 2, &[]) else { unreachable!() };
+    part(&mut last).released = [11..13].into_iter().collect();
+    positions.apply(14, Entry::Commit(last));
     assert_eq!(delivered(&positions, &["a", "b"]), [11, 12]);
 }
 
@@ -98,8 +99,13 @@ fn only_a_filter_that_the_subscription_has_passed_makes_room() {
     for number in 0..EARLIER_FILTERS_MAX as u64 {
         change(&mut positions, &format!("f{number}"), 10 + number);
     }
-    let has_room =
-        |from, position| found(&positions).history.filters.has_room(MessageId(from), MessageId(position));
+    let has_room = |from, position| {
+        progress(&positions).history.filters.has_room(
+            MessageId(from),
+            MessageId(position),
+            EARLIER_FILTERS_MAX,
+        )
+    };
     assert_eq!([has_room(99, 8), has_room(99, 9), has_room(12, 8)], [false, true, true]);
     change(&mut positions, "z", 99);
     assert_eq!(delivered(&positions, &["f0"]), [5, 6, 7, 8, 9, 10]);
@@ -110,20 +116,23 @@ fn change_below_a_restored_position_removes_those_ids_from_the_replay() {
     let Entry::Create(restored) = create("c", LATEST, 5) else { unreachable!() };
     let history = History::new(MessageId(1)..MessageId(9));
     let mut positions = Positions::default();
-    positions.apply(9, Entry::Create(Create { history, ..restored }));
+    positions.apply(9, Entry::Create(Create { partitions: vec![(MessageId(5), history)], ..restored }));
     for (name, from, start) in [("a", 5, 1), ("b", 1, 5)] {
         change(&mut positions, name, from);
-        assert_eq!(found(&positions).history.replayed, MessageId(start)..MessageId(9));
+        assert_eq!(progress(&positions).history.replayed, MessageId(start)..MessageId(9));
     }
 }
 
 #[test]
 fn ids_whose_filter_is_forgotten_leave_the_replay() {
     let mut positions = filtered();
-    positions.subscriptions.values_mut().for_each(|one| one.history.replayed = MessageId(5)..MessageId(99));
+    positions
+        .subscriptions
+        .values_mut()
+        .for_each(|one| one.partitions[0].history.replayed = MessageId(5)..MessageId(99));
     for number in 0..=EARLIER_FILTERS_MAX as u64 {
-        assert_eq!(found(&positions).history.replayed.start, MessageId(5));
+        assert_eq!(progress(&positions).history.replayed.start, MessageId(5));
         change(&mut positions, &format!("f{number}"), 10 + number);
     }
-    assert_eq!(found(&positions).history.replayed.start, MessageId(10));
+    assert_eq!(progress(&positions).history.replayed.start, MessageId(10));
 }

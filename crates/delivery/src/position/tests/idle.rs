@@ -68,7 +68,7 @@ fn deletion_spares_a_recreated_subscription() {
 fn held_or_delayed_message_postpones_the_deletion() {
     let Entry::Commit(plain) = commit_counts(&[(6, 1, 1)], &[]) else { unreachable!() };
     let mut delayed = plain.clone();
-    delayed.counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(0, 7_000));
+    part(&mut delayed).counts.values_mut().for_each(|counts| counts.delay = RetryDelay::starting(0, 7_000));
     for (commit, busy_ms) in [(Commit { holds_messages: true, ..plain }, 600_000), (delayed, 7_000)] {
         let (mut positions, mut timers) = idle();
         positions.apply(13, Entry::Commit(commit));
@@ -110,10 +110,6 @@ fn dead_letter_waits_until_its_copy_is_acknowledged() {
         (commit(9, 0, 1, &[8..9]), false),
     ] {
         positions.apply(14, entry.clone());
-        assert_eq!(
-            found(&positions).history.topic_with_waiting_dead_letters().is_some(),
-            is_waiting,
-            "{entry:?}"
-        );
+        assert_eq!(found(&positions).topic_with_waiting_dead_letters().is_some(), is_waiting, "{entry:?}");
     }
 }

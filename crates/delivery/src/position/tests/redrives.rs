@@ -17,6 +17,7 @@ pub(super) fn record(first: u64, ids: Range<u64>) -> RecordRedrives {
     RecordRedrives {
         topic_id: TOPIC,
         consumer: consumer("c"),
+        partition: Partition::FIRST,
         first_redrives: copies.len() as u64,
         copies: Redrives::new(copies),
         replaced: IntervalSet::new(),
@@ -25,8 +26,8 @@ pub(super) fn record(first: u64, ids: Range<u64>) -> RecordRedrives {
 
 /// Returns the skipped copy of each of the dead letters 1 to 4, or 0 if it has none.
 fn skipped(positions: &Positions) -> [u64; 4] {
-    let history = History::from_message(Some(&found(positions).history.to_message())).unwrap();
-    let skipped = history.redrives.below(found(positions).start_id);
+    let history = History::from_message(Some(&progress(positions).history.to_message())).unwrap();
+    let skipped = history.redrives.below(progress(positions).start_id);
     [1, 2, 3, 4].map(|number| skipped.copy_of(key(number)).map_or(0, |id| id.0))
 }
 
@@ -79,7 +80,7 @@ fn seek_remembers_the_longest_acknowledged_ranges() {
     let scattered = (0..HISTORY_RANGES_MAX as u64).map(|n| 200 + 2 * n..201 + 2 * n);
     positions.apply(11, commit(9, 0, 1, &Vec::from_iter(scattered.chain([5..100]))));
     positions.apply(12, seek(9, 0, 77, 1));
-    let finished = &found(&positions).history.finished;
+    let finished = &progress(&positions).history.finished;
     assert_eq!((finished.contains_range(5..100), finished.range_count()), (true, HISTORY_RANGES_MAX));
 }
 
@@ -91,7 +92,7 @@ fn forgotten_copy_is_uncertain_after_a_seek_skips_it() {
     positions.apply(12, commit(9, 0, 1, &[5..10, 20..21]));
     for (generation, start, expected) in [(0, 10, [false; 3]), (1, 99, [true, false, false])] {
         positions.apply(13, seek(9, generation, 77 + generation, start));
-        let Subscription { history, start_id, .. } = found(&positions);
+        let Progress { history, start_id, .. } = progress(&positions);
         assert_eq!([1, 2, 3].map(|n| history.is_uncertain(key(n), MessageId(5), *start_id)), expected);
     }
 }
