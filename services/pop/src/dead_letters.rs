@@ -1,6 +1,6 @@
 //! Pushes messages that are out of delivery attempts, or past their TTL, to a dead letter topic.
 //!
-//! A dead letter is appended to the bucket's coordinator like any other message. Its producer ID and sequence
+//! A dead letter is appended to partition 0 of that topic, at the coordinator of its bucket. Its producer ID and sequence
 //! number are committed first (see `dedup_keys`), so a repeated push is deduplicated even if another
 //! dispatcher makes it. The push is complete when the dead letter has a message ID, because it is then as
 //! durable as the original.
@@ -34,7 +34,7 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_rpc::spans::Operation;
 use trunkline_types::limits::{DEAD_LETTER_BYTES_MAX, DEAD_LETTER_BYTES_PER_SERVER_MAX};
-use trunkline_types::{MessageId, ProducerId, ProducerSeq, TopicId, TopicName};
+use trunkline_types::{MessageId, Partition, PartitionedId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{MessageAddress, StoredSubscription};
 
 pub(crate) use self::content::FailedSubscription;
@@ -55,15 +55,16 @@ pub(crate) struct DeadLetterBatch {
     pub(crate) owner: Caller,
     /// The subscription in which the messages failed.
     pub(crate) subscription: FailedSubscription,
-    /// The messages, by their ID in the original topic. A message with a large payload must be alone in its batch.
+    /// The messages, by the dispatcher's IDs, which with several partitions are not their own. A message with a large
+    /// payload must be alone in its batch.
     pub(crate) messages: BTreeMap<MessageId, DeadLetterMessage>,
 }
 
 impl DeadLetterBatch {
-    /// Returns the ID and the payload size in bytes of the batch's message, if it has a large payload.
-    pub(crate) fn large(&self) -> Option<(MessageId, u64)> {
-        let (&id, first) = self.messages.first_key_value()?;
-        Some((id, first.exhausted.message.properties().large.as_ref()?.bytes))
+    /// Returns the partition and the ID of the batch's message, if it has a large payload.
+    pub(crate) fn large(&self) -> Option<PartitionedId> {
+        let (_, first) = self.messages.first_key_value()?;
+        first.exhausted.message.properties().large.is_some().then(|| first.received().partitioned_id())
     }
 }
 
@@ -171,7 +172,7 @@ impl DeadLetterPublisher {
         if let Err(error) = result {
             outcome.error = error;
         }
-        spans.finish(&outcome, &outcome.error);
+        spans.finish(Partition::FIRST, &outcome, &outcome.error);
         outcome
     }
 
@@ -179,7 +180,7 @@ impl DeadLetterPublisher {
         let DeadLetterBatch { to, owner, subscription, .. } = batch;
         let (traces, consumer) = (&self.peers.ctx().traces, subscription.key.consumer.as_str());
         let tracer = traces.messages(&owner.trace, owner.principal_tag(), to.as_str(), consumer);
-        let messages = batch.messages.values().map(DeadLetterMessage::received);
+        let messages = batch.messages.iter().map(|(id, dead)| (*id, dead.received()));
         CopySpans::start(tracer, Operation::DeadLetter, &subscription.topic, messages)
     }
 
@@ -204,8 +205,10 @@ impl DeadLetterPublisher {
             dead_letter.properties.push_time_ms = push_time_ms;
             with_origin(dead_letter, cluster, topic)
         };
-        let topic_id = batch.subscription.key.topic.0;
-        let large = batch.large().map(|(id, _)| MessageAddress { topic_id, message_id: id.0 });
+        let large = batch.large().map(|PartitionedId { partition, id }| {
+            let source = self.topics.client().layout().partition_id(batch.subscription.key.topic, partition);
+            MessageAddress { topic_id: source.0, message_id: id.0 }
+        });
         let principal = batch.owner.principal_tag();
         let push = Push {
             peers: &self.peers,

@@ -1,25 +1,28 @@
-//! ListDelayedMessages and CancelDelayedMessages. Both read the topic's delay log, whose IDs are the API's *delay IDs*.
+//! ListDelayedMessages and CancelDelayedMessages. Both read the delay logs of the topic's partitions. The API's
+//! *delay IDs* are the [packed](PartitionedId::pack) IDs of those logs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::{StreamExt as _, TryStreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::{Message as _, v1};
-use trunkline_cluster::topics::{Reach, TopicResolver};
+use trunkline_api::{Message as _, status, v1};
+use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::target;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{CANCEL_IDS_MAX, PAGE_SIZE_MAX, RESPONSE_CONTENT_BYTES_MAX};
-use trunkline_types::releases::DueKey;
-use trunkline_types::{MessageId, TopicId, TopicName};
+use trunkline_types::releases::{DueKey, Releases};
+use trunkline_types::{MessageId, Partition, PartitionCount, PartitionedId, TopicId, TopicName};
 
 use crate::calls::access::{AccessControl, received_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
+use crate::reading::partitions::{CONCURRENCY_MAX, try_all};
 use crate::stores::memory::CachedMessage;
 use crate::stores::{ReadBatch, ReadRange, StoreClient};
 
@@ -27,6 +30,31 @@ use crate::stores::{ReadBatch, ReadRange, StoreClient};
 const READ_WAIT: Duration = Duration::from_secs(1);
 /// Timeout for the number of delayed messages, which only adds to the response of another call.
 const COUNT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum number of partitions in which one call cancels at the same time. Each needs a Raft entry.
+const CANCELLATIONS_MAX: usize = 64;
+
+/// A page of a listing that is being filled.
+struct Page {
+    response: v1::ListDelayedMessagesResponse,
+    messages_max: usize,
+    /// The size at which the caller's rate quota ends the page. The last message may exceed it.
+    bytes_target: u64,
+    bytes: u64,
+}
+
+impl Page {
+    fn is_full(&self) -> bool {
+        self.response.messages.len() >= self.messages_max || self.bytes >= self.bytes_target
+    }
+
+    /// Returns the response, with the token of a page that starts at `id` in the delay log of `partition`.
+    fn continue_at(self, partition: TopicId, id: MessageId) -> v1::ListDelayedMessagesResponse {
+        v1::ListDelayedMessagesResponse {
+            next_page_token: delay_id(partition, id).to_string(),
+            ..self.response
+        }
+    }
+}
 
 /// Handler of the calls on delayed messages. The router has checked the manage permission.
 pub(crate) struct DelayedHandler {
@@ -50,11 +78,29 @@ impl DelayedHandler {
     /// Returns the number of waiting messages according to the nearest voter, or 0 if no voter responds.
     pub(crate) async fn count(&self, name: &TopicName, deadline: Instant) -> u64 {
         let until = deadline.min(Instant::now() + COUNT_TIMEOUT);
-        self.topics.client().find(name, Reach::Cluster, until).await.map_or(0, |found| found.delayed_messages)
+        let Ok(Some(topic)) = self.topics.resolve(name, until).await else { return 0 };
+        self.waiting(topic, false, until).await.map_or(0, |(total, _)| total)
     }
 
-    /// Returns the waiting messages among those of one read, up to about one second of the caller's rate quota. The page
-    /// token is the delay ID at which a page starts.
+    /// Returns the number of waiting messages, and the topic IDs of the partitions that have any.
+    async fn waiting(
+        &self,
+        topic: TopicId,
+        confirmed: bool,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<TopicId>), PopError> {
+        let client = self.topics.client();
+        let ranges =
+            client.partition_ranges(topic, confirmed, deadline).await?.ok_or(PopError::TopicDeleted)?;
+        let (layout, total) =
+            (client.layout(), ranges.iter().map(|range| range.delayed_messages).sum::<u64>());
+        let waiting =
+            PartitionCount::MAX.partitions().zip(ranges).filter(|(_, range)| range.delayed_messages > 0);
+        Ok((total, waiting.map(|(partition, _)| layout.partition_id(topic, partition)).collect()))
+    }
+
+    /// Returns the waiting messages among those of one read per partition, up to about one second of the caller's rate
+    /// quota. The page token is the delay ID at which a page starts.
     pub(crate) async fn list(
         &self,
         caller: &Caller,
@@ -64,48 +110,75 @@ impl DelayedHandler {
         let name = validate::topic(&request.topic)?;
         validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "messages")?;
         let from = match request.page_token.as_str() {
-            "" => 0,
-            token => token.parse().map_err(|_| invalid("page_token", "is not from an earlier response"))?,
+            "" => Some(PartitionedId::default()),
+            token => token.parse::<u64>().ok().and_then(PartitionedId::unpack),
         };
+        let from = from.ok_or_else(|| invalid("page_token", "is not from an earlier response"))?;
         self.access.check_rate(caller)?;
         let mut size = if request.page_size == 0 { u32::MAX } else { request.page_size };
-        let mut bytes_left = RESPONSE_CONTENT_BYTES_MAX;
-        self.access.limit_batch(caller, &mut size, &mut bytes_left);
+        let mut bytes_target = RESPONSE_CONTENT_BYTES_MAX;
+        self.access.limit_batch(caller, &mut size, &mut bytes_target);
         let topic = self.find(&name, deadline).await?;
-        let (releases, end) = self.topics.client().releases(topic, deadline).await?;
-        let from = MessageId(from).max(releases.copied_below()).max(MessageId::FIRST);
-        let mut response = v1::ListDelayedMessagesResponse {
-            total_size: releases.waiting(end),
-            content_hidden: self.access.check(caller, Permission::Consume, &name).is_err(),
-            ..Default::default()
-        };
-        if from >= end || response.total_size == 0 {
-            return Ok(response);
-        }
-        let batch = self.read(caller, topic, from..end, deadline).await?;
-        let mut next = batch.first_retained(from);
-        for message in &batch.messages {
-            if response.messages.len() == size as usize || bytes_left == 0 {
-                break;
+        let (total_size, mut waiting) = self.waiting(topic, true, deadline).await?;
+        waiting.retain(|partition| partition.partition() >= from.partition);
+        let content_hidden = self.access.check(caller, Permission::Consume, &name).is_err();
+        let response = v1::ListDelayedMessagesResponse { total_size, content_hidden, ..Default::default() };
+        let mut page =
+            Page { response, messages_max: PAGE_SIZE_MAX.min(size as usize), bytes_target, bytes: 0 };
+        let (listed, later) = waiting.split_at(waiting.len().min(CONCURRENCY_MAX));
+        let calls = Vec::from_iter(
+            listed.iter().map(|&partition| self.topics.client().releases(partition, deadline)),
+        );
+        let states = try_all(calls).await?;
+        for (&partition, (releases, end)) in listed.iter().zip(states) {
+            let start = if partition.partition() == from.partition { from.id } else { MessageId(0) };
+            let mut next = start.max(releases.copied_below()).max(MessageId::FIRST);
+            if next < end && !page.is_full() {
+                let batch = self.read(caller, partition, next..end, deadline).await?;
+                next = self
+                    .add(caller, &mut page, partition, &releases, &batch)
+                    .unwrap_or(batch.first_retained(next));
             }
-            let key = due_key(message);
-            next = key.id + 1;
-            if releases.is_waiting(key) {
-                let mut received = v1::ReceivedMessage { message_id: 0, ..message.received() };
-                if response.content_hidden {
-                    (received.message, received.large) = (None, None);
-                }
-                self.access.charge(caller, [received_bytes(&received)]);
-                bytes_left = bytes_left.saturating_sub(received.encoded_len() as u64);
-                response.messages.push(v1::DelayedMessage { delay_id: key.id.0, message: Some(received) });
+            if next < end {
+                return Ok(page.continue_at(partition, next));
             }
         }
-        if next < end {
-            response.next_page_token = next.0.to_string();
-        }
-        Ok(response)
+        Ok(match later.first() {
+            Some(&partition) => page.continue_at(partition, MessageId::FIRST),
+            None => page.response,
+        })
     }
 
+    /// Adds the waiting messages of `batch` to `page` while they fit. Returns the ID at which the listing continues, or
+    /// `None` if the batch has no messages.
+    fn add(
+        &self,
+        caller: &Caller,
+        page: &mut Page,
+        partition: TopicId,
+        releases: &Releases,
+        batch: &ReadBatch,
+    ) -> Option<MessageId> {
+        for message in batch.messages.iter().filter(|message| releases.is_waiting(due_key(message))) {
+            let mut received = v1::ReceivedMessage { message_id: 0, ..message.received() };
+            if page.response.content_hidden {
+                (received.message, received.large) = (None, None);
+            }
+            let (id, bytes) = (message.id(), received.encoded_len() as u64);
+            let fits = page.bytes == 0 || page.bytes + bytes <= RESPONSE_CONTENT_BYTES_MAX;
+            if page.is_full() || !fits {
+                return Some(id);
+            }
+            self.access.charge(caller, [received_bytes(&received)]);
+            page.bytes += bytes;
+            page.response
+                .messages
+                .push(v1::DelayedMessage { delay_id: delay_id(partition, id), message: Some(received) });
+        }
+        batch.messages.last().map(|last| last.id() + 1)
+    }
+
+    /// Cancels messages, atomically in each partition. After an error, those of some partitions may be cancelled.
     pub(crate) async fn cancel(
         &self,
         caller: &Caller,
@@ -118,14 +191,54 @@ impl DelayedHandler {
             return Err(invalid("delay_ids", "must be empty if all is set, and must not be empty otherwise"));
         }
         let topic = self.find(&name, deadline).await?;
-        let ids: BTreeSet<MessageId> = request.delay_ids.iter().copied().map(MessageId).collect();
-        let keys = if request.all { None } else { Some(self.due_keys(caller, topic, &ids, deadline).await?) };
-        let result = self.topics.client().cancel_delayed(topic, keys.as_deref(), deadline).await?;
+        let mut calls = Vec::new();
+        if request.all {
+            let (_, waiting) = self.waiting(topic, true, deadline).await?;
+            for partition in waiting {
+                calls.push(self.cancel_in(caller, partition, None, deadline));
+            }
+        }
+        let mut by_partition: BTreeMap<Partition, BTreeSet<MessageId>> = BTreeMap::new();
+        for named in request.delay_ids.iter().copied().filter_map(PartitionedId::unpack) {
+            by_partition.entry(named.partition).or_default().insert(named.id);
+        }
+        for (partition, ids) in by_partition {
+            let partition = self.topics.client().layout().partition_id(topic, partition);
+            calls.push(self.cancel_in(caller, partition, Some(ids), deadline));
+        }
+        let is_atomic = calls.len() <= 1;
+        let results: Result<Vec<(u64, Vec<u64>)>, PopError> =
+            futures::stream::iter(calls).buffered(CANCELLATIONS_MAX).try_collect().await;
+        let results = results.map_err(|error| {
+            if is_atomic { error } else { status::maybe_stored(&error.to_status()).into() }
+        })?;
+        let mut not_waiting: BTreeSet<u64> = request.delay_ids.iter().copied().collect();
+        not_waiting.retain(|id| !results.iter().any(|(_, cancelled)| cancelled.contains(id)));
+        let cancelled = results.iter().map(|(count, _)| count).sum();
+        Ok(v1::CancelDelayedMessagesResponse { cancelled, not_waiting: Vec::from_iter(not_waiting) })
+    }
+
+    /// Cancels the messages with these `ids` in the delay log of `partition`, or all if it is `None`. Returns the number of
+    /// messages that this call has cancelled, and the delay IDs of those of `ids` that are now cancelled.
+    async fn cancel_in(
+        &self,
+        caller: &Caller,
+        partition: TopicId,
+        ids: Option<BTreeSet<MessageId>>,
+        deadline: Instant,
+    ) -> Result<(u64, Vec<u64>), PopError> {
+        let keys = match ids {
+            Some(ids) => Some(self.due_keys(caller, partition, &ids, deadline).await?),
+            None => None,
+        };
+        if keys.as_ref().is_some_and(Vec::is_empty) {
+            return Ok((0, Vec::new()));
+        }
+        let result = self.topics.client().cancel_delayed(partition, keys.as_deref(), deadline).await?;
         self.cancelled.inc_by(result.cancelled);
-        let is_cancelled =
-            |id: &u64| keys.iter().flatten().any(|key| key.id.0 == *id) && !result.released.contains(id);
-        let not_waiting = ids.iter().map(|id| id.0).filter(|id| !is_cancelled(id)).collect();
-        Ok(v1::CancelDelayedMessagesResponse { cancelled: result.cancelled, not_waiting })
+        let cancelled =
+            keys.unwrap_or_default().into_iter().filter(|key| !result.released.contains(&key.id.0));
+        Ok((result.cancelled, cancelled.map(|key| delay_id(partition, key.id)).collect()))
     }
 
     /// Returns the keys of those `ids` that the delay log has. The ordering group needs a message's due time to decide
@@ -133,15 +246,15 @@ impl DelayedHandler {
     async fn due_keys(
         &self,
         caller: &Caller,
-        topic: TopicId,
+        partition: TopicId,
         ids: &BTreeSet<MessageId>,
         deadline: Instant,
     ) -> Result<Vec<DueKey>, PopError> {
-        let (releases, end) = self.topics.client().releases(topic, deadline).await?;
+        let (releases, end) = self.topics.client().releases(partition, deadline).await?;
         let mut keys = Vec::new();
         for &id in ids {
             if (releases.waiting_from.max(MessageId::FIRST)..end).contains(&id) {
-                let batch = self.read(caller, topic, id..id + 1, deadline).await?;
+                let batch = self.read(caller, partition, id..id + 1, deadline).await?;
                 keys.extend(batch.messages.first().map(due_key).filter(|key| key.id == id));
             }
         }
@@ -152,16 +265,16 @@ impl DelayedHandler {
         self.topics.find(name, deadline).await?.ok_or_else(|| PopError::NoTopic(name.clone()))
     }
 
-    /// Reads the first of `ids` from the topic's delay log. Fails if it can neither return nor pass any of them.
+    /// Reads the first of `ids` from the delay log of `partition`. Fails if it can neither return nor pass any of them.
     async fn read(
         &self,
         caller: &Caller,
-        topic: TopicId,
+        partition: TopicId,
         ids: Range<MessageId>,
         deadline: Instant,
     ) -> Result<ReadBatch, PopError> {
         let range = ReadRange {
-            topic: topic.delay_log(),
+            topic: partition.delay_log(),
             principal: caller.principal_tag(),
             from: ids.start,
             messages_max: (ids.end - ids.start).min(PAGE_SIZE_MAX as u64),
@@ -181,6 +294,10 @@ pub(crate) fn audit_target(request: &v1::CancelDelayedMessagesRequest) -> String
     let ids: Vec<String> = request.delay_ids.iter().take(CANCEL_IDS_MAX).map(u64::to_string).collect();
     let ids = if request.all { "all".to_owned() } else { ids.join(",") };
     format!("{} delay_ids={ids}", target("topic", &request.topic))
+}
+
+fn delay_id(partition: TopicId, id: MessageId) -> u64 {
+    PartitionedId { partition: partition.partition(), id }.pack()
 }
 
 fn due_key(message: &CachedMessage) -> DueKey {

@@ -10,7 +10,6 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
 use trunkline_delivery::dispatcher::{AckRejection, PopRejection};
 use trunkline_delivery::filter::FilterError;
-use trunkline_types::limits::EARLIER_FILTERS_MAX;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 
@@ -87,11 +86,12 @@ pub(crate) enum PopError {
     /// A change lost too many races with concurrent changes. The call had no effect.
     #[error("the subscription is being changed concurrently; retry")]
     Contended,
+    /// Holds the limit.
     #[error(
-        "the subscription has not passed the messages of its {EARLIER_FILTERS_MAX} earlier filters, which is the limit; \
+        "the subscription has not passed the messages of its {0} earlier filters, which is the limit; \
          let it catch up, or set filter_from to an earlier message"
     )]
-    TooManyFilters,
+    TooManyFilters(usize),
     #[error(
         "the subscription's messages go to a webhook; use another subscription, or remove the webhook with \
          `trunkline subscriptions update --no-webhook`"
@@ -236,7 +236,7 @@ impl PopError {
             Self::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
             Self::HasWebhook => status::failed_precondition(reason::HAS_WEBHOOK, message),
             Self::NotRestoring(_)
-            | Self::TooManyFilters
+            | Self::TooManyFilters(_)
             | Self::WebhooksOff
             | Self::DestinationNotAllowed(..) => status::failed_precondition(reason::REFUSED, message),
             Self::Contended | Self::Stale(_) => status::unavailable(reason::STALE, message),

@@ -19,7 +19,9 @@ use trunkline_api::{Code, Status};
 use trunkline_cluster::metadata::Watcher;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_delivery::position::{AttemptCounts, DeadLetterDedupKeys, History, Redrives, StoredErrors};
-use trunkline_types::{ConsumerName, GroupId, IntervalSet, MessageId, TopicId, TopicName};
+use trunkline_types::{
+    ConsumerName, GroupId, IntervalSet, MessageId, Partition, PartitionedId, TopicId, TopicName,
+};
 use trunkline_wire::convert::from_dead_letter_keys;
 use trunkline_wire::internal::position_service::{
     ACQUIRE, CREATE_SUBSCRIPTION, DELETE_SUBSCRIPTION, FIND_SUBSCRIPTION, LIST_SUBSCRIPTIONS,
@@ -27,8 +29,8 @@ use trunkline_wire::internal::position_service::{
 };
 use trunkline_wire::internal::{
     self, AcquireRequest, CommitRequest, CreateSubscriptionRequest, DeleteSubscriptionRequest, Dispatcher,
-    FindSubscriptionRequest, PositionListRequest, RecordRedrivesRequest, SeekSubscriptionRequest,
-    StoredSubscription, UpdateSubscriptionRequest,
+    FindSubscriptionRequest, PartitionProgress, PartitionSeek, PartitionStart, PositionListRequest,
+    RecordRedrivesRequest, SeekSubscriptionRequest, StoredSubscription, UpdateSubscriptionRequest,
 };
 
 use crate::error::PopError;
@@ -53,9 +55,8 @@ pub(crate) struct NewSubscription {
     pub(crate) topic: TopicName,
     pub(crate) options: StoredOptions,
     pub(crate) owners: Owners,
-    /// The first ID to deliver.
-    pub(crate) start_id: MessageId,
-    pub(crate) history: History,
+    /// By partition, the first ID to deliver and the history. Must not be empty.
+    pub(crate) partitions: Vec<(MessageId, History)>,
 }
 
 /// The names of the principals on whose behalf the server moves a subscription's messages. The position group ignores the
@@ -91,7 +92,7 @@ pub(crate) struct OwnerEpoch {
     pub(crate) token: u64,
 }
 
-/// The content of one commit by a dispatcher.
+/// The content of one commit by a dispatcher. Its message IDs are [packed](PartitionedId::pack).
 #[derive(Clone, Debug)]
 pub(crate) struct CommitData {
     pub(crate) acknowledged: IntervalSet,
@@ -101,8 +102,8 @@ pub(crate) struct CommitData {
     pub(crate) errors: StoredErrors,
     /// IDs that were reserved in ack mode IMMEDIATE but not delivered.
     pub(crate) released: IntervalSet,
-    /// The ID after the highest one that the dispatcher has acknowledged as expired or lost, or 0.
-    pub(crate) expired_end: MessageId,
+    /// For each partition that has one: the ID after the highest one that may have been acknowledged as expired or lost.
+    pub(crate) expired_ends: Vec<PartitionedId>,
     /// The deduplication keys of the messages that are about to be dead-lettered.
     pub(crate) dead_letter_keys: DeadLetterDedupKeys,
     /// Whether a client holds a message.
@@ -157,10 +158,10 @@ pub(crate) struct Listing {
     pub(crate) is_stale: bool,
 }
 
-/// Returns the highest ID up to which all IDs are acknowledged.
-pub(crate) fn position(stored: &StoredSubscription) -> u64 {
-    let first = stored.acknowledged.first().filter(|range| range.from <= stored.start_id);
-    first.map_or(stored.start_id, |range| range.to.max(stored.start_id)) - 1
+/// Returns the highest ID up to which all IDs of a partition are acknowledged.
+pub(crate) fn position(progress: &PartitionProgress) -> u64 {
+    let first = progress.acknowledged.first().filter(|range| range.from <= progress.start_id);
+    first.map_or(progress.start_id, |range| range.to.max(progress.start_id)).saturating_sub(1)
 }
 
 /// The client of the position groups, shared by all handlers and workers.
@@ -271,7 +272,11 @@ impl PositionClient {
         new: NewSubscription,
         deadline: Instant,
     ) -> Result<(StoredSubscription, bool), PopError> {
-        let NewSubscription { ref key, topic, options, owners, start_id, history } = new;
+        let NewSubscription { ref key, topic, options, owners, partitions } = new;
+        let partitions = Vec::from_iter(partitions.into_iter().map(|(start_id, history)| PartitionStart {
+            start_id: start_id.0,
+            history: Some(history.to_message()),
+        }));
         let request = CreateSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -280,24 +285,28 @@ impl PositionClient {
             options: Some(options),
             dead_letter_owner: owners.dead_letter,
             webhook_owner: owners.webhook,
-            start_id: start_id.0,
-            history: Some(history.to_message()),
+            partitions,
         };
         let response = self.peers.call(&self.voters(key), CREATE_SUBSCRIPTION, &request, deadline).await?;
         self.await_visible(key, response.index, deadline).await?;
         Ok((response.subscription.ok_or(PopError::MalformedResponse("subscription"))?, response.created))
     }
 
-    /// Starts a new generation at the start of `replayed`, which reaches to the end of the topic. On success, returns
-    /// the new state and the previous dispatcher.
+    /// Starts a new generation in which each partition in `moved` continues at the start of its range. That range
+    /// reaches to the end of the partition. On success, returns the new state and the previous dispatcher.
     pub(crate) async fn seek(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         seek_id: u64,
-        replayed: &Range<MessageId>,
+        moved: &[(Partition, Range<MessageId>)],
         deadline: Instant,
     ) -> Result<ChangeOutcome<(StoredSubscription, Option<Dispatcher>)>, PopError> {
+        let partitions = Vec::from_iter(moved.iter().map(|(partition, replayed)| PartitionSeek {
+            partition: partition.get(),
+            start_id: replayed.start.0,
+            end_id: replayed.end.0,
+        }));
         let request = SeekSubscriptionRequest {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
@@ -305,8 +314,7 @@ impl PositionClient {
             instance: seen.instance,
             generation_seen: seen.generation,
             seek_id,
-            start_id: replayed.start.0,
-            end_id: replayed.end.0,
+            partitions,
         };
         match self.peers.call(&self.voters(key), SEEK_SUBSCRIPTION, &request, deadline).await {
             Ok(response) => {
@@ -325,14 +333,15 @@ impl PositionClient {
     }
 
     /// Replaces the options and their owners, if they still equal those in `seen`.
-    /// `filter_from` is the first ID to which the filter in `options` applies, if the update concerns it.
+    /// `filter_from` has, by partition, the first ID to which the filter in `options` applies. It is empty if the update
+    /// does not concern the filter.
     pub(crate) async fn update(
         &self,
         key: &SubscriptionKey,
         seen: &StoredSubscription,
         options: StoredOptions,
         owners: Owners,
-        filter_from: Option<MessageId>,
+        filter_from: &[MessageId],
         deadline: Instant,
     ) -> Result<ChangeOutcome<StoredSubscription>, PopError> {
         let request = UpdateSubscriptionRequest {
@@ -346,7 +355,7 @@ impl PositionClient {
             dead_letter_owner: owners.dead_letter,
             webhook_owner_seen: seen.webhook_owner.clone(),
             webhook_owner: owners.webhook,
-            filter_from: filter_from.map_or(0, |id| id.0),
+            filter_from: filter_from.iter().map(|id| id.0).collect(),
         };
         match self.peers.call(&self.voters(key), UPDATE_SUBSCRIPTION, &request, deadline).await {
             Ok(response) => {
@@ -390,6 +399,7 @@ impl PositionClient {
     pub(crate) async fn record_redrives(
         &self,
         key: &SubscriptionKey,
+        partition: Partition,
         copies: &Redrives,
         replaced: &IntervalSet,
         first_redrives: u64,
@@ -399,6 +409,7 @@ impl PositionClient {
             envelope: Some(self.peers.ctx().envelope()),
             topic_id: key.topic.0,
             consumer: key.consumer.as_str().to_owned(),
+            partition: partition.get(),
             copies: copies.to_messages(),
             replaced: replaced.iter().map(|ids| internal::Range { from: ids.start, to: ids.end }).collect(),
             first_redrives,
@@ -462,7 +473,7 @@ impl PositionClient {
             acknowledged: progress.acknowledged.iter().map(range).collect(),
             delivery_counts: progress.counts.iter().map(count).collect(),
             released: progress.released.iter().map(range).collect(),
-            expired_end: progress.expired_end.0,
+            expired_ends: progress.expired_ends.iter().map(|end| end.pack()).collect(),
             dead_letter_keys: from_dead_letter_keys(&progress.dead_letter_keys),
             holds_messages: progress.holds_messages,
         };

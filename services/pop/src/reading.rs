@@ -1,6 +1,7 @@
-//! The Read call: reads a topic from a message ID or a time, without a subscription.
+//! The Read call: reads one partition of a topic from a message ID or a time, without a subscription.
 
 pub(crate) mod fetching;
+pub(crate) mod partitions;
 pub(crate) mod starts;
 
 use std::pin::pin;
@@ -14,7 +15,7 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
 use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, Partition, TopicId};
 
 use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, ReadStart};
@@ -122,16 +123,18 @@ impl ReadHandler {
             if request.topic_id > 0 && request.topic_id != topic.0 {
                 return Err(PopError::TopicRecreated(name, TopicId(request.topic_id)));
             }
+            let partition =
+                self.topics.partition_id(&name, topic, "partition", request.partition, deadline).await?;
             let from = match begin {
                 ReadStart::Id(id) => id,
-                ReadStart::Time(at_ms) => self.starts.at_time(topic, at_ms, deadline).await?,
+                ReadStart::Time(at_ms) => self.starts.at_time(partition, at_ms, deadline).await?,
             };
             // Resolve a time only once, so that messages that arrive during the wait are included.
             begin = ReadStart::Id(from);
             let wait = until.saturating_duration_since(Instant::now());
             let stored_max = bytes_max + messages_max * RECORD_OVERHEAD_BYTES;
             let read = self.stores.read(ReadRange {
-                topic,
+                topic: partition,
                 principal,
                 from,
                 messages_max,
@@ -158,7 +161,7 @@ impl ReadHandler {
                 // A read from the earliest message (`from` = 0) reports no expired range.
                 let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
                 let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max };
-                return Ok(response(topic, &batch, requested, limits));
+                return Ok(response(topic, partition.partition(), &batch, requested, limits));
             }
         }
     }
@@ -188,12 +191,23 @@ fn entries(mut messages: &[CachedMessage], limits: ResponseLimits) -> (Vec<v1::R
 }
 
 /// Builds the response. IDs from `from` on that are expired or lost are reported as an expired range.
-fn response(topic: TopicId, batch: &ReadBatch, from: MessageId, limits: ResponseLimits) -> v1::ReadResponse {
+fn response(
+    topic: TopicId,
+    partition: Partition,
+    batch: &ReadBatch,
+    from: MessageId,
+    limits: ResponseLimits,
+) -> v1::ReadResponse {
     let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
     let (messages, count) = entries(&batch.messages, limits);
     let next = first + count;
     let expired = if from < first {
-        vec![v1::ExpiredRange { from: from.0, to: first.0, token: bytes::Bytes::new() }]
+        vec![v1::ExpiredRange {
+            from: from.0,
+            to: first.0,
+            token: bytes::Bytes::new(),
+            partition: partition.get(),
+        }]
     } else {
         Vec::new()
     };

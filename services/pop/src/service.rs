@@ -19,7 +19,7 @@ use trunkline_rpc::{
 };
 use trunkline_types::access::Permission;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{ConsumerName, TopicId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::{
     DescribeDispatchRequest, DescribeDispatchResponse, DispatchTarget, FindStallsRequest, FindStallsResponse,
@@ -140,7 +140,10 @@ impl PopService for PopServer {
     const SEEK: Declaration<v1::SeekRequest> = Declaration::new(
         Limits::SHORT,
         Needs::Topic(Permission::Manage, |r| Ok(validate::seek(r)?.0)),
-        Audit::Target(|r| subscription_target(&r.topic, &r.consumer)),
+        Audit::Target(|r| {
+            let partition = r.partition.map(|number| format!(" partition={number}")).unwrap_or_default();
+            subscription_target(&r.topic, &r.consumer) + &partition
+        }),
     );
     const DELETE_SUBSCRIPTION: Declaration<v1::DeleteSubscriptionRequest> = Declaration::new(
         Limits::SHORT,
@@ -338,7 +341,8 @@ impl PopService for PopServer {
         let (topic, consumer, to) = validate::seek(&request)?;
         let seek_id = numeric_seek_id(&request.seek_id, || self.ctx.process.random());
         let deadline = validate::deadline(&context);
-        let subscription = self.administration.seek(&topic, &consumer, &to, seek_id, deadline).await?;
+        let subscription =
+            self.administration.seek(&topic, &consumer, request.partition, &to, seek_id, deadline).await?;
         let delayed_messages = self.delayed.count(&topic, deadline).await;
         Ok(v1::SeekResponse { subscription: Some(subscription), delayed_messages })
     }
@@ -487,7 +491,8 @@ impl PopPeerService for PeerServer {
         use describe_dispatch_response::Outcome;
         self.ctx.check_sender(request.envelope.as_ref())?;
         let target = request.target.ok_or(Malformed("target"))?;
-        let query = DescribeQuery { watermark: request.watermark.into(), with_clients: request.with_clients };
+        let watermarks = request.watermarks.into_iter().map(MessageId).collect();
+        let query = DescribeQuery { watermarks, with_clients: request.with_clients };
         let outcome = match self.dispatch.local_dispatcher(&target, &key(&target)?, context.deadline).await {
             Ok(handle) => {
                 let busy = PopError::Overloaded("the dispatcher is overloaded or has just ended");

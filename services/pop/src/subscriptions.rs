@@ -24,8 +24,8 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::{PROBE_TOPIC_PREFIX, Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
-use trunkline_types::{ConsumerName, GroupId, MessageId, TopicId, TopicName};
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, TopicName};
+use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
 
 use crate::calls::access::AccessControl;
 use crate::error::{AccessError, PopError};
@@ -34,10 +34,11 @@ use crate::positions::ownership::{dead_letter_topic, owner_name};
 use crate::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
 };
-use crate::reading::starts::StartResolver;
+use crate::reading::partitions;
+use crate::reading::starts::{Start, StartResolver};
 use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
-use crate::subscriptions::backlog::{Backlog, age};
+use crate::subscriptions::backlog::{PartitionLag, TotalLag, age};
 use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
 use crate::subscriptions::requested_options::RequestedOptions;
 use crate::worker::diagnosis::{DescribeQuery, Described};
@@ -183,18 +184,13 @@ impl SubscriptionHandler {
                 None if require_topic => return Err(PopError::NoTopic(name.clone())),
                 None => self.topics.find_or_create(name, caller, deadline).await?,
             };
-            let at = requested_start(&options);
-            let replayed = if is_new {
-                StartResolver::resolve_in_new_topic(&at, "options.start").map(|start| start..start)?
-            } else {
-                self.starts.resolve_to_end(topic, &at, "options.start", deadline).await?
-            };
+            let partitions = self.resolve_start(name, topic, is_new, &options, deadline).await?;
             if let Some(to) = topic_to_create {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
-            Ok::<_, PopError>((lock, topic, replayed))
+            Ok::<_, PopError>((lock, topic, partitions))
         };
-        let (lock, topic, replayed) = match (prepare.await, existing_key) {
+        let (lock, topic, partitions) = match (prepare.await, existing_key) {
             // The error does not matter if the subscription exists, and the nearest voter lags.
             (Err(error), Some(key)) if Instant::now() < deadline => {
                 let existing = self.positions.find_confirmed(&key, deadline).await.ok().flatten();
@@ -204,11 +200,31 @@ impl SubscriptionHandler {
         };
         let (key, owners) =
             (SubscriptionKey { topic, consumer: consumer.clone() }, Owners::both(owner_name(caller)));
-        let (start_id, history) = (replayed.start, History::new(replayed));
-        let new = NewSubscription { key, topic: name.clone(), options, owners, start_id, history };
+        let new = NewSubscription { key, topic: name.clone(), options, owners, partitions };
         let created = self.create(new, lock, deadline).await?;
         self.dispatch.webhooks().on_changed(&created.0);
         Ok(subscribed(created))
+    }
+
+    /// Returns the value of [`NewSubscription::partitions`] for the start position in `options`. The default is `Latest`.
+    async fn resolve_start(
+        &self,
+        name: &TopicName,
+        topic: TopicId,
+        is_new_topic: bool,
+        options: &v1::SubscriptionOptions,
+        deadline: Instant,
+    ) -> Result<Vec<(MessageId, History)>, PopError> {
+        let at = options.start.as_ref().and_then(|start| start.at);
+        let at = at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}));
+        let replayed = if is_new_topic {
+            let start = StartResolver::resolve_in_new_topic(&at, "options.start")?;
+            Vec::from_iter(std::iter::once(start..start))
+        } else {
+            let starts = self.starts.resolve(name, topic, 1, &at, "options.start", deadline).await?;
+            starts.iter().map(Start::replayed).collect()
+        };
+        Ok(replayed.into_iter().map(|ids| (ids.start, History::new(ids))).collect())
     }
 
     /// Creates a subscription. With the lock of a quota, a task holds that lock until the outcome is known, because a
@@ -248,7 +264,7 @@ impl SubscriptionHandler {
         let Some(options) = seen.options.clone().filter(|options| options.delete_after_idle.is_some()) else {
             return Ok(true);
         };
-        let outcome = self.positions.update(key, seen, options, Owners::of(seen), None, deadline).await?;
+        let outcome = self.positions.update(key, seen, options, Owners::of(seen), &[], deadline).await?;
         Ok(matches!(outcome, ChangeOutcome::Done(_)))
     }
 
@@ -358,17 +374,20 @@ impl SubscriptionHandler {
         Ok(v1::GetSubscriptionResponse { subscription: Some(subscription), status: Some(status) })
     }
 
-    /// Returns the subscription, its lag and the reason for a stall. The position comes from the dispatcher if it
-    /// responds, and otherwise from the committed state.
+    /// Returns the subscription, its lag and the reason for a stall. The positions come from the dispatcher if it
+    /// responds, and otherwise from the committed state. With `with_details`, the status lists the clients and partitions.
     async fn status(
         &self,
         key: &SubscriptionKey,
         stored: &StoredSubscription,
-        with_clients: bool,
+        with_details: bool,
         deadline: Instant,
     ) -> Result<(v1::Subscription, v1::SubscriptionStatus), PopError> {
-        let (mut subscription, bounds) = (to_public(stored), self.stores.bounds(key.topic, deadline).await?);
-        let query = DescribeQuery { watermark: bounds.watermark, with_clients };
+        let name = TopicName::new(stored.topic.as_str()).map_err(|_| PopError::MalformedResponse("topic"))?;
+        let ids = partitions::ids(&self.topics, &name, key.topic, stored.partitions.len(), deadline).await?;
+        let bounds = partitions::bounds(&self.topics, &self.stores, &ids, deadline).await?;
+        let watermarks = bounds.iter().map(|bounds| bounds.watermark).collect();
+        let query = DescribeQuery { watermarks, with_clients: with_details };
         let describe_deadline = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let mut described = self.dispatch.describe(key, stored, query, describe_deadline).await;
         // Ignore a dispatcher of an older generation. One of a newer generation is more current than the
@@ -378,39 +397,40 @@ impl SubscriptionHandler {
         {
             described = Described::Unknown;
         }
-        let (mut outstanding, mut summary) = (0, stored.ack_summary);
+        let (mut subscription, mut outstanding, mut attempted) = (to_public(stored), 0, None);
+        let mut lags = Vec::from_iter(ids.iter().map(|id| PartitionLag::committed(stored, *id)));
         if let Described::Running(reported) = &described {
-            outstanding = reported.outstanding;
-            let same = (reported.instance, reported.generation) == committed_version;
-            let committed = if same { subscription.position } else { 0 };
-            if reported.position >= committed {
-                summary = reported.ack_summary;
+            let is_newer = (reported.instance, reported.generation) != committed_version;
+            for (lag, progress) in lags.iter_mut().zip(&reported.partitions) {
+                if is_newer || progress.position >= lag.position.0 {
+                    lag.position = MessageId(progress.position);
+                    lag.summary = progress.ack_summary.unwrap_or_default();
+                }
             }
-            subscription.position = reported.position.max(committed);
-            subscription.generation = reported.generation;
+            (subscription.position, subscription.generation) = (lags[0].position.0, reported.generation);
+            (outstanding, attempted) = (reported.outstanding, attempted_partition(reported));
         }
-        let backlog = Backlog::new(
-            MessageId(subscription.position),
-            summary.unwrap_or_default(),
-            bounds.earliest,
-            bounds.watermark,
-        );
-        let lag_time = match backlog.oldest {
-            Some(oldest) => self.age(key.topic, oldest, deadline).await,
-            None => Some(Duration::ZERO),
-        };
+        lags.iter_mut().zip(bounds).for_each(|(lag, bounds)| lag.set_bounds(bounds));
+        self.find_ages(key.topic, &mut lags, deadline).await;
+        let total = TotalLag::new(&lags);
+        // `oldest_attempts` must describe `oldest_unacknowledged`.
+        let attempted = attempted.and_then(|index| lags.get(index)?.oldest());
+        let oldest = attempted.or_else(|| total.oldest?.oldest());
+        let listed = if with_details { &lags[..] } else { &[][..] };
         let (dispatcher, history) = (stored.dispatcher.as_ref(), self.lag_scans.history());
         let mut status = v1::SubscriptionStatus {
             outstanding,
-            lag_growing: history.is_growing(&stored.topic, &stored.consumer, backlog.messages, lag_time),
-            cut_off: TopicName::new(stored.topic.as_str())
-                .is_ok_and(|name| self.topics.client().is_cut_off(&name)),
-            lag_messages: backlog.messages,
-            lag_time: lag_time.and_then(|age| prost_types::Duration::try_from(age).ok()),
-            oldest_unacknowledged: backlog.oldest.map_or(0, |oldest| oldest.0),
+            lag_growing: history.is_growing(&stored.topic, &stored.consumer, total.messages, total.age),
+            cut_off: self.topics.client().is_cut_off(&name),
+            lag_messages: total.messages,
+            lag_time: total.age.and_then(|age| prost_types::Duration::try_from(age).ok()),
+            oldest_unacknowledged: oldest.map_or(0, |(_, id)| id.0),
+            oldest_partition: oldest.map_or(0, |(partition, _)| partition.partition().get()),
+            partition_count: u32::try_from(lags.len()).unwrap_or(u32::MAX),
+            partitions: listed.iter().map(partition_status).collect(),
             dispatching_datacenter: dispatcher.map(|to| to.datacenter.clone()).unwrap_or_default(),
             dead_letters_blocked: self.dead_letters_blocked(stored).unwrap_or_default(),
-            ..described.into_status(lag_time)
+            ..described.into_status(total.age)
         };
         status.stall = self.dispatch.webhooks().correct_stall(stored, status.stall.take());
         Ok((subscription, status))
@@ -550,14 +570,20 @@ impl SubscriptionHandler {
         v1::ListSubscriptionsResponse { subscriptions, statuses, ..Default::default() }
     }
 
-    /// Returns how long ago message `id` was ordered, by commit time, or `None` if that cannot be determined.
-    async fn age(&self, topic: TopicId, id: MessageId, deadline: Instant) -> Option<Duration> {
+    /// Sets the age of each backlog, by commit time, where it can be determined.
+    async fn find_ages(&self, topic: TopicId, lags: &mut [PartitionLag], deadline: Instant) {
+        let oldest = Vec::from_iter(lags.iter().filter_map(PartitionLag::oldest));
+        if oldest.is_empty() {
+            return;
+        }
         let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
         let (ordered_at, now) = futures::join!(
-            self.stores.commit_time(topic, id, until),
+            partitions::commit_times(&self.topics, &self.stores, &oldest, until),
             self.topics.client().commit_time(topic, until)
         );
-        age(ordered_at, now)
+        for (lag, ordered_at) in lags.iter_mut().filter(|lag| lag.oldest().is_some()).zip(ordered_at) {
+            lag.age = age(ordered_at, now);
+        }
     }
 
     /// Returns the IDs of the subscriptions' topics that are known to be deleted.
@@ -571,10 +597,18 @@ impl SubscriptionHandler {
     }
 }
 
-/// Returns the start position in `options`. The default is `Latest`.
-fn requested_start(options: &v1::SubscriptionOptions) -> v1::start_position::At {
-    let at = options.start.as_ref().and_then(|start| start.at);
-    at.unwrap_or(v1::start_position::At::Latest(v1::Latest {}))
+/// Returns the number of the partition whose oldest message has the attempts that a dispatcher has reported, if any.
+fn attempted_partition(reported: &DispatchStatus) -> Option<usize> {
+    let has_attempts = reported.diagnosis.as_ref().is_some_and(|status| status.oldest_attempts.is_some());
+    PartitionedId::unpack(reported.oldest_unfinished).filter(|_| has_attempts).map(|id| id.partition.index())
+}
+
+fn partition_status(lag: &PartitionLag) -> v1::PartitionStatus {
+    v1::PartitionStatus {
+        position: lag.position.0,
+        lag_messages: lag.backlog.messages,
+        lag_time: lag.age.and_then(|age| prost_types::Duration::try_from(age).ok()),
+    }
 }
 
 fn subscribed((stored, created): (StoredSubscription, bool)) -> v1::SubscribeResponse {
@@ -587,9 +621,9 @@ pub(crate) fn to_public(stored: &StoredSubscription) -> v1::Subscription {
         topic: stored.topic.clone(),
         consumer: stored.consumer.clone(),
         options: stored.options.as_deref().cloned(),
-        position: position(stored),
+        position: stored.partitions.first().map_or(0, position),
         generation: stored.generation,
-        filter_from: stored.filter_from,
+        filter_from: stored.partitions.first().map_or(0, |progress| progress.filter_from),
     }
 }
 

@@ -16,6 +16,7 @@ mod forwarding;
 mod idle;
 mod lag;
 mod modes;
+mod partition_calls;
 mod popping;
 mod positions;
 mod quotas;

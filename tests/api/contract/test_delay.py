@@ -73,6 +73,20 @@ def test_waiting_messages_are_listed_and_cancelled(nyc, sea):
     wait_until(lambda: nyc.GetTopic().stats.delayed_bytes == 0)
 
 
+def test_listing_and_cancelling_cover_all_partitions(nyc):
+    # One page covers at most 16 partitions.
+    nyc.CreateTopic(options={"partitions": 20})
+    places = [1, 1, *range(2, 20)]
+    nyc.push(*(delayed(b"%d" % index, HOUR, partition=partition) for index, partition in enumerate(places)))
+    listed = wait_until(lambda: waiting(nyc))
+    assert [payload for _, payload in listed] == [b"%d" % index for index in range(20)]
+    assert waiting(nyc, page_size=3) == listed and nyc.ListDelayedMessages(page_size=1).total_size == 20
+    in_missing_partition = 20 << 50 | 1
+    result = nyc.CancelDelayedMessages(delay_ids=[listed[0][0], listed[-1][0], in_missing_partition])
+    assert (result.cancelled, result.not_waiting, waiting(nyc)) == (2, [in_missing_partition], listed[1:-1])
+    assert (nyc.CancelDelayedMessages(all=True).cancelled, waiting(nyc)) == (18, [])
+
+
 @pytest.mark.parametrize("fields", [{}, {"all": True, "delay_ids": [1]}, {"delay_ids": range(1, 102)}], ids=["none", "both", "too many"])
 def test_invalid_cancellation_is_rejected(nyc, fields):
     with fails("INVALID_ARGUMENT", field="delay_ids"):

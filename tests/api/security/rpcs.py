@@ -236,10 +236,12 @@ class Target:
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
-            "PositionService/CreateSubscription": key | {"topic": self.topic, "consumer": "new", "options": stored.options, "start_id": 1},
+            "PositionService/CreateSubscription": key
+            | {"topic": self.topic, "consumer": "new", "options": stored.options, "partitions": [{"start_id": 1}]},
             "PositionService/FindSubscription": key,
             "PositionService/CommitAll": {"commits": [commit | {"acknowledged": [{"from": 1, "to": 2}]}]},
-            "PositionService/SeekSubscription": instance | {"generation_seen": stored.generation, "seek_id": 1, "start_id": 2},
+            "PositionService/SeekSubscription": instance
+            | {"generation_seen": stored.generation, "seek_id": 1, "partitions": [{"start_id": 2}]},
             "PositionService/UpdateSubscription": instance | {"seen": stored.options, "options": changed_options},
             "PositionService/DeleteSubscription": instance,
             "PopPeerService/ForwardPop": {"target": dispatcher, "pop": public["PopService/Pop"], "datacenter": "nyc", "timeout_ms": 9000},

@@ -419,6 +419,7 @@ mod tests {
             consumer: "c".to_owned(),
             to,
             seek_id: seek_id.to_owned(),
+            partition: None,
         };
         let to = |at| Some(v1::StartPosition { at: Some(at) });
         let time =

@@ -5,7 +5,7 @@
 
 use trunkline_api::v1::{self, Provenance, ProvenanceKind};
 use trunkline_delivery::dispatcher::ExhaustedMessage;
-use trunkline_types::{MessageId, ProducerSeq, TopicName};
+use trunkline_types::{MessageId, Partition, PartitionedId, ProducerSeq, TopicName};
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::RecordProperties;
 
@@ -25,6 +25,14 @@ pub(crate) struct FailedSubscription {
     pub(crate) key: SubscriptionKey,
     /// Distinguishes subscriptions that were created under the same name.
     pub(crate) instance: u64,
+}
+
+/// The partition of a subscription's topic to which a redrive returns a dead letter.
+#[derive(Clone, Copy)]
+pub(super) struct Destination {
+    pub(super) partition: Partition,
+    /// The restore that has created the partition.
+    pub(super) restore: Option<v1::TopicRestore>,
 }
 
 impl FailedSubscription {
@@ -47,7 +55,7 @@ impl FailedSubscription {
             (ERROR, exhausted.error.as_deref().unwrap_or_default().to_owned()),
             (ATTEMPTS, counts.deliveries.to_string()),
             (TOPIC, self.topic.as_str().to_owned()),
-            (MESSAGE_ID, failed.message_id.to_string()),
+            (MESSAGE_ID, failed.partitioned_id().to_string()),
             (CONSUMER, self.key.consumer.as_str().to_owned()),
         ];
         // Without an error text, the message's own attribute is still removed, because it would pass for that text.
@@ -59,7 +67,7 @@ impl FailedSubscription {
         let replaced_attributes = added.into_iter().filter_map(replace).collect();
         let redrive = failed.provenance.as_ref().filter(|earlier| earlier.kind() == ProvenanceKind::Redrive);
         let original_id = redrive.map_or(failed.message_id, |earlier| earlier.original_id);
-        let provenance = self.provenance(ProvenanceKind::DeadLetter, original_id);
+        let provenance = self.provenance(ProvenanceKind::DeadLetter, failed.partition, original_id);
         let (previous_id, previous_expire_time) = (failed.message_id, failed.expire_time);
         let provenance = Provenance { replaced_attributes, previous_id, previous_expire_time, ..provenance };
         let provenance = Provenance { previous_publish_time: publish_time(&failed), ..provenance };
@@ -76,20 +84,24 @@ impl FailedSubscription {
         if topic != self.topic.as_str() || consumer != self.key.consumer.as_str() {
             return None;
         }
-        let (original_id, is_verified) = match received.provenance.as_deref() {
+        let (original_partition, original_id, is_verified) = match received.provenance.as_deref() {
             // A subscription of the dead letter topic has had this dead letter redriven. The copy is only meant for it.
             Some(provenance) if provenance.kind() != ProvenanceKind::DeadLetter => return None,
             Some(provenance) => {
                 content.attributes.extend(provenance.replaced_attributes.clone());
                 let is_same = provenance.topic_id == self.key.topic.0
                     && provenance.subscription_instance == self.instance;
-                (provenance.original_id, is_same)
+                (provenance.partition, provenance.original_id, is_same)
             }
-            None => (message_id.parse().unwrap_or(0), false),
+            None => {
+                let named: PartitionedId = message_id.parse().unwrap_or_default();
+                (named.partition.get(), named.id.0, false)
+            }
         };
         Some(v1::DeadLetter {
             message: Some(received),
             original_id,
+            original_partition,
             attempts: attempts.parse().unwrap_or(0),
             reason,
             error,
@@ -99,19 +111,20 @@ impl FailedSubscription {
     }
 
     /// Returns the copy of a dead letter that only this subscription receives. `skipped` is the ID of an earlier copy that
-    /// the subscription has skipped. `restore` is the restore that has created the subscription's topic.
+    /// the subscription has skipped.
     pub(super) fn redriven(
         &self,
         dead_letter: &v1::DeadLetter,
         skipped: Option<MessageId>,
-        restore: Option<v1::TopicRestore>,
+        to: Destination,
         dedup_key: ProducerSeq,
     ) -> StoredMessage {
-        let mut provenance = self.provenance(ProvenanceKind::Redrive, dead_letter.original_id);
+        let mut provenance =
+            self.provenance(ProvenanceKind::Redrive, to.partition.get(), dead_letter.original_id);
         let failed = dead_letter.message.as_ref().and_then(|received| received.provenance.as_deref());
         if let Some(skipped) = skipped {
             provenance.previous_id = skipped.0;
-        } else if let Some(failed) = failed.filter(|failed| self.is_in_topic(failed, restore)) {
+        } else if let Some(failed) = failed.filter(|failed| self.has_issued(failed, to)) {
             provenance.previous_id = failed.previous_id;
             provenance.previous_expire_time = failed.previous_expire_time;
         }
@@ -120,25 +133,27 @@ impl FailedSubscription {
         copy(content, provenance, dedup_key)
     }
 
-    /// Returns whether the subscription's topic has issued the `previous_id` of a dead letter.
-    pub(super) fn is_in_topic(&self, failed: &Provenance, restore: Option<v1::TopicRestore>) -> bool {
-        // A restored topic has issued the IDs above its last restored one again, for other messages.
-        failed.topic_id == self.key.topic.0
-            || restore.is_some_and(|restore| {
-                failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
-            })
+    /// Returns whether the partition `to` has issued the `previous_id` of a dead letter.
+    pub(super) fn has_issued(&self, failed: &Provenance, to: Destination) -> bool {
+        // A restored partition has issued the IDs above its last restored one again, for other messages.
+        let is_restored = to.restore.is_some_and(|restore| {
+            failed.topic_id == restore.source_topic_id && failed.previous_id <= restore.last_id
+        });
+        failed.partition == to.partition.get() && (failed.topic_id == self.key.topic.0 || is_restored)
     }
 
-    /// Returns the ID that the message of `dead_letter` may have in the subscription's topic, if only a comparison with
+    /// Returns the ID that the message of `dead_letter` may have in the partition `to`, if only a comparison with
     /// [`Self::link`] can show that. A topic knows only its latest restore, and the dead letter may predate an earlier one.
     pub(super) fn unconfirmed_id(
         &self,
         dead_letter: &v1::DeadLetter,
-        restore: Option<v1::TopicRestore>,
-    ) -> Option<u64> {
-        let failed = dead_letter.message.as_ref()?.provenance.as_deref()?;
-        let is_restored = (restore?.first_id..=restore?.last_id).contains(&failed.previous_id);
-        (is_restored && !self.is_in_topic(failed, restore)).then_some(failed.previous_id)
+        to: Destination,
+    ) -> Option<PartitionedId> {
+        let (failed, restore) = (dead_letter.message.as_ref()?.provenance.as_deref()?, to.restore?);
+        let is_restored = failed.partition == to.partition.get()
+            && (restore.first_id..=restore.last_id).contains(&failed.previous_id);
+        let id = PartitionedId { partition: to.partition, id: MessageId(failed.previous_id) };
+        (is_restored && !self.has_issued(failed, to)).then_some(id)
     }
 
     /// Attributes a parsed dead letter to the subscription's topic, if it is a copy of `candidate`, a message of that topic.
@@ -155,12 +170,13 @@ impl FailedSubscription {
         }
     }
 
-    fn provenance(&self, kind: ProvenanceKind, original_id: u64) -> Provenance {
+    fn provenance(&self, kind: ProvenanceKind, partition: u32, original_id: u64) -> Provenance {
         Provenance {
             kind: kind.into(),
             topic_id: self.key.topic.0,
             consumer: self.key.consumer.as_str().to_owned(),
             subscription_instance: self.instance,
+            partition,
             original_id,
             ..Provenance::default()
         }

@@ -5,7 +5,7 @@ use trunkline_delivery::position::{AttemptCounts, History, RetryDelay};
 use trunkline_delivery::token::{TokenKey, subscription_check};
 use trunkline_rpc::Caller;
 use trunkline_types::{FencingToken, Generation, MessageId, TopicName};
-use trunkline_wire::internal::StoredSubscription;
+use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
 use crate::error::PopError;
 use crate::positions::SubscriptionKey;
@@ -54,9 +54,9 @@ pub(crate) fn skip_rules(subscription: &StoredSubscription) -> Result<SkipRules,
     Ok(SkipRules { consumer: subscription.consumer.clone(), filters, replayed, finished })
 }
 
-/// Returns the subscription's history. An entry of a listing has none.
-pub(crate) fn history(subscription: &StoredSubscription) -> Result<History, PopError> {
-    History::from_message(subscription.history.as_ref()).ok_or(PopError::MalformedResponse("history"))
+/// Returns a subscription's history in one partition. An entry of a listing has none.
+pub(crate) fn history(progress: &PartitionProgress) -> Result<History, PopError> {
+    History::from_message(progress.history.as_ref()).ok_or(PopError::MalformedResponse("history"))
 }
 
 /// Returns the subscription's dead letter topic, if it has one.

@@ -17,7 +17,7 @@ use trunkline_delivery::token::Token;
 use trunkline_rpc::spans::MESSAGE_ID;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName, checksum};
+use trunkline_types::{ConsumerName, MessageId, Partition, PartitionedId, TopicId, TopicName, checksum};
 use trunkline_wire::convert::chunked_payload::length;
 use trunkline_wire::internal::{ChunkedPayload, MessageAddress};
 
@@ -82,7 +82,11 @@ impl FetchHandler {
         let request = requests.next().await?.unwrap_or_default();
         caller.trace.set_names(&request.topic, &request.consumer);
         if let Some(span) = caller.trace.span() {
-            span.attribute(MESSAGE_ID, request.message_id.to_string());
+            let partition = request.partition.and_then(Partition::new).unwrap_or_default();
+            span.attribute(
+                MESSAGE_ID,
+                PartitionedId { partition, id: MessageId(request.message_id) }.to_string(),
+            );
         }
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
@@ -112,6 +116,8 @@ impl FetchHandler {
         let Some(topic) = self.topics.resolve(name, lookup_deadline).await? else {
             return Err(PopError::NoTopic(name.clone()));
         };
+        let topic =
+            self.topics.partition_id(name, topic, "partition", request.partition, lookup_deadline).await?;
         let topic = if request.waiting { topic.delay_log() } else { topic };
         let location = MessageAddress { topic_id: topic.0, message_id: request.message_id };
         let mut progress = FetchProgress {

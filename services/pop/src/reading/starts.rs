@@ -1,18 +1,22 @@
-//! Resolves a start position (latest, earliest, an ID or a time) to a message ID, for Subscribe, Seek and
-//! Read.
+//! Resolves a start position (latest, earliest, an ID or a time) to a message ID in each partition, for Subscribe,
+//! Seek, a change of the filter, and Read.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
+use trunkline_api::partitions::wrong_partition;
 use trunkline_api::v1::start_position::At;
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::timestamp;
 
 use crate::calls::validate::invalid_time;
 use crate::error::PopError;
+use crate::reading::partitions::{self, Bounds, try_all};
 use crate::stores::{ReadError, ReadRange, StoreClient};
 
 /// Push times do not ascend exactly, because messages take different times to be ordered. A search by push time allows
@@ -31,6 +35,34 @@ enum WithoutQuorum {
     Fail,
 }
 
+/// The ends of a topic's partitions. All searches of one request share one linearizable read of them, which the first
+/// search that needs it makes.
+struct ConfirmedEnds {
+    without_quorum: WithoutQuorum,
+    next_ids: OnceCell<Result<Vec<MessageId>, Status>>,
+}
+
+impl ConfirmedEnds {
+    fn new(without_quorum: WithoutQuorum) -> Self {
+        Self { without_quorum, next_ids: OnceCell::new() }
+    }
+}
+
+/// A start position in one partition.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Start {
+    /// The first ID to deliver.
+    pub(crate) id: MessageId,
+    pub(crate) bounds: Bounds,
+}
+
+impl Start {
+    /// Returns the IDs from the start to the end of the partition.
+    pub(crate) fn replayed(&self) -> Range<MessageId> {
+        self.id..self.id.max(self.bounds.watermark + 1)
+    }
+}
+
 /// Resolves start positions by querying the stores.
 pub(crate) struct StartResolver {
     stores: Arc<StoreClient>,
@@ -42,83 +74,109 @@ impl StartResolver {
         Arc::new(Self { stores, topics })
     }
 
-    /// Like [`Self::resolve_to_end`], for the field `to` of a seek. A seek to the end or to the present must leave no
-    /// earlier message, so it asks the ordering group, and fails if that has no quorum.
+    /// Resolves the field `to` of a seek in `partition`, or in all partitions if that is `None`. Returns the IDs from there
+    /// to the end of each. For `known`, see [`partitions::ids`].
+    ///
+    /// A seek to the end or to the present must leave no earlier message, so it asks the ordering group, and fails if that
+    /// has no quorum.
     pub(crate) async fn resolve_seek(
         &self,
+        name: &TopicName,
         topic: TopicId,
+        partition: Option<u32>,
+        known: usize,
         to: &At,
         deadline: Instant,
-    ) -> Result<Range<MessageId>, PopError> {
-        let start = async {
-            match to {
-                At::Latest(_) => Ok(self.topics.client().next_id(topic, deadline).await?),
-                At::Time(time) => {
-                    let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time("to.time"))?;
-                    self.search(topic, at_ms, WithoutQuorum::Fail, deadline).await
-                }
-                At::Earliest(_) | At::MessageId(_) => self.resolve(topic, to, "to", deadline).await,
-            }
+    ) -> Result<Vec<(Partition, Range<MessageId>)>, PopError> {
+        let ids = match partition {
+            Some(_) => vec![self.topics.partition_id(name, topic, "partition", partition, deadline).await?],
+            None => partitions::ids(&self.topics, name, topic, known, deadline).await?,
         };
-        self.with_end(topic, to, start, deadline).await
+        if matches!(to, At::Latest(_)) {
+            // The ordering group may have more partitions than `ids`.
+            let next_ids = self.next_ids(topic, deadline).await?;
+            let ends = PartitionCount::MAX.partitions().zip(next_ids);
+            let selected = ends.filter(|(one, _)| partition.is_none_or(|number| number == one.get()));
+            return Ok(selected.map(|(one, end)| (one, end..end)).collect());
+        }
+        let starts = self.resolve_with(&ids, to, "to", WithoutQuorum::Fail, deadline).await?;
+        Ok(ids.iter().zip(starts).map(|(id, start)| (id.partition(), start.replayed())).collect())
     }
 
-    /// Returns the first ID to deliver. `field` is the request field to name in errors.
+    /// Returns the start in each of the topic's partitions, in order. `field` is the request field to name in errors. For
+    /// `known`, see [`partitions::ids`].
     ///
     /// `Latest` resolves to a store's watermark + 1, so it includes every message whose push starts after
-    /// this call. An explicit ID may be at most one above the highest watermark of any reachable store.
+    /// this call. An explicit ID needs a topic with one partition, and may be at most one above the highest watermark of any
+    /// reachable store.
     pub(crate) async fn resolve(
         &self,
+        name: &TopicName,
         topic: TopicId,
+        known: usize,
         at: &At,
         field: &'static str,
         deadline: Instant,
-    ) -> Result<MessageId, PopError> {
-        match at {
-            At::Latest(_) => Ok(self.stores.bounds(topic, deadline).await?.watermark + 1),
-            At::Earliest(_) => Ok(self.stores.bounds(topic, deadline).await?.earliest.max(MessageId::FIRST)),
+    ) -> Result<Vec<Start>, PopError> {
+        let ids = partitions::ids(&self.topics, name, topic, known, deadline).await?;
+        self.resolve_with(&ids, at, field, WithoutQuorum::UseStore, deadline).await
+    }
+
+    async fn resolve_with(
+        &self,
+        ids: &[TopicId],
+        at: &At,
+        field: &'static str,
+        without_quorum: WithoutQuorum,
+        deadline: Instant,
+    ) -> Result<Vec<Start>, PopError> {
+        if matches!(at, At::MessageId(_)) && ids.len() > 1 {
+            let count =
+                u32::try_from(ids.len()).ok().and_then(PartitionCount::new).unwrap_or(PartitionCount::MAX);
+            let problem = format!(
+                "{field}.message_id does not identify a message, because the topic has {count} partitions; use a time, or \
+                 a Seek that names a partition"
+            );
+            return Err(wrong_partition(problem, count).into());
+        }
+        let bounds = partitions::bounds(&self.topics, &self.stores, ids, deadline).await?;
+        let ends = ConfirmedEnds::new(without_quorum);
+        let mut calls = Vec::new();
+        for (&partition, bounds) in ids.iter().zip(bounds) {
+            calls.push(self.resolve_in(partition, bounds, at, field, &ends, deadline));
+        }
+        try_all(calls).await
+    }
+
+    async fn resolve_in(
+        &self,
+        partition: TopicId,
+        bounds: Bounds,
+        at: &At,
+        field: &'static str,
+        ends: &ConfirmedEnds,
+        deadline: Instant,
+    ) -> Result<Start, PopError> {
+        let id = match at {
+            At::Latest(_) => bounds.watermark + 1,
+            At::Earliest(_) => bounds.earliest.max(MessageId::FIRST),
             At::MessageId(id) => {
                 let id = MessageId(*id);
-                let nearest_watermark = self.stores.bounds(topic, deadline).await?.watermark;
-                if id <= nearest_watermark + 1 {
-                    return Ok(id);
+                if id > bounds.watermark + 1 {
+                    let highest =
+                        self.stores.watermark_highest(partition, deadline).await.max(bounds.watermark);
+                    if id > highest + 1 {
+                        return Err(PopError::OutOfRange { field, id, highest });
+                    }
                 }
-                match self.stores.watermark_highest(topic, deadline).await.max(nearest_watermark) {
-                    highest if id <= highest + 1 => Ok(id),
-                    highest => Err(PopError::OutOfRange { field, id, highest }),
-                }
+                id
             }
             At::Time(time) => {
                 let at_ms = timestamp::to_ms(time).ok_or_else(|| invalid_time(&format!("{field}.time")))?;
-                self.at_time(topic, at_ms, deadline).await
+                Box::pin(self.search(partition, at_ms, ends, deadline)).await?
             }
-        }
-    }
-
-    /// Like [`Self::resolve`], and returns the IDs from there to the end of the topic.
-    pub(crate) async fn resolve_to_end(
-        &self,
-        topic: TopicId,
-        at: &At,
-        field: &'static str,
-        deadline: Instant,
-    ) -> Result<Range<MessageId>, PopError> {
-        self.with_end(topic, at, self.resolve(topic, at, field, deadline), deadline).await
-    }
-
-    /// Returns the IDs from `start`, which resolves `at`, to the end of the topic.
-    async fn with_end(
-        &self,
-        topic: TopicId,
-        at: &At,
-        start: impl Future<Output = Result<MessageId, PopError>>,
-        deadline: Instant,
-    ) -> Result<Range<MessageId>, PopError> {
-        if matches!(at, At::Latest(_)) {
-            return start.await.map(|start| start..start);
-        }
-        let (start, bounds) = futures::try_join!(start, self.stores.bounds(topic, deadline))?;
-        Ok(start..start.max(bounds.watermark + 1))
+        };
+        Ok(Start { id, bounds })
     }
 
     /// Returns the first ID that was assigned at `at_ms` or later, or the next ID if there is none.
@@ -131,18 +189,18 @@ impl StartResolver {
         at_ms: u64,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
-        self.search(topic, at_ms, WithoutQuorum::UseStore, deadline).await
+        self.search(topic, at_ms, &ConfirmedEnds::new(WithoutQuorum::UseStore), deadline).await
     }
 
     async fn search(
         &self,
         topic: TopicId,
         at_ms: u64,
-        without_quorum: WithoutQuorum,
+        ends: &ConfirmedEnds,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
         // `at_ms` = 0 means "not set" in the request, and no message has that commit time.
-        let first = self.first_committed_at(topic, at_ms.max(1), without_quorum, deadline).await?;
+        let first = self.first_committed_at(topic, at_ms.max(1), ends, deadline).await?;
         if first == MessageId::FIRST || !self.is_pushed_since(topic, first - 1, at_ms, deadline).await? {
             return Ok(first);
         }
@@ -165,7 +223,7 @@ impl StartResolver {
         &self,
         topic: TopicId,
         at_ms: u64,
-        without_quorum: WithoutQuorum,
+        ends: &ConfirmedEnds,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
         let found = self.stores.committed_since(topic, at_ms, MessageId::FIRST, deadline).await?;
@@ -173,17 +231,26 @@ impl StartResolver {
             return Ok(found.start);
         }
         let now = Instant::now();
-        let until = match without_quorum {
+        let until = match ends.without_quorum {
             WithoutQuorum::UseStore => now + END_WAIT.min(deadline.saturating_duration_since(now) / 2),
             WithoutQuorum::Fail => deadline,
         };
-        match self.topics.client().next_id(topic, until).await {
-            Ok(end) if end > found.end => {
+        let next_ids = ends.next_ids.get_or_init(|| self.next_ids(topic, until)).await;
+        match next_ids.as_ref().map(|ids| ids.get(topic.partition().index()).copied()) {
+            Ok(Some(end)) if end > found.end => {
                 Ok(self.stores.committed_since(topic, at_ms, end, deadline).await?.start.max(found.start))
             }
-            Err(error) if without_quorum == WithoutQuorum::Fail => Err(error.into()),
+            Err(error) if ends.without_quorum == WithoutQuorum::Fail => Err(error.clone().into()),
             Ok(_) | Err(_) => Ok(found.start),
         }
+    }
+
+    /// Returns the next ID of each partition of the topic to which `id` belongs. The read is linearizable.
+    async fn next_ids(&self, id: TopicId, deadline: Instant) -> Result<Vec<MessageId>, Status> {
+        let client = self.topics.client();
+        let ranges = client.partition_ranges(client.layout().topic_of(id), true, deadline).await?;
+        let ranges = ranges.ok_or_else(|| PopError::TopicDeleted.to_status())?;
+        Ok(ranges.iter().map(|range| MessageId(range.next_id).max(MessageId::FIRST)).collect())
     }
 
     /// Whether the push time of message `id` is `at_ms` or later. `false` if the message is expired or unreadable.
@@ -217,7 +284,7 @@ impl StartResolver {
         Ok(time_ms >= Some(at_ms))
     }
 
-    /// Returns the first ID to deliver in a topic that was just created, and so is empty.
+    /// Returns the first ID to deliver in a topic that was just created on first use, and so has one empty partition.
     pub(crate) fn resolve_in_new_topic(at: &At, field: &'static str) -> Result<MessageId, PopError> {
         match at {
             At::MessageId(id) if *id > 1 => {

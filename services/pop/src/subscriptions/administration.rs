@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_api::v1::start_position::At;
 use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::position::HistoryLimits;
 use trunkline_rpc::Caller;
 use trunkline_rpc::declaration::{dead_letter_target, webhook_target};
 use trunkline_types::access::Permission;
@@ -43,21 +44,23 @@ pub(crate) struct SubscriptionAdmin {
 }
 
 impl SubscriptionAdmin {
-    /// Moves the subscription to `to`. All retries of one seek must pass the same `seek_id`, so that it is
-    /// applied once.
+    /// Moves the subscription to `to`, in `partition` or else in all. All retries of one seek must pass the same `seek_id`,
+    /// so that it is applied once.
     pub(crate) async fn seek(
         &self,
         name: &TopicName,
         consumer: &ConsumerName,
+        partition: Option<u32>,
         to: &At,
         seek_id: u64,
         deadline: Instant,
     ) -> Result<v1::Subscription, PopError> {
         let (key, mut seen) = self.find(name, consumer, deadline).await?;
-        let replayed = self.starts.resolve_seek(key.topic, to, deadline).await?;
+        let moved =
+            self.starts.resolve_seek(name, key.topic, partition, seen.partitions.len(), to, deadline).await?;
         for _ in 0..ATTEMPTS_MAX {
             // The group detects a repeated seek, because the nearest voter may have an outdated position.
-            match self.positions.seek(&key, &seen, seek_id, &replayed, deadline).await? {
+            match self.positions.seek(&key, &seen, seek_id, &moved, deadline).await? {
                 ChangeOutcome::Done((after_seek, previous_dispatcher)) => {
                     self.notify_dispatcher(
                         &key,
@@ -108,11 +111,11 @@ impl SubscriptionAdmin {
             if let Some(webhook) = &options.webhook {
                 caller.add_to_record(|| webhook_target(webhook));
             }
-            let mut filter_from = None;
+            let mut filter_from = Vec::new();
             if options.filter != current.filter || changes.filter_from().is_some() {
                 // The count of filtered messages would otherwise reveal any attribute of any message.
                 self.access.check(caller, Permission::Consume, name)?;
-                filter_from = Some(self.resolve_filter_from(&key, &seen, changes, deadline).await?);
+                filter_from = self.resolve_filter_from(name, &seen, changes, deadline).await?;
             }
             if let Some(to) = options.dead_letter_topic().filter(|_| may_create) {
                 self.topics.find_or_create(&to, caller, deadline).await?;
@@ -124,7 +127,7 @@ impl SubscriptionAdmin {
             if changes.webhook().is_some() {
                 owners.webhook = owner_name(caller).to_owned();
             }
-            match self.positions.update(&key, &seen, options.into(), owners, filter_from, deadline).await? {
+            match self.positions.update(&key, &seen, options.into(), owners, &filter_from, deadline).await? {
                 ChangeOutcome::Done(updated) => {
                     let dispatcher = updated.dispatcher.clone();
                     self.notify_dispatcher(
@@ -145,21 +148,27 @@ impl SubscriptionAdmin {
         Err(PopError::Contended)
     }
 
-    /// Returns the first ID to which the filter in `changes` applies.
+    /// Returns, by partition, the first ID to which the filter in `changes` applies.
     async fn resolve_filter_from(
         &self,
-        key: &SubscriptionKey,
+        name: &TopicName,
         seen: &StoredSubscription,
         changes: &OptionsUpdate,
         deadline: Instant,
-    ) -> Result<MessageId, PopError> {
-        let (at, earliest) =
-            (changes.filter_from().unwrap_or(At::Latest(v1::Latest {})), At::Earliest(v1::Earliest {}));
-        let from = self.starts.resolve(key.topic, &at, "filter_from", deadline).await?;
+    ) -> Result<Vec<MessageId>, PopError> {
+        let (topic, at) =
+            (TopicId(seen.topic_id), changes.filter_from().unwrap_or(At::Latest(v1::Latest {})));
+        let starts =
+            self.starts.resolve(name, topic, seen.partitions.len(), &at, "filter_from", deadline).await?;
         // Going back to expired messages would report them as expired, although they were acknowledged.
-        let from = from.max(self.starts.resolve(key.topic, &earliest, "filter_from", deadline).await?);
-        let has_room = history(seen)?.filters.has_room(from, MessageId(position(seen)));
-        if has_room { Ok(from) } else { Err(PopError::TooManyFilters) }
+        let from = Vec::from_iter(starts.iter().map(|start| start.id.max(start.bounds.earliest)));
+        let filters_max = HistoryLimits::new(from.len()).filters;
+        for (progress, &from) in seen.partitions.iter().zip(&from) {
+            if !history(progress)?.filters.has_room(from, MessageId(position(progress)), filters_max) {
+                return Err(PopError::TooManyFilters(filters_max));
+            }
+        }
+        Ok(from)
     }
 
     /// Deletes the subscription. Returns whether it existed.

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use trunkline_types::MessageId;
-use trunkline_wire::internal::AckSummary;
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{AckSummary, StoredSubscription};
 
-/// The readable messages that a subscription has not acknowledged.
+use crate::positions::position;
+use crate::reading::partitions::Bounds;
+
+/// The readable messages of one partition that a subscription has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backlog {
     pub(crate) messages: u64,
@@ -14,7 +17,7 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    /// Returns the backlog of a subscription at `position`, in a topic with the readable IDs `earliest..=watermark`.
+    /// Returns the backlog of a subscription at `position`, in a partition with the readable IDs `earliest..=watermark`.
     ///
     /// `summary` does not tell which of the IDs below its end are unacknowledged. If some of those IDs are not readable,
     /// the count can therefore be too high, but never too low.
@@ -31,6 +34,64 @@ impl Backlog {
         let messages =
             watermark.saturating_since(position).min(after_last_ack.saturating_add(summary.unacknowledged));
         Self { messages, oldest: (messages > 0).then(|| position + 1) }
+    }
+}
+
+/// The lag of a subscription in one partition.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct PartitionLag {
+    /// The topic ID of the partition.
+    pub(crate) id: TopicId,
+    pub(crate) position: MessageId,
+    pub(crate) summary: AckSummary,
+    pub(crate) backlog: Backlog,
+    /// The age of the oldest unacknowledged message, or zero if there is none. `None` if it is unknown.
+    pub(crate) age: Option<Duration>,
+}
+
+impl PartitionLag {
+    /// Returns the committed state of `stored` in the partition `id`, without a backlog.
+    pub(crate) fn committed(stored: &StoredSubscription, id: TopicId) -> Self {
+        let progress = stored.partitions.get(id.partition().index());
+        Self {
+            id,
+            position: MessageId(progress.map_or(0, position)),
+            summary: progress.and_then(|progress| progress.ack_summary).unwrap_or_default(),
+            backlog: Backlog::default(),
+            age: Some(Duration::ZERO),
+        }
+    }
+
+    /// Computes the backlog. If there is one, its age is then unknown.
+    pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
+        self.backlog = Backlog::new(self.position, self.summary, bounds.earliest, bounds.watermark);
+        self.age = self.backlog.oldest.is_none().then_some(Duration::ZERO);
+    }
+
+    /// Returns the partition's topic ID and its oldest unacknowledged message.
+    pub(crate) fn oldest(&self) -> Option<(TopicId, MessageId)> {
+        Some((self.id, self.backlog.oldest?))
+    }
+}
+
+/// The lag of a subscription in all partitions together.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TotalLag {
+    pub(crate) messages: u64,
+    /// The greatest age. `None` if that of any partition is unknown.
+    pub(crate) age: Option<Duration>,
+    /// The first of the partitions whose backlog has the greatest known age.
+    pub(crate) oldest: Option<PartitionLag>,
+}
+
+impl TotalLag {
+    pub(crate) fn new(partitions: &[PartitionLag]) -> Self {
+        let lagging = partitions.iter().filter(|lag| lag.backlog.messages > 0);
+        Self {
+            messages: partitions.iter().fold(0, |sum: u64, lag| sum.saturating_add(lag.backlog.messages)),
+            age: partitions.iter().try_fold(Duration::ZERO, |greatest, lag| Some(greatest.max(lag.age?))),
+            oldest: lagging.rev().max_by_key(|lag| lag.age).copied(),
+        }
     }
 }
 
@@ -58,6 +119,23 @@ mod tests {
                 Backlog::new(MessageId(position), summary, MessageId(earliest), MessageId(watermark));
             assert_eq!(backlog, Backlog { messages, oldest: oldest.map(MessageId) });
         }
+    }
+
+    #[test]
+    fn total_age_is_known_only_if_that_of_every_partition_is() {
+        let lag = |id, messages, seconds: Option<u64>| PartitionLag {
+            id: TopicId(id),
+            backlog: Backlog { messages, oldest: (messages > 0).then_some(MessageId::FIRST) },
+            age: seconds.map(Duration::from_secs),
+            ..PartitionLag::default()
+        };
+        let lags =
+            [lag(1, 0, Some(0)), lag(2, 5, Some(3)), lag(3, 1, Some(9)), lag(4, 1, Some(9)), lag(5, 2, None)];
+        let totals = [1, 4, 5].map(|count| {
+            let total = TotalLag::new(&lags[..count]);
+            (total.messages, total.age.map(|age| age.as_secs()), total.oldest.map(|lag| lag.id.0))
+        });
+        assert_eq!(totals, [(0, Some(0), None), (7, Some(9), Some(3)), (9, None, Some(3))]);
     }
 
     #[test]

@@ -4,8 +4,8 @@
 //! pop server scans by itself, so no exporter has to be elected or replaced. A scan makes these calls, normally
 //! within its datacenter:
 //!
-//! 1. It lists each position group, 1,000 subscriptions per call.
-//! 2. It asks the stores for the range of IDs of each topic, 256 topics per call.
+//! 1. It lists each ordering group for the numbers of partitions, and each position group, up to 1,000 entries per call.
+//! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call.
 //! 3. It asks the stores for the commit times of the oldest unacknowledged messages, also 256 per call. Times that the
 //!    previous scan found are reused, so a stuck subscription causes no further disk reads.
 //! 4. It asks each ordering group for the current commit time.
@@ -23,17 +23,17 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 use trunkline_api::v1::{Stall, StallReason};
-use trunkline_cluster::topics::TopicResolver;
+use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::collector;
-use trunkline_types::{GroupId, MessageId, TopicId};
+use trunkline_types::{GroupId, MessageId, PartitionCount, PartitionedId, TopicId};
 use trunkline_wire::internal::{StoredSubscription, TopicQuery};
 
 use crate::error::PopError;
 use crate::options::Options;
-use crate::positions::{ListFilter, PositionClient, position};
-use crate::subscriptions::backlog::{Backlog, age};
+use crate::positions::{ListFilter, PositionClient};
+use crate::subscriptions::backlog::{PartitionLag, TotalLag, age};
 use crate::webhooks::Webhooks;
 pub(crate) use history::{HistoryQuery, MetricsHistory};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
@@ -112,12 +112,31 @@ impl LagScans {
     }
 }
 
+/// A subscription that a scan is measuring.
+struct Scanned {
+    lag: SubscriptionLag,
+    partitions: Vec<PartitionLag>,
+}
+
+impl Scanned {
+    fn finish(self) -> SubscriptionLag {
+        let TotalLag { messages, age, oldest } = TotalLag::new(&self.partitions);
+        let watermark = oldest.and_then(|lag| {
+            let id = lag.backlog.oldest?.saturating_add(lag.backlog.messages - 1);
+            Some(PartitionedId { partition: lag.id.partition(), id })
+        });
+        SubscriptionLag { messages, age, watermark: watermark.unwrap_or_default(), ..self.lag }
+    }
+}
+
 /// Runs one scan at a time.
 pub(crate) struct LagScanner {
     ctx: NodeContext,
     positions: Arc<PositionClient>,
     topics: Arc<TopicResolver>,
     webhooks: Arc<Webhooks>,
+    /// The topics that had several partitions when they could last be listed.
+    partition_counts: BTreeMap<TopicId, PartitionCount>,
     /// The commit times of the oldest unacknowledged messages of the last scan, in Unix milliseconds.
     commit_times: BTreeMap<(TopicId, MessageId), u64>,
 }
@@ -129,40 +148,63 @@ impl LagScanner {
         topics: Arc<TopicResolver>,
         webhooks: Arc<Webhooks>,
     ) -> Self {
-        Self { ctx, positions, topics, webhooks, commit_times: BTreeMap::new() }
+        Self {
+            ctx,
+            positions,
+            topics,
+            webhooks,
+            partition_counts: BTreeMap::new(),
+            commit_times: BTreeMap::new(),
+        }
     }
 
     async fn scan(&mut self) -> LagSnapshot {
         let started_at = Instant::now();
+        if let Some(topics) = list_topics(&self.ctx, self.topics.client()).await {
+            let partitioned = topics.into_iter().filter(|topic| topic.partitions > PartitionCount::ONE);
+            self.partition_counts = partitioned.map(|topic| (topic.id, topic.partitions)).collect();
+        }
         let groups = (0..self.ctx.map().position_groups).map(GroupId::position);
         let listed = join_all(groups.map(|group| self.list(group))).await;
         let has_all_groups = listed.iter().all(Option::is_some);
-        let mut lags: Vec<SubscriptionLag> = listed.into_iter().flatten().flatten().collect();
-        self.find_backlogs(&mut lags).await;
-        self.find_ages(&mut lags).await;
-        LagSnapshot::new(started_at, lags, has_all_groups)
+        let mut scanned: Vec<Scanned> = listed.into_iter().flatten().flatten().collect();
+        self.find_backlogs(&mut scanned).await;
+        self.find_ages(&mut scanned).await;
+        LagSnapshot::new(started_at, scanned.into_iter().map(Scanned::finish).collect(), has_all_groups)
     }
 
     /// Returns the subscriptions of one group, without their lags. Returns `None` if no voter responds.
-    async fn list(&self, group: GroupId) -> Option<Vec<SubscriptionLag>> {
+    async fn list(&self, group: GroupId) -> Option<Vec<Scanned>> {
         let (filter, until) = (ListFilter::default(), Instant::now() + LIST_TIMEOUT);
         let listed = self.positions.list(group, filter, Default::default(), usize::MAX, until).await;
         let listed =
             listed.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
         // The positions of a voter that is cut off stand still, so its subscriptions would seem to fall behind.
         let is_current = !listed.is_stale;
-        let lags = listed.subscriptions.into_iter().map(|stored| SubscriptionLag {
-            webhook_stall: self.webhook_stall(&stored),
-            position: MessageId(position(&stored)),
-            ack_summary: stored.ack_summary.unwrap_or_default(),
-            topic_id: TopicId(stored.topic_id),
-            topic: stored.topic,
-            consumer: stored.consumer,
-            dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
-            is_current,
-            ..SubscriptionLag::default()
+        let scanned = listed.subscriptions.into_iter().map(|stored| Scanned {
+            partitions: self.committed(&stored),
+            lag: SubscriptionLag {
+                webhook_stall: self.webhook_stall(&stored),
+                topic_id: TopicId(stored.topic_id),
+                topic: stored.topic,
+                consumer: stored.consumer,
+                dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
+                is_current,
+                ..SubscriptionLag::default()
+            },
         });
-        Some(lags.collect())
+        Some(scanned.collect())
+    }
+
+    /// Returns the committed state of `stored` in each partition of its topic.
+    fn committed(&self, stored: &StoredSubscription) -> Vec<PartitionLag> {
+        let (topic, layout) = (TopicId(stored.topic_id), self.topics.client().layout());
+        let listed = self.partition_counts.get(&topic).copied().unwrap_or_default();
+        let partitions =
+            PartitionCount::MAX.partitions().take(stored.partitions.len().max(listed.get() as usize));
+        partitions
+            .map(|partition| PartitionLag::committed(stored, layout.partition_id(topic, partition)))
+            .collect()
     }
 
     fn webhook_stall(&self, stored: &StoredSubscription) -> Option<StallReason> {
@@ -171,39 +213,34 @@ impl LagScanner {
         (reason != StallReason::NoConsumer).then_some(reason)
     }
 
-    /// Sets the backlog of each subscription, and removes those of deleted topics.
-    async fn find_backlogs(&self, lags: &mut Vec<SubscriptionLag>) {
+    /// Sets the backlogs of each subscription, and removes those of deleted topics.
+    async fn find_backlogs(&self, scanned: &mut Vec<Scanned>) {
         let client = self.topics.client();
-        let topics: BTreeSet<TopicId> = lags.iter().map(|lag| lag.topic_id).collect();
-        let queries =
-            Vec::from_iter(topics.iter().map(|topic| TopicQuery { topic_id: topic.0, message_id: 0 }));
+        let ids: BTreeSet<TopicId> =
+            scanned.iter().flat_map(|one| &one.partitions).map(|lag| lag.id).collect();
+        let queries = Vec::from_iter(ids.iter().map(|id| TopicQuery { topic_id: id.0, message_id: 0 }));
         let described = client.describe(&queries, Instant::now() + STEP_TIMEOUT).await;
-        let mut described: BTreeMap<_, _> = topics.into_iter().zip(described).collect();
-        described.retain(|topic, found| {
-            !found.is_some_and(|found| found.topic_deleted) && !client.is_known_deleted(*topic)
+        let mut described: BTreeMap<_, _> = ids.into_iter().zip(described).collect();
+        described.retain(|id, found| {
+            !found.is_some_and(|found| found.topic_deleted) && !client.is_known_deleted(*id)
         });
-        lags.retain_mut(|lag| {
-            let Some(found) = described.get(&lag.topic_id) else { return false };
-            match found {
-                Some(found) => {
-                    lag.backlog = Backlog::new(
-                        lag.position,
-                        lag.ack_summary,
-                        MessageId(found.earliest),
-                        MessageId(found.watermark),
-                    );
+        scanned.retain_mut(|Scanned { lag, partitions }| {
+            for partition in partitions {
+                match described.get(&partition.id) {
+                    Some(Some(found)) => partition.set_bounds((*found).into()),
+                    Some(None) => lag.is_current = false,
+                    None => return false,
                 }
-                None => lag.is_current = false,
             }
             true
         });
     }
 
-    /// Sets the age of each subscription's oldest unacknowledged message, where it can be determined.
-    async fn find_ages(&mut self, lags: &mut [SubscriptionLag]) {
+    /// Sets the age of each backlog, where it can be determined.
+    async fn find_ages(&mut self, scanned: &mut [Scanned]) {
         let (client, map) = (self.topics.client(), self.ctx.map());
-        let oldest = |lag: &SubscriptionLag| Some((lag.topic_id, lag.backlog.oldest?));
-        let mut missing: BTreeSet<(TopicId, MessageId)> = lags.iter().filter_map(oldest).collect();
+        let mut missing: BTreeSet<(TopicId, MessageId)> =
+            scanned.iter().flat_map(|one| &one.partitions).filter_map(PartitionLag::oldest).collect();
         // Every topic of an ordering group has the same clock, so one topic per group is enough to read it.
         let clocks: BTreeMap<GroupId, TopicId> =
             missing.iter().map(|(topic, _)| (map.ordering_group(topic.bucket()), *topic)).collect();
@@ -219,10 +256,42 @@ impl LagScanner {
         let until = Instant::now() + STEP_TIMEOUT;
         let now = join_all(clocks.values().map(|topic| client.commit_time(*topic, until))).await;
         let now: BTreeMap<GroupId, Option<u64>> = clocks.into_keys().zip(now).collect();
-        for lag in lags {
-            lag.age = oldest(lag).map_or(Some(Duration::ZERO), |message| {
-                age(self.commit_times.get(&message).copied(), now[&map.ordering_group(lag.topic_id.bucket())])
-            });
+        for lag in scanned.iter_mut().flat_map(|one| &mut one.partitions) {
+            if let Some(message) = lag.oldest() {
+                lag.age =
+                    age(self.commit_times.get(&message).copied(), now[&map.ordering_group(lag.id.bucket())]);
+            }
+        }
+    }
+}
+
+/// The part of a listed topic that scans and the history need.
+struct ListedTopic {
+    name: String,
+    id: TopicId,
+    partitions: PartitionCount,
+}
+
+/// Returns all topics, or `None` if an ordering group cannot be listed.
+async fn list_topics(ctx: &NodeContext, client: &TopicClient) -> Option<Vec<ListedTopic>> {
+    let (groups, until) = (ctx.map().ordering_groups, Instant::now() + STEP_TIMEOUT);
+    let listed = join_all((0..groups).map(|group| list_group(client, GroupId::ordering(group), until))).await;
+    Some(listed.into_iter().collect::<Option<Vec<_>>>()?.into_iter().flatten().collect())
+}
+
+async fn list_group(client: &TopicClient, group: GroupId, until: Instant) -> Option<Vec<ListedTopic>> {
+    let (mut topics, mut after) = (Vec::new(), String::new());
+    loop {
+        let page = client.list(group, "", &after, u32::MAX, false, until).await.ok()?;
+        let last = page.topics.last().map(|topic| topic.name.clone());
+        topics.extend(page.topics.into_iter().map(|topic| ListedTopic {
+            partitions: topic.partition_count(),
+            id: TopicId(topic.topic_id),
+            name: topic.name,
+        }));
+        match last {
+            Some(last) if page.more => after = last,
+            _ => return Some(topics),
         }
     }
 }

@@ -24,8 +24,7 @@ pub(super) async fn find_stalls(dispatch: &DispatchRouter, lags: &[SubscriptionL
     let mut reasons = vec![StallReason::Unspecified; lags.len()];
     let mut by_server: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (index, lag) in lags.iter().enumerate() {
-        if lag.backlog.messages == 0 || lag.age.is_some_and(|age| age < Duration::from_millis(STALL_AFTER_MS))
-        {
+        if lag.messages == 0 || lag.age.is_some_and(|age| age < Duration::from_millis(STALL_AFTER_MS)) {
             continue;
         }
         reasons[index] = match &lag.dispatcher_address {
@@ -62,9 +61,7 @@ pub(super) async fn find_stalls(dispatch: &DispatchRouter, lags: &[SubscriptionL
 }
 
 fn query(lag: &SubscriptionLag) -> StallQuery {
-    // The topic has at least this many messages.
-    let watermark = lag.backlog.oldest.map_or(0, |oldest| oldest.0.saturating_add(lag.backlog.messages - 1));
-    StallQuery { topic_id: lag.topic_id.0, consumer: lag.consumer.clone(), watermark }
+    StallQuery { topic_id: lag.topic_id.0, consumer: lag.consumer.clone(), watermark: lag.watermark.pack() }
 }
 
 /// Sorts `indexes`, which refer to `lags` and `stalls`, by severity. Equally severe subscriptions keep their order.
@@ -77,9 +74,9 @@ pub(super) fn sort(
     indexes.sort_by_cached_key(|&index| {
         let (lag, reason) = (&lags[index], stalls[index]);
         let estimate = SubscriptionStatus {
-            lag_messages: lag.backlog.messages,
+            lag_messages: lag.messages,
             lag_time: lag.age.and_then(|age| age.try_into().ok()),
-            lag_growing: history.is_growing(&lag.topic, &lag.consumer, lag.backlog.messages, lag.age),
+            lag_growing: history.is_growing(&lag.topic, &lag.consumer, lag.messages, lag.age),
             stall: (reason != StallReason::Unspecified)
                 .then(|| Stall { reason: reason.into(), ..Stall::default() }),
             client_count: u32::from(lag.dispatcher_address.is_some()),

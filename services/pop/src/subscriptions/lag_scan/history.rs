@@ -8,16 +8,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_api::v1::{HistorySample, TopicStats};
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
-use trunkline_types::GroupId;
-use trunkline_wire::internal::TopicQuery;
+use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
-use super::{Latest, STEP_TIMEOUT, SubscriptionLag};
+use super::{Latest, STEP_TIMEOUT, SubscriptionLag, list_topics};
 
 const WINDOW: Duration = Duration::from_secs(3_600);
 /// The minimum time between two samples, and the minimum for each value of the first of them.
@@ -31,7 +29,7 @@ const GROWING_AGE_MIN: Duration = Duration::from_secs(30);
 const BASELINE_AGE_MIN: Duration = Duration::from_secs(20);
 const BASELINE_AGE_MAX: Duration = Duration::from_secs(180);
 
-/// The name of each topic, and its statistics unless no store has reported them.
+/// The name of each topic, and its rates unless no store has reported those of a partition.
 type Traffic = Vec<(String, Option<TopicStats>)>;
 
 /// The topics and subscriptions whose values are added up.
@@ -157,7 +155,7 @@ impl MetricsHistory {
             }
         }
         for lag in lags.unwrap_or_default() {
-            let messages = if lag.is_current { lag.backlog.messages as f64 } else { f64::NAN };
+            let messages = if lag.is_current { lag.messages as f64 } else { f64::NAN };
             if messages != 0.0 {
                 let topic = topics.entry(lag.topic.clone()).or_default();
                 topic.lags.entry(lag.consumer.clone()).or_default().push(number, messages);
@@ -245,38 +243,31 @@ impl MetricsHistory {
 
 /// Returns `None` if an ordering group cannot be listed.
 async fn measure_traffic(ctx: &NodeContext, client: &TopicClient) -> Option<Traffic> {
-    let (groups, until) = (ctx.map().ordering_groups, Instant::now() + STEP_TIMEOUT);
-    let listed =
-        join_all((0..groups).map(|group| list_topics(client, GroupId::ordering(group), until))).await;
-    let (mut names, mut queries) = (Vec::new(), Vec::new());
-    for topics in listed {
-        for (name, topic_id) in topics? {
-            names.push(name);
-            queries.push(TopicQuery { topic_id, message_id: 0 });
-        }
+    let (topics, layout) = (list_topics(ctx, client).await?, client.layout());
+    let mut queries = Vec::new();
+    for topic in &topics {
+        let ids = topic.partitions.partitions().map(|partition| layout.partition_id(topic.id, partition));
+        queries.extend(ids.map(|id| TopicQuery { topic_id: id.0, message_id: 0 }));
     }
     let described = client.describe(&queries, Instant::now() + STEP_TIMEOUT).await;
-    let stats = described.into_iter().map(|found| {
-        // The topic was created or deleted just now.
-        found.and_then(|found| {
-            found.stats.or((found.unknown_topic || found.topic_deleted).then(TopicStats::default))
-        })
-    });
-    Some(names.into_iter().zip(stats).collect())
+    let (mut traffic, mut rest) = (Traffic::new(), &described[..]);
+    for topic in topics {
+        traffic.push((topic.name, total_rates(rest.split_off(..topic.partitions.get() as usize)?)));
+    }
+    Some(traffic)
 }
 
-/// Returns the name and the ID of each topic of `group`.
-async fn list_topics(client: &TopicClient, group: GroupId, until: Instant) -> Option<Vec<(String, u64)>> {
-    let (mut topics, mut after) = (Vec::new(), String::new());
-    loop {
-        let page = client.list(group, "", &after, u32::MAX, false, until).await.ok()?;
-        let last = page.topics.last().map(|topic| topic.name.clone());
-        topics.extend(page.topics.into_iter().map(|topic| (topic.name, topic.topic_id)));
-        match last {
-            Some(last) if page.more => after = last,
-            _ => return Some(topics),
-        }
+/// Returns the sums of the rates of a topic's partitions, or `None` if those of any are unknown.
+fn total_rates(partitions: &[Option<TopicDescription>]) -> Option<TopicStats> {
+    let mut total = TopicStats::default();
+    for &found in partitions {
+        let found = found?;
+        // The partition was created or deleted just now.
+        let stats = found.stats.or((found.unknown_topic || found.topic_deleted).then(TopicStats::default))?;
+        total.messages_per_second += stats.messages_per_second;
+        total.bytes_per_second += stats.bytes_per_second;
     }
+    Some(total)
 }
 
 #[cfg(test)]
@@ -284,13 +275,12 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::subscriptions::backlog::Backlog;
 
     fn lag(topic: &str, consumer: &str, messages: u64) -> SubscriptionLag {
         SubscriptionLag {
             topic: topic.to_owned(),
             consumer: consumer.to_owned(),
-            backlog: Backlog { messages, oldest: None },
+            messages,
             is_current: true,
             ..SubscriptionLag::default()
         }
@@ -354,6 +344,14 @@ mod tests {
         let (all, own) = (read(&history, "", "", ""), read(&history, "a", "", ""));
         assert_eq!((all[0], own[0]), ((None, None), (Some(1.0), Some(0))));
         assert_eq!(all[1..], later);
+    }
+
+    #[test]
+    fn traffic_of_a_topic_needs_all_partitions() {
+        let busy = Some(TopicDescription { stats: rate("t", 2.0).1, ..TopicDescription::default() });
+        let new = Some(TopicDescription { unknown_topic: true, ..TopicDescription::default() });
+        let totals = [[busy, busy, new], [busy, None, busy]].map(|partitions| total_rates(&partitions));
+        assert_eq!(totals.map(|total| total.map(|total| total.messages_per_second)), [Some(4.0), None]);
     }
 
     #[tokio::test(start_paused = true)]

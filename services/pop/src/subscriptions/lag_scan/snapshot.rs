@@ -8,10 +8,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 use trunkline_api::v1::StallReason;
 use trunkline_runtime::metrics::MetricWriter;
-use trunkline_types::{MessageId, TopicId};
-use trunkline_wire::internal::AckSummary;
-
-use crate::subscriptions::backlog::Backlog;
+use trunkline_types::{PartitionedId, TopicId};
 
 /// The lag of one subscription.
 #[derive(Debug, Default)]
@@ -23,13 +20,13 @@ pub(crate) struct SubscriptionLag {
     pub(crate) dispatcher_address: Option<String>,
     /// For a subscription with a webhook, the reason that replaces `NoConsumer`.
     pub(crate) webhook_stall: Option<StallReason>,
-    /// The committed position.
-    pub(crate) position: MessageId,
-    pub(crate) ack_summary: AckSummary,
-    pub(crate) backlog: Backlog,
+    /// The number of readable messages in all partitions that have no committed acknowledgement.
+    pub(crate) messages: u64,
+    /// An ID that the partition with the oldest such message has at least reached.
+    pub(crate) watermark: PartitionedId,
     /// The age of the oldest unacknowledged message, or zero if there is none. `None` if it could not be determined.
     pub(crate) age: Option<Duration>,
-    /// False if the position may be outdated, or if no store of the topic responded.
+    /// False if the position may be outdated, or if no store of a partition responded.
     pub(crate) is_current: bool,
 }
 
@@ -50,7 +47,7 @@ pub(crate) struct LagSnapshot {
 
 impl LagSnapshot {
     pub(super) fn new(started_at: Instant, mut lags: Vec<SubscriptionLag>, has_all_groups: bool) -> Self {
-        let rank = |lag: &SubscriptionLag| Reverse((lag.age.unwrap_or_default(), lag.backlog.messages));
+        let rank = |lag: &SubscriptionLag| Reverse((lag.age.unwrap_or_default(), lag.messages));
         lags.sort_unstable_by(|a, b| (rank(a), &a.topic, &a.consumer).cmp(&(rank(b), &b.topic, &b.consumer)));
         Self { started_at, lags, has_all_groups, stalls: OnceCell::new() }
     }
@@ -79,13 +76,13 @@ impl LagSnapshot {
     pub(super) fn write_metrics(&self, out: &mut MetricWriter<'_>, subscriptions_max: usize) -> fmt::Result {
         let current: Vec<&SubscriptionLag> = self.lags.iter().filter(|lag| lag.is_current).collect();
         let (exported, omitted) = current.split_at(subscriptions_max.min(current.len()));
-        let messages = || current.iter().map(|lag| lag.backlog.messages);
+        let messages = || current.iter().map(|lag| lag.messages);
         let greatest_age = |lags: &[&SubscriptionLag]| {
             lags.first().and_then(|lag| lag.age).unwrap_or_default().as_secs_f64()
         };
 
         let help = "Readable messages for which the subscription has committed no acknowledgement";
-        let series = exported.iter().map(|lag| (lag.labels(), lag.backlog.messages));
+        let series = exported.iter().map(|lag| (lag.labels(), lag.messages));
         out.gauges("subscription_lag_messages", help, series)?;
         let help = "Age of the subscription's oldest unacknowledged message, or 0 if there is none";
         let series = exported.iter().filter_map(|lag| Some((lag.labels(), lag.age?.as_secs_f64())));
@@ -121,7 +118,7 @@ mod tests {
         SubscriptionLag {
             topic: format!("t{}", seconds % 5_000),
             consumer: format!("c{seconds}"),
-            backlog: Backlog { messages: 50_001 - seconds, oldest: Some(MessageId::FIRST) },
+            messages: 50_001 - seconds,
             age: Some(Duration::from_secs(seconds)),
             is_current: true,
             ..SubscriptionLag::default()

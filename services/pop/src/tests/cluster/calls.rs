@@ -123,6 +123,7 @@ impl TestCluster {
             consumer: "c".to_owned(),
             to: Some(v1::StartPosition { at: Some(to) }),
             seek_id: seek_id.to_owned(),
+            partition: None,
         };
         let response = self.call(at, pop_service::SEEK, &request, Duration::from_secs(10)).await?;
         Ok(response.subscription.unwrap())
