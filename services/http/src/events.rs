@@ -1,20 +1,21 @@
 //! Streams a topic as [server-sent events](https://html.spec.whatwg.org/multipage/server-sent-events.html).
 //!
-//! The ID of an event is the last message ID that the client no longer needs. Message IDs are the same in every
-//! datacenter, so any pop server can continue from there, and none keeps state for a client that is not connected.
+//! The ID of an event has, for each partition, the last message ID that the client no longer needs. Message IDs are the same
+//! in every datacenter, so any pop server can continue from there, and none keeps state for a client that is not connected.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
 use futures::stream::{iter, unfold};
+use futures::{StreamExt as _, TryStreamExt as _};
 use http::request::Parts;
 use http::{HeaderValue, header};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use trunkline_api::status::{self, invalid};
+use trunkline_api::cause::Cause;
+use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, pop_service};
 use trunkline_api::{Code, Status, check};
 use trunkline_rpc::Receiver;
@@ -35,6 +36,10 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(3);
 /// The messages and bytes that the server reads ahead of the client.
 const CREDIT_MESSAGES: u32 = 1_000;
 const CREDIT_BYTES: u64 = 1 << 20;
+/// The most partitions of one stream. Its event IDs then have at most 4 KiB, and fit into the headers of a request.
+const STREAM_PARTITIONS_MAX: u32 = 256;
+/// The number of partitions whose ends a new stream looks up at once.
+const CONCURRENT_LOOKUPS: usize = 16;
 
 /// Returns whether a request may come from an `EventSource`, which never reconnects after a status other than 200.
 pub(crate) fn is_from_event_source(head: &Parts) -> bool {
@@ -55,19 +60,25 @@ pub(crate) fn retry_response(error: &Status) -> HttpResponse {
 }
 
 pub(crate) async fn serve(request: Request, native: Native) -> Outcome {
-    let start = find_start(&request, &native).await?;
+    let partition = request.partition()?;
+    let (topic_id, from_ids) = find_start(&request, partition, &native).await?;
+    let position =
+        Position { last_ids: from_ids.iter().map(|from| from.saturating_sub(1)).collect(), partition };
     let mut first = format!("retry: {}\n", RETRY_DELAY.as_millis());
     // With this ID, a browser misses nothing if it reconnects before the first message.
-    let data = json!({"topicId": start.topic_id.to_string()});
-    write_event(&mut first, "start", Some(start.from.saturating_sub(1)), &data);
+    write_event(&mut first, "start", Some(position.event_id()), &json!({"topicId": topic_id.to_string()}));
 
+    let (from, from_ids) = if partition.is_some() { (from_ids[0], Vec::new()) } else { (0, from_ids) };
+    let topic = request.text("topic").to_owned();
+    let start = ConsumeStart { topic, topic_id, partition, from, from_ids, ..ConsumeStart::default() };
     let (sender, mut receiver) = native.open(pop_service::CONSUME).await?;
     let _ = sender.send(encode(ConsumeRequest { start: Some(start), ..ConsumeRequest::default() })).await;
     // The second request is accepted only after the server has taken the first, and has thus admitted the stream.
     if sender.send(credit(CREDIT_MESSAGES, CREDIT_BYTES)).await.is_err() {
         expect_next(&mut receiver).await?;
     }
-    let events = iter([to_bytes(first)]).chain(unfold(Some(Events { sender, receiver }), next_part));
+    let events =
+        iter([to_bytes(first)]).chain(unfold(Some(Events { sender, receiver, position }), next_part));
     let mut response =
         response::with_body(EVENT_STREAM, ResponseBody::Stream(events.map(Ok::<Bytes, Status>).boxed()));
     // Makes nginx pass each event on at once.
@@ -75,48 +86,158 @@ pub(crate) async fn serve(request: Request, native: Native) -> Outcome {
     Ok(response)
 }
 
-async fn find_start(request: &Request, native: &Native) -> Result<ConsumeStart, Status> {
-    let last = match request.text("lastEventId") {
+/// Returns the topic's ID, and the first message ID of `partition`, or of each partition if that is `None`.
+async fn find_start(
+    request: &Request,
+    partition: Option<u32>,
+    native: &Native,
+) -> Result<(u64, Vec<u64>), Status> {
+    let last_ids = match request.text("lastEventId") {
         "" => None,
         id => Some(
-            parse_number(id)
-                .filter(|id| *id < PEER_NUMBER_MAX)
-                .ok_or_else(|| invalid("lastEventId", "must be the ID of an event"))?,
+            parse_event_id(id, if partition.is_some() { 1 } else { STREAM_PARTITIONS_MAX })
+                .ok_or_else(|| invalid("lastEventId", "must be the ID of an event of this stream"))?,
         ),
     };
     let (topic, from) = (request.text("topic"), request.number("from"));
     if from.is_some_and(|from| from > PEER_NUMBER_MAX) {
         return Err(invalid("from", format!("must be at most {PEER_NUMBER_MAX}")));
     }
-    let end = native.find_end(topic, request.topic_id()).await?;
-    if let Some(last) = last.filter(|last| *last > end.watermark) {
-        let read = native.look_up(topic, end.topic_id, last, CATCH_UP_WAIT).await?;
-        // If the ID is from an earlier topic with this name, waiting for it would skip the messages of the new one.
-        if read.messages.is_empty() && read.expired.is_empty() {
-            return Err(Status::out_of_range(format!(
-                "the last event ID is {last}, but topic {topic} ends at {} in this datacenter; either the datacenter is \
-                 behind, or the topic was created again",
-                read.watermark
-            )));
+    let needs_partition = last_ids.is_none() && from.is_some_and(|from| from > 0);
+    let found = native.find_end(topic, request.topic_id(), partition).await;
+    let cause = found.as_ref().err().map(Cause::of);
+    let (end, count) = match cause {
+        Some(Cause::WrongPartition(count))
+            if partition.is_none() && !needs_partition && count.get() <= STREAM_PARTITIONS_MAX =>
+        {
+            (native.find_end(topic, request.topic_id(), Some(0)).await?, count.get() as usize)
+        }
+        _ => (found?, 1),
+    };
+    // The client may know of partitions that this server has not seen yet.
+    let count = count.max(last_ids.as_ref().map_or(0, Vec::len));
+    let mut lookups = Vec::new();
+    for (index, number) in (0..count).zip(partition.unwrap_or(0)..) {
+        let watermark = (index == 0).then_some(end.watermark);
+        let source = Source { native, topic, topic_id: end.topic_id, partition: number, watermark };
+        lookups
+            .push(source.first_id(last_ids.as_ref().map(|ids| ids.get(index).copied().unwrap_or(0)), from));
+    }
+    let from_ids: Vec<u64> = iter(lookups).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
+    Ok((end.topic_id, from_ids))
+}
+
+/// Returns the message IDs of an event ID, without the zeros at its end.
+fn parse_event_id(text: &str, partitions_max: u32) -> Option<Vec<u64>> {
+    let parse = |id: &str| parse_number(id).filter(|id| *id < PEER_NUMBER_MAX);
+    let mut ids = text.splitn(partitions_max as usize, '.').map(parse).collect::<Option<Vec<u64>>>()?;
+    ids.truncate(ids.iter().rposition(|id| *id > 0).map_or(0, |last| last + 1));
+    Some(ids)
+}
+
+/// One partition of a new stream.
+struct Source<'a> {
+    native: &'a Native,
+    topic: &'a str,
+    topic_id: u64,
+    partition: u32,
+    /// `None` if it must be looked up.
+    watermark: Option<u64>,
+}
+
+impl Source<'_> {
+    /// Returns the ID after `last`, or else `from`, or else that of the next new message.
+    async fn first_id(self, last: Option<u64>, from: Option<u64>) -> Result<u64, Status> {
+        match (last, from) {
+            (Some(0), _) => Ok(1),
+            (Some(last), _) => self.wait_for(last).await.map(|()| last + 1),
+            (None, Some(from)) => Ok(from),
+            (None, None) => Ok(self.watermark().await? + 1),
         }
     }
-    let from = last.map(|last| last + 1).or(from).unwrap_or(end.watermark + 1);
-    Ok(ConsumeStart { topic: topic.to_owned(), topic_id: end.topic_id, from, ..ConsumeStart::default() })
+
+    async fn watermark(&self) -> Result<u64, Status> {
+        match self.watermark {
+            Some(watermark) => Ok(watermark),
+            None => {
+                Ok(self.native.find_end(self.topic, self.topic_id, Some(self.partition)).await?.watermark)
+            }
+        }
+    }
+
+    /// Fails unless the partition reaches the ID `last` soon. If that ID is from an earlier topic with this name, a stream
+    /// that waited for it would skip the messages of the new one.
+    async fn wait_for(&self, last: u64) -> Result<(), Status> {
+        let Self { native, topic, topic_id, partition, .. } = *self;
+        let problem = match self.watermark().await {
+            Ok(watermark) if last <= watermark => return Ok(()),
+            Ok(_) => {
+                let read = native.look_up(topic, topic_id, Some(partition), last, CATCH_UP_WAIT).await?;
+                if !read.messages.is_empty() || !read.expired.is_empty() {
+                    return Ok(());
+                }
+                format!("ends at {}", read.watermark)
+            }
+            Err(error) if matches!(Cause::of(&error), Cause::WrongPartition(_)) => {
+                "does not exist".to_owned()
+            }
+            Err(error) => return Err(error),
+        };
+        Err(Status::out_of_range(format!(
+            "the last event ID has message {last} of partition {partition}, but that partition of topic {topic} {problem} \
+             in this datacenter; either the datacenter is behind, or the topic was created again"
+        )))
+    }
+}
+
+/// The progress of a stream.
+struct Position {
+    /// For each partition of the stream, the last message ID that the client no longer needs.
+    last_ids: Vec<u64>,
+    /// The only partition of the stream, if the request names one.
+    partition: Option<u32>,
+}
+
+impl Position {
+    fn event_id(&self) -> String {
+        let mut text = String::new();
+        for id in &self.last_ids {
+            let separator = if text.is_empty() { "" } else { "." };
+            let _ = write!(text, "{separator}{id}");
+        }
+        text
+    }
+
+    /// Records that the client no longer needs `partition` up to `id`, and returns the new event ID.
+    fn advance(&mut self, partition: u32, id: u64) -> Result<String, Status> {
+        let index = if self.partition.is_some() { 0 } else { partition as usize };
+        if index >= STREAM_PARTITIONS_MAX as usize {
+            return Err(status::failed_precondition(
+                reason::WRONG_PARTITION,
+                format!(
+                    "partition must be set, because the topic now has more than {STREAM_PARTITIONS_MAX} partitions"
+                ),
+            ));
+        }
+        self.last_ids.resize(self.last_ids.len().max(index + 1), 0);
+        self.last_ids[index] = id;
+        Ok(self.event_id())
+    }
 }
 
 /// A `Consume` stream without a subscription. It pauses while the client does not read, because it gets no credit.
 struct Events {
     sender: mpsc::Sender<Bytes>,
     receiver: Receiver<ConsumeResponse>,
+    position: Position,
 }
 
 /// Returns the next part of the body. An error is its last event.
 async fn next_part(events: Option<Events>) -> Option<(Bytes, Option<Events>)> {
     let mut events = events?;
     let next = timeout(HEARTBEAT_INTERVAL, expect_next(&mut events.receiver)).await;
-    let part = match next {
-        Ok(Ok(response)) => {
-            let (part, credit) = to_events(response);
+    let part = match next.map(|response| to_events(response?, &mut events.position)) {
+        Ok(Ok((part, credit))) => {
             let _ = events.sender.send(credit).await;
             part
         }
@@ -127,24 +248,22 @@ async fn next_part(events: Option<Events>) -> Option<(Bytes, Option<Events>)> {
 }
 
 /// Returns the events for `response`, and the request that replaces the credit that it has used.
-fn to_events(response: ConsumeResponse) -> (Bytes, Bytes) {
+fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Bytes, Bytes), Status> {
     let (mut text, mut messages, mut bytes) = (String::new(), 0, 0);
     // Without a subscription, an expired range precedes the messages of its response.
     for range in response.expired {
-        let data = json!({"from": range.from.to_string(), "to": range.to.to_string()});
-        write_event(&mut text, "expired", Some(range.to.saturating_sub(1)), &data);
+        let id = position.advance(range.partition, range.to.saturating_sub(1))?;
+        let data =
+            json!({"partition": range.partition, "from": range.from.to_string(), "to": range.to.to_string()});
+        write_event(&mut text, "expired", Some(id), &data);
     }
     for received in response.deliveries.into_iter().filter_map(|delivery| delivery.message) {
-        write_event(
-            &mut text,
-            "message",
-            Some(received.message_id),
-            &write_typed(RECEIVED_MESSAGE, &received),
-        );
+        let id = position.advance(received.partition, received.message_id)?;
+        write_event(&mut text, "message", Some(id), &write_typed(RECEIVED_MESSAGE, &received));
         messages += 1;
         bytes += received.message.as_ref().map_or(0, check::size) as u64;
     }
-    (to_bytes(text), credit(messages, bytes))
+    Ok((to_bytes(text), credit(messages, bytes)))
 }
 
 fn credit(credit_messages: u32, credit_bytes: u64) -> Bytes {
@@ -155,13 +274,13 @@ fn error_event(error: &Status) -> Bytes {
     let delay = status::retry_after(error).unwrap_or_default().max(RETRY_DELAY);
     let mut text = format!("retry: {}\n", delay.as_millis());
     // The topic has been deleted. A client that reconnects needs all messages of the next topic with this name.
-    let id = (error.code() == Code::NotFound).then_some(0);
+    let id = (error.code() == Code::NotFound).then(|| "0".to_owned());
     write_event(&mut text, "error", id, &error_body(error, http_status(error)));
     to_bytes(text)
 }
 
 /// Appends one event. JSON escapes every line break, so `data` is a single line.
-fn write_event(text: &mut String, kind: &str, id: Option<u64>, data: &Value) {
+fn write_event(text: &mut String, kind: &str, id: Option<String>, data: &Value) {
     let id = id.map(|id| format!("id: {id}\n")).unwrap_or_default();
     let _ = write!(text, "event: {kind}\n{id}data: {data}\n\n");
 }

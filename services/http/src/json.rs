@@ -310,7 +310,8 @@ fn write_value(value: &Field, element: &Element) -> Value {
             entries
                 .iter()
                 .map(|(key, entry)| {
-                    (key.as_str().unwrap_or_default().to_owned(), write_value(entry, element))
+                    let number = || key.as_u32().unwrap_or_default().to_string();
+                    (key.as_str().map_or_else(number, str::to_owned), write_value(entry, element))
                 })
                 .collect(),
         ),

@@ -41,16 +41,22 @@ impl Native {
         &self,
         topic: &str,
         topic_id: u64,
+        partition: Option<u32>,
         id: u64,
         wait: Duration,
     ) -> Result<ReadResponse, Status> {
-        let request = encode(read_one(topic, topic_id, id, wait));
+        let request = encode(read_one(topic, topic_id, partition, id, wait));
         decode(self.0.call(pop_service::READ.path(), request, timeout_for(wait), true).await?)
     }
 
-    /// Checks the consume permission, and returns the topic's ID and watermark. Pop servers have no `GetTopic`.
-    pub(crate) async fn find_end(&self, topic: &str, topic_id: u64) -> Result<ReadResponse, Status> {
-        self.look_up(topic, topic_id, PEER_NUMBER_MAX, Duration::ZERO).await
+    /// Checks the consume permission, and returns the topic's ID and the partition's watermark. Pop servers have no `GetTopic`.
+    pub(crate) async fn find_end(
+        &self,
+        topic: &str,
+        topic_id: u64,
+        partition: Option<u32>,
+    ) -> Result<ReadResponse, Status> {
+        self.look_up(topic, topic_id, partition, PEER_NUMBER_MAX, Duration::ZERO).await
     }
 
     /// Opens a stream, whose requests must be [encoded](encode). If it does not accept one, the receiver has the reason.
@@ -68,11 +74,18 @@ fn timeout_for(wait: Duration) -> Duration {
 }
 
 /// Returns the request for the message `id`. A `topic_id` of 0 accepts any topic with this name.
-pub(crate) fn read_one(topic: &str, topic_id: u64, id: u64, wait: Duration) -> ReadRequest {
+pub(crate) fn read_one(
+    topic: &str,
+    topic_id: u64,
+    partition: Option<u32>,
+    id: u64,
+    wait: Duration,
+) -> ReadRequest {
     let wait = prost_types::Duration::try_from(wait.min(DEADLINE_MAX)).ok();
     ReadRequest {
         topic: topic.to_owned(),
         topic_id,
+        partition,
         from: id,
         max_messages: 1,
         wait,

@@ -30,8 +30,10 @@ const DOWNLOAD: &str = "Returns the payload of one message, of any size. Fails w
 const EVENTS: &str = "Streams the messages of a topic as server-sent events, without a subscription. The stream does not end \
     by itself. The data of each event is JSON.\n\n\
     - `start` is the first event, and has the `topicId`.\n\
-    - `message` is a `ReceivedMessage`. The ID of the event is the message ID, so any datacenter can continue after it.\n\
-    - `expired` has the range `from` (inclusive) `to` (exclusive) of the messages that retention has removed.\n\
+    - `message` is a `ReceivedMessage`. The ID of the event has the last message ID of each partition, joined by dots, so any \
+    datacenter can continue after it.\n\
+    - `expired` has the range `from` (inclusive) `to` (exclusive) of the messages that retention has removed from a \
+    `partition`.\n\
     - `heartbeat` is sent after 10 s of silence.\n\
     - `error` is an `Error`, and ends the stream. If the request accepts `text/event-stream`, this event also replaces the \
     statuses 429 and 5xx, because an `EventSource` would not reconnect after them.\n\n\
@@ -135,7 +137,7 @@ fn path_parameter(name: &str) -> Value {
     let (description, schema) = match name {
         "topic" => ("The name of the topic.", named("^[A-Za-z0-9._-]+$")),
         "consumer" => ("The name of the subscription within the topic.", named("^@?[A-Za-z0-9._-]+$")),
-        "messageId" => ("The ID of the message.", json!({"type": "integer", "minimum": 1})),
+        "messageId" => ("The ID of the message in its partition.", json!({"type": "integer", "minimum": 1})),
         "receipt" => ("The receipt of a push.", json!({"type": "string"})),
         _ => unreachable!("the path parameter {name} needs a description"),
     };

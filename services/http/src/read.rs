@@ -33,8 +33,10 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
         id.ok_or_else(|| invalid("messageId", format!("must be a number from 1 to {PEER_NUMBER_MAX}")))?;
     let (topic, topic_id) = (request.text("topic").to_owned(), request.topic_id());
     let wait = request.duration("wait").unwrap_or_default();
+    let partition = request.partition()?;
     drop(request);
-    let mut read = native.call(pop_service::READ, read_one(&topic, topic_id, id, wait), wait).await?;
+    let mut read =
+        native.call(pop_service::READ, read_one(&topic, topic_id, partition, id, wait), wait).await?;
     let Some(received) = read.messages.pop().filter(|received| received.message_id == id) else {
         let problem =
             if read.expired.is_empty() { "does not exist in this datacenter yet" } else { "has expired" };
@@ -44,9 +46,9 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
         return Ok(response::whole(response::RAW, received.message.unwrap_or_default().payload));
     };
     let (sender, mut receiver) = native.open(pop_service::FETCH).await?;
-    let _ = sender
-        .send(encode(FetchRequest { topic: topic.clone(), message_id: id, ..FetchRequest::default() }))
-        .await;
+    let partition = Some(received.partition);
+    let fetch = FetchRequest { topic: topic.clone(), partition, message_id: id, ..FetchRequest::default() };
+    let _ = sender.send(encode(fetch)).await;
     if expect_next(&mut receiver).await?.payload != Some(large) {
         return Err(status::not_found(format!("topic {topic} was deleted and created again")));
     }
@@ -77,7 +79,7 @@ pub(crate) async fn issue_ticket(request: Request, native: Native) -> Outcome {
         return Err(invalid("ttl", format!("must be {min} to {max}")));
     }
     let topic = request.text("topic").to_owned();
-    let topic_id = native.find_end(&topic, 0).await?.topic_id;
+    let topic_id = native.find_end(&topic, 0, Some(0)).await?.topic_id;
     let mut body = json!({"ticket": "", "topicId": topic_id.to_string()});
     if let Some((ticket, expires_at)) = native.0.issue_ticket(TicketScope { topic, topic_id }, ttl)? {
         body["ticket"] = ticket.into();

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 use trunkline_api::Status;
 use trunkline_api::status::{self, invalid};
 use trunkline_types::access::TicketScope;
+use trunkline_types::limits::PARTITIONS_MAX;
 
 use crate::json::{parse_duration, parse_number, shorten};
 use crate::routes::{ATTRIBUTE, Action, HEADER_PARAMETER, Route, TICKET};
@@ -91,6 +92,13 @@ impl Request {
 
     pub(crate) fn duration(&self, name: &str) -> Option<Duration> {
         parse_duration(self.text(name))
+    }
+
+    /// Returns the parameter `partition`.
+    pub(crate) fn partition(&self) -> Result<Option<u32>, Status> {
+        let Some(number) = self.number("partition") else { return Ok(None) };
+        let valid = u32::try_from(number).ok().filter(|number| *number < PARTITIONS_MAX);
+        valid.map(Some).ok_or_else(|| invalid("partition", format!("must be below {PARTITIONS_MAX}")))
     }
 
     /// Returns the ID that the topic must have, or 0 if any is accepted.

@@ -203,11 +203,12 @@ fn query_of(action: Action, request: &MessageDescriptor) -> Vec<Parameter> {
                 "binary_key",
                 "null_payload",
                 "timestamp",
+                "partition",
             ];
             let mut query = fields("trunkline.v1.Message", &names);
             query.extend(fields("trunkline.v1.PushRequest", &["ack_level", "require_topic"]));
             let producer = "Identifies the producer for deduplication: a name of at most 16 bytes, a UUID, or 32 hexadecimal \
-                            digits. Of all pushes to a topic with the same `producerId` and `producerSequence`, only one \
+                            digits. Of all pushes to a partition with the same `producerId` and `producerSequence`, only one \
                             becomes a message, so such a push is safe to retry in any datacenter.";
             let attribute = "An attribute of the message, as `NAME=VALUE`. Repeat it for each attribute.";
             let header = "An entry of the message's `headers`: `NAME=VALUE` with the value in base64, or `NAME` for a null \
@@ -215,11 +216,19 @@ fn query_of(action: Action, request: &MessageDescriptor) -> Vec<Parameter> {
             let own = [("producerId", producer), (ATTRIBUTE, attribute), (HEADER_PARAMETER, header)];
             (query, own.map(|(name, description)| (name, Scalar::Text, description)).to_vec())
         }
-        Action::Download => (fields("trunkline.v1.ReadRequest", &["wait", "topic_id"]), Vec::new()),
+        Action::Download => {
+            (fields("trunkline.v1.ReadRequest", &["partition", "wait", "topic_id"]), Vec::new())
+        }
         Action::Events => {
-            let from = "The ID of the first message, or 0 for the oldest retained one. Defaults to the next new message.";
+            let partition = "The only partition to stream. Defaults to all, but must be set if the topic has more than 256.";
+            let from = "The ID of the first message, or 0 for the oldest retained one. Defaults to the next new message. In a \
+                        topic with several partitions, any value but 0 needs `partition`.";
             let last = "Continues after the event with this ID. It replaces `from`, and the header `Last-Event-ID` replaces both.";
-            let own = vec![("from", Scalar::Uint64, from), ("lastEventId", Scalar::Text, last)];
+            let own = vec![
+                ("partition", Scalar::Uint32, partition),
+                ("from", Scalar::Uint64, from),
+                ("lastEventId", Scalar::Text, last),
+            ];
             (fields("trunkline.v1.ReadRequest", &["topic_id"]), own)
         }
         Action::Ticket => {

@@ -12,9 +12,10 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
 use trunkline_api::status::reason;
-use trunkline_api::{Message, v1};
+use trunkline_api::{Message, partitions, v1};
 use trunkline_rpc::RawStream;
 use trunkline_rpc::http_api::ResponseBody;
+use trunkline_types::PartitionCount;
 use trunkline_types::access::TicketScope;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
@@ -36,6 +37,12 @@ struct Script {
 impl Script {
     fn responding(response: Result<Bytes, Status>) -> Self {
         Self { responses: Mutex::new(VecDeque::from([response])), ..Self::default() }
+    }
+
+    /// A topic with `count` partitions, which a read must name. The further calls get `responses`.
+    fn partitioned(count: u32, responses: Vec<Result<Bytes, Status>>) -> Self {
+        let responses = [wrong_partition(count)].into_iter().chain(responses).collect();
+        Self { responses: Mutex::new(responses), ..Self::default() }
     }
 
     fn request<Q: Message + Default>(&self) -> Q {
@@ -113,6 +120,10 @@ fn received(message_id: u64, payload: &'static [u8]) -> v1::ReceivedMessage {
 
 fn topic_end(watermark: u64) -> Result<Bytes, Status> {
     Ok(encode(v1::ReadResponse { watermark, topic_id: 7, ..v1::ReadResponse::default() }))
+}
+
+fn wrong_partition(count: u32) -> Result<Bytes, Status> {
+    Err(partitions::named("partition", Some(count), PartitionCount::new(count).unwrap()).unwrap_err())
 }
 
 #[test]
@@ -195,6 +206,8 @@ async fn invalid_requests_name_the_field_and_make_no_call() {
         ("PATCH /v1/topics/t?updateMask=,", "{}", "body must have an option to change"),
         ("GET /v1/topics/t/messages/0", "", "messageId must be a number from 1"),
         ("GET /v1/topics/t/events?lastEventId=x", "", "lastEventId must be the ID of an event"),
+        ("GET /v1/topics/t/events?partition=1&lastEventId=1.2", "", "lastEventId must be the ID of an event"),
+        ("GET /v1/topics/t/messages/1?partition=4294967296", "", "partition must be below 1024"),
         ("POST /v1/topics/t/tickets?ttl=2h", "", "ttl must be 1 s to 1 h"),
     ] {
         let error: Value = serde_json::from_str(&text_of(send(&script, line, &[], body).await)).unwrap();
@@ -246,7 +259,7 @@ fn payload_is_text_or_base64_or_large() {
     let write = |message: v1::ReceivedMessage| write_typed(RECEIVED_MESSAGE, &message);
     assert_eq!(
         write(received(1, b"a\r\nb")),
-        json!({"messageId": "1", "key": "", "attributes": {}, "payload": "a\r\nb"})
+        json!({"messageId": "1", "partition": 0, "key": "", "attributes": {}, "payload": "a\r\nb"})
     );
     assert_eq!(write(received(1, b"\xff"))["payloadBase64"], "/w==");
     assert_eq!(write(received(1, b"\0"))["payloadBase64"], "AA==");
@@ -266,7 +279,7 @@ async fn record_fields_are_pushed_and_written() {
     let write = |message| write_typed(RECEIVED_MESSAGE, &v1::ReceivedMessage { message, ..received(1, b"") });
     let expected = json!({
         "messageId": "1", "key": "", "binaryKey": "/w==", "nullPayload": true, "timestamp": "1970-01-01T00:00:01.500Z",
-        "attributes": {},
+        "partition": 0, "attributes": {},
         "headers": [{"name": "b", "value": "/g=="}, {"name": "a", "value": null}, {"name": "b", "value": ""}],
     });
     assert_eq!(write(script.request::<v1::PushRequest>().messages.pop()), expected);
@@ -274,7 +287,7 @@ async fn record_fields_are_pushed_and_written() {
     let timestamp = Some(timestamp::from_ms(PEER_NUMBER_MAX));
     assert_eq!(
         write(Some(v1::Message { binary_key: Some(Bytes::new()), timestamp, ..v1::Message::default() })),
-        json!({"messageId": "1", "key": "", "binaryKey": "", "attributes": {}, "payload": ""})
+        json!({"messageId": "1", "partition": 0, "key": "", "binaryKey": "", "attributes": {}, "payload": ""})
     );
 }
 
@@ -289,7 +302,7 @@ async fn events_have_ids_from_the_start_and_heartbeats() {
     let response =
         send(&script, "GET /v1/topics/t/events?from=1&lastEventId=2", &[("last-event-id", "5")], "").await;
     let start = script.stream_request::<v1::ConsumeRequest>().start.unwrap();
-    assert_eq!((start.from, start.topic_id), (6, 7));
+    assert_eq!((start.from_ids, start.topic_id), (vec![6], 7));
 
     let ResponseBody::Stream(mut stream) = response.into_body() else { panic!("the body is not a stream") };
     assert_eq!(
@@ -302,6 +315,64 @@ async fn events_have_ids_from_the_start_and_heartbeats() {
     let started = Instant::now();
     assert!(next_text(&mut stream).await.starts_with("event: heartbeat\n"));
     assert_eq!(started.elapsed(), Duration::from_secs(10));
+}
+
+#[tokio::test]
+async fn stream_starts_in_each_partition() {
+    for (count, query, watermarks, expected) in [
+        (3, "", vec![4, 0, 9], Ok(vec![5_u64, 1, 10])),
+        (3, "from=0", vec![4], Ok(vec![0, 0, 0])),
+        (3, "lastEventId=2", vec![4], Ok(vec![3, 1, 1])),
+        (2, "lastEventId=2.0.7.0", vec![4, 7], Ok(vec![3, 1, 8])),
+        (2, "lastEventId=2.7", vec![4, 6, 6], Err(400_u16)),
+        (3, "from=2", vec![], Err(409)),
+        (257, "", vec![], Err(409)),
+    ] {
+        let script = Arc::new(Script::partitioned(count, watermarks.into_iter().map(topic_end).collect()));
+        let status = send(&script, &format!("GET /v1/topics/t/events?{query}"), &[], "").await.status();
+        let from_ids = || script.stream_request::<v1::ConsumeRequest>().start.unwrap().from_ids;
+        assert_eq!(status.is_success().then(from_ids).ok_or(status.as_u16()), expected, "{count} {query}");
+    }
+    // An EventSource must try again, because this datacenter may not have seen the growth yet.
+    let script = Arc::new(Script::partitioned(2, vec![topic_end(0), wrong_partition(2)]));
+    let accept = [("accept", "text/event-stream")];
+    let response = send(&script, "GET /v1/topics/t/events?lastEventId=0.0.1", &accept, "").await;
+    assert!(response.status().is_success() && text_of(response).contains("OUT_OF_RANGE"));
+}
+
+#[tokio::test]
+async fn event_id_has_every_partition_of_the_stream() {
+    let response = |partition, id| {
+        let message = Some(v1::ReceivedMessage { partition, ..received(id, b"") });
+        let deliveries = vec![v1::Delivery { message, ..v1::Delivery::default() }];
+        Ok::<Bytes, Status>(encode(v1::ConsumeResponse { deliveries, ..v1::ConsumeResponse::default() }))
+    };
+    for (query, streamed, expected) in [
+        (
+            "",
+            vec![response(2, 1), response(0, 18), response(256, 1)],
+            ["id: 17", "id: 17.0.1", "id: 18.0.1", "event: error"],
+        ),
+        (
+            "partition=300",
+            [18, 19, 20].map(|id| response(300, id)).to_vec(),
+            ["id: 17", "id: 18", "id: 19", "id: 20"],
+        ),
+    ] {
+        let script = Arc::new(Script { streamed, ..Script::responding(topic_end(17)) });
+        let body = send(&script, &format!("GET /v1/topics/t/events?{query}"), &[], "").await.into_body();
+        let ResponseBody::Stream(mut stream) = body else { panic!("the body is not a stream") };
+        for line in expected {
+            let text = next_text(&mut stream).await;
+            assert!(text.lines().any(|found| found == line), "{text}");
+        }
+    }
+}
+
+#[test]
+fn numbers_are_keys_of_a_map() {
+    let options = v1::TopicOptions { partitions_lost_below: [(2, 9)].into(), ..v1::TopicOptions::default() };
+    assert_eq!(write_typed("trunkline.v1.TopicOptions", &options)["partitionsLostBelow"], json!({"2": "9"}));
 }
 
 #[tokio::test]

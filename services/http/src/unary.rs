@@ -66,9 +66,12 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
 
 /// Returns the update mask that names each of `options`.
 fn mask_of(options: &Map<String, Value>) -> Result<String, Status> {
-    // A mask includes this option in the other one.
-    let is_included =
-        |name: &str| name == "retainWithinLimits" && options.contains_key("retainUntilAcknowledged");
+    // A mask includes these options in other ones.
+    let is_included = |name: &str| match name {
+        "retainWithinLimits" => options.contains_key("retainUntilAcknowledged"),
+        "partitionsLostBelow" => options.contains_key("declaredLostBelow"),
+        _ => false,
+    };
     let names: Vec<&str> = options.keys().map(String::as_str).filter(|&name| !is_included(name)).collect();
     if names.is_empty() {
         return Err(invalid("body", "must have an option to change, unless updateMask names one to reset"));

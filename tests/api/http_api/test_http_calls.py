@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 from client import MIB, RECORD, payloads, stays, wait_until
+from record_batch import key_in
 from trunkline.v1.message_pb2 import Message
 from web import ORIGIN, Web
 
@@ -41,7 +42,7 @@ def test_record_fields_round_trip(plain, nyc):
         assert [next(events) for _ in range(2)][1] == ("message", "1", read)
     headers = [{"name": "h", "value": "/g=="}, {"name": "n", "value": None}, {"name": "h", "value": "bGFzdA=="}]
     fields = {"nullPayload": True, "key": "", "binaryKey": "/w==", "headers": headers, "attributes": {"h": "last"}, "timestamp": time}
-    assert read.pop("pushTime") and read == {"messageId": "1"} | fields
+    assert read.pop("pushTime") and read == {"messageId": "1", "partition": 0} | fields
     assert plain.call("POST", "messages", b"x", nullPayload="true").json()["error"]["message"].startswith("nullPayload cannot")
 
 
@@ -53,6 +54,21 @@ def test_compressed_batch_is_popped_as_single_messages(plain, nyc):
     assert [one["message"]["payload"] for one in deliveries] == ["a" * 1_000, "b" * 1_000]
     plain.ok("POST", f"{SUBSCRIPTION}/ack", {"tokens": [one["token"] for one in deliveries]})
     wait_until(lambda: nyc.position() == 2)
+
+
+def test_calls_name_a_partition(plain):
+    assert plain.ok("PUT", "", {"partitions": 3})["topic"]["options"]["partitions"] == 3
+    large = os.urandom(MIB + 1)
+    pushed = [plain.push(large, partition=2), plain.push(b"keyed", key=key_in(1, 3))]
+    assert [(one["partition"], one["messageId"]) for one in pushed] == [(2, "1"), (1, "1")]
+    assert plain.call("GET", "messages/1", partition=2, wait="20s").body == large
+    assert [one["payload"] for one in plain.ok("GET", "messages", partition=1, wait="20s")["messages"]] == ["keyed"]
+    unnamed = plain.call("POST", "messages", b"x", producerId="p", producerSequence=1)
+    for response in (unnamed, plain.call("GET", "messages"), plain.call("GET", "messages/1"), plain.call("GET", "messages", partition=3)):
+        assert response.error == (409, "WRONG_PARTITION", {"stored": "no", "partitions": "3"})
+    assert plain.ok("POST", "tickets")["topicId"] == plain.ok("GET", "")["topic"]["topicId"]
+    options = plain.ok("PATCH", "", {"declaredLostBelow": 1, "partitionsLostBelow": {"2": 2}})["topic"]["options"]
+    assert (options["partitions"], options["partitionsLostBelow"]) == (3, {"2": "2"})
 
 
 @pytest.mark.parametrize("size, is_chunked", [(MIB, False), (MIB + 1, True), (15 * MIB + 1, False)])

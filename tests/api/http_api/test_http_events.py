@@ -25,12 +25,40 @@ def test_stream_continues_in_another_datacenter_beyond_its_credit(shared, nyc):
         assert take(events, 2_498) == [("start", "3"), *(("message", str(number)) for number in range(4, 2_501))]
 
 
+def test_stream_has_all_partitions_across_datacenters_and_growth(shared, plain, nyc):
+    def receive(events, count):
+        """The payloads of the next messages, and the last event ID."""
+        _, event_ids, data = zip(*(next(events) for _ in range(count)))
+        return sorted(one["payload"] for one in data), event_ids[-1]
+
+    def grow_and_push(count, *names):
+        nyc.update_topic(partitions=count)
+        nyc.push(*({"payload": name.encode(), "partition": int(name[0])} for name in names))
+
+    nyc.push(b"0a")
+    with plain.events(lastEventId="0") as events:
+        assert take(events, 2) == [("start", "0"), ("message", "1")]
+        grow_and_push(3, "0b", "2a", "2b")
+        assert receive(events, 3) == (["0b", "2a", "2b"], "2.0.2")
+    grow_and_push(4, "1a", "2c", "3a")
+    with Web(shared.endpoints["sea"], nyc.topic).events({"Last-Event-ID": "2.0.2"}) as events:
+        assert next(events)[0] == "start" and receive(events, 3) == (["1a", "2c", "3a"], "2.1.3.1")
+    with plain.events(partition=2, lastEventId="1") as events:
+        assert take(events, 3) == [("start", "1"), ("message", "2"), ("message", "3")]
+
+    def first_event_id():
+        with plain.events() as events:
+            return next(events)[1]
+
+    wait_until(lambda: first_event_id() == "2.1.3.1")
+
+
 def test_expired_messages_are_reported(plain, nyc):
     nyc.push(b"a", b"b", b"c")
     nyc.update_topic(retention_age=seconds(1))
     wait_until(lambda: nyc.GetTopic().earliest == 4 and nyc.Read(from_=1).next == 4)
     with plain.events(lastEventId="1") as events:
-        assert next(events)[0] == "start" and next(events) == ("expired", "3", {"from": "2", "to": "4"})
+        assert next(events)[0] == "start" and next(events) == ("expired", "3", {"partition": 0, "from": "2", "to": "4"})
 
 
 def test_recreated_topic_is_noticed(plain, nyc):
