@@ -10,6 +10,7 @@ use trunkline_rpc::CallContext;
 use trunkline_types::limits::{
     BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, PAYLOAD_CHUNK_BYTES, PAYLOAD_INLINE_BYTES_MAX,
 };
+use trunkline_types::{MessageId, Partition, PartitionedId};
 
 use crate::native::{admitted, halfway, translate};
 use crate::topics::Topics;
@@ -99,11 +100,7 @@ impl Publisher {
             let is_nothing_stored = errors().all(|error| error.as_ref().is_some_and(status::is_not_stored));
             return Err(if is_nothing_stored { error } else { status::maybe_stored(&error) });
         }
-        // Below ORDERED, a message has no ID yet.
-        let id = |result: v1::PushResult| {
-            if result.message_id > 0 { result.message_id.to_string() } else { result.receipt }
-        };
-        Ok(results.into_iter().map(id).collect())
+        Ok(results.into_iter().map(message_id).collect())
     }
 
     /// Pushes the only message of `request` in chunks.
@@ -142,6 +139,15 @@ impl Publisher {
             }
         }
     }
+}
+
+/// Returns the ID with which subscribers receive the message. Below ORDERED, it has none yet, so this is its receipt.
+fn message_id(result: v1::PushResult) -> String {
+    if result.message_id == 0 {
+        return result.receipt;
+    }
+    let partition = Partition::new(result.partition).unwrap_or_default();
+    PartitionedId { partition, id: MessageId(result.message_id) }.to_string()
 }
 
 fn is_large(message: &v1::Message) -> bool {

@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
 use trunkline_api::v1::{self, pop_service};
-use trunkline_api::{Code, Status, check, pubsub, trace};
+use trunkline_api::{Code, Message as _, Status, check, pubsub, trace};
 use trunkline_rpc::{Backoff, Budget, CallContext, Prepared, Receiver, Reservation, Responder};
-use trunkline_types::ConsumerName;
 use trunkline_types::limits::{
     CLIENT_ID_BYTES_MAX, CREDIT_BYTES_MAX, DEADLINE_DEFAULT, DEADLINE_MAX, POP_MESSAGES_MAX,
-    PUBSUB_DATA_BYTES_MAX,
+    PUBSUB_DATA_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX,
 };
+use trunkline_types::{ConsumerName, PartitionedId};
 
 use crate::acks::{Acks, Action, Outcome, ack_id, check_deadline};
 use crate::names::Names;
@@ -38,6 +38,11 @@ const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_s
 const FETCH_RETRY: Duration = Duration::from_secs(2);
 /// The message credit of a `Consume` stream. It limits nothing, because it is renewed when half is used.
 const CREDIT_MESSAGES: u32 = 100_000;
+/// The size of the native messages of a `Pull`. Base64 makes their binary keys a third larger.
+const PULL_BYTES_MAX: u64 = RESPONSE_CONTENT_BYTES_MAX / 4 * 3;
+/// The encoded size of the messages of one response on a stream. gRPC clients accept 4 MiB by default, and each message
+/// needs up to 5 bytes of framing.
+const STREAMED_BYTES_MAX: usize = (4 << 20) - 6 * POP_MESSAGES_MAX;
 /// The memory for large payloads that are being fetched.
 const FETCHED_BYTES_MAX: usize = 256 << 20;
 /// The attribute that has the size of a payload which is too large for this API, and is therefore left out.
@@ -107,6 +112,7 @@ impl Puller {
                 topic: binding.topic.clone(),
                 consumer: binding.consumer.clone(),
                 max_messages: max_messages.min(POP_MESSAGES_MAX.try_into().unwrap_or(u32::MAX)),
+                max_bytes: PULL_BYTES_MAX,
                 wait: until.saturating_duration_since(Instant::now()).try_into().ok(),
                 delivery: Some(delivery_options()),
                 ..Default::default()
@@ -246,7 +252,7 @@ impl Puller {
             let reservation = self.fetched.reserve(owner, large.iter().map(|(bytes, _)| bytes).sum()).await;
             for (bytes, received) in large {
                 let payload = loop {
-                    match self.fetch(context, topic, received.message_id, bytes).await {
+                    match self.fetch(context, topic, received.partitioned_id(), bytes).await {
                         Err(error)
                             if let Some(delay) = status::retry_after(&error)
                                 && Instant::now() + delay < context.deadline =>
@@ -267,13 +273,15 @@ impl Puller {
         &self,
         context: &CallContext,
         topic: &str,
-        message_id: u64,
+        message: PartitionedId,
         bytes: usize,
     ) -> Result<Bytes, Status> {
         let (sender, mut receiver) = self.subscriptions.native.open(context, pop_service::FETCH);
+        let (partition, message_id) = (Some(message.partition.get()), message.id.0);
+        let request =
+            v1::FetchRequest { topic: topic.to_owned(), partition, message_id, ..Default::default() };
         // If the stream is closed, the receiver has the reason.
-        let _ =
-            sender.send(v1::FetchRequest { topic: topic.to_owned(), message_id, ..Default::default() }).await;
+        let _ = sender.send(request).await;
         let mut payload = Vec::with_capacity(bytes);
         while let Some(chunk) = receiver.next().await? {
             payload.extend_from_slice(&chunk.data);
@@ -287,6 +295,7 @@ impl Puller {
 
     fn to_received(&self, binding: &Binding, delivery: v1::Delivery) -> pubsub::ReceivedMessage {
         let received = delivery.message.unwrap_or_default();
+        let message_id = received.partitioned_id().to_string();
         let message = received.message.unwrap_or_default();
         let ordering_key = ordering_key(&message);
         let v1::Message { payload, mut attributes, .. } = message;
@@ -307,7 +316,7 @@ impl Puller {
             message: Some(pubsub::PubsubMessage {
                 data: payload,
                 attributes,
-                message_id: received.message_id.to_string(),
+                message_id,
                 publish_time: received.due_time.or(received.push_time),
                 ordering_key,
             }),
@@ -481,13 +490,32 @@ impl Stream<'_> {
                 sleep(FETCH_RETRY).await;
                 continue;
             };
-            let encoded = self
-                .encode(&binding, pubsub::StreamingPullResponse { received_messages, ..Default::default() });
-            // The listener counts the encoded response.
+            let encoded: Vec<Encoded> =
+                to_responses(received_messages).into_iter().map(|part| self.encode(&binding, part)).collect();
+            // The listener counts the encoded responses.
             drop((counted, reservation));
-            self.send(encoded).await?;
+            for part in encoded {
+                self.send(part).await?;
+            }
         }
     }
+}
+
+/// Puts the messages of one native response into as few responses as possible. They can have grown, because binary keys
+/// become base64, and some messages get further attributes. A message above the limit is sent alone.
+fn to_responses(messages: Vec<pubsub::ReceivedMessage>) -> Vec<pubsub::StreamingPullResponse> {
+    let (mut responses, mut last, mut bytes) = (Vec::new(), pubsub::StreamingPullResponse::default(), 0);
+    for message in messages {
+        let size = message.encoded_len();
+        if bytes > 0 && bytes + size > STREAMED_BYTES_MAX {
+            responses.push(std::mem::take(&mut last));
+            bytes = 0;
+        }
+        bytes += size;
+        last.received_messages.push(message);
+    }
+    responses.push(last);
+    responses
 }
 
 /// Returns the options that both kinds of pull have. Google's clients go on to the next message of a key after a nack, so
@@ -526,4 +554,27 @@ fn confirmation(action: Action, all: &[String], outcomes: &[Outcome]) -> pubsub:
         });
     }
     response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_message_exceeds_4_mib() {
+        let message = |bytes: usize| pubsub::ReceivedMessage {
+            message: Some(pubsub::PubsubMessage { ordering_key: "k".repeat(bytes), ..Default::default() }),
+            ..Default::default()
+        };
+        for (sizes, expected) in
+            [(vec![], vec![0]), (vec![5 << 20, 1, 1], vec![1, 2]), (vec![4_190; 1_000], vec![998, 2])]
+        {
+            let responses = to_responses(sizes.into_iter().map(message).collect());
+            let counts = Vec::from_iter(responses.iter().map(|response| response.received_messages.len()));
+            assert_eq!(counts, expected);
+            assert!(
+                responses.iter().all(|one| one.received_messages.len() == 1 || one.encoded_len() < 4 << 20)
+            );
+        }
+    }
 }

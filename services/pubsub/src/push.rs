@@ -156,7 +156,7 @@ impl WebhookFramer for PushFramer {
         }
         let message = PushedMessage {
             subscription: self.names.subscription_resource(consumer).unwrap_or_else(|| consumer.to_owned()),
-            id: received.message_id.to_string(),
+            id: received.partitioned_id().to_string(),
             time: received.due_time.or(received.push_time).unwrap_or_default().to_string(),
             key,
             attributes,
@@ -254,12 +254,13 @@ mod tests {
     }
 
     #[test]
-    fn binary_key_becomes_base64() {
+    fn binary_key_becomes_base64_and_id_has_the_partition() {
         let message = Some(v1::Message { binary_key: Some(vec![0xff_u8].into()), ..Default::default() });
-        let received = v1::ReceivedMessage { message, ..Default::default() };
+        let received = v1::ReceivedMessage { message, partition: 3, message_id: 17, ..Default::default() };
         let format = WebhookFormat::PubsubUnwrappedWithMetadata;
         let headers = PushFramer::new("main").frame(format, "@billing", &received, None).headers;
         assert_eq!(headers["x-goog-pubsub-ordering-key"], "/w==");
+        assert_eq!(headers["x-goog-pubsub-message-id"], "3:17");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 """Pull, StreamingPull and acks in the Google Cloud Pub/Sub API, with Google's Python client."""
 
+import base64
 import collections
 import datetime
 import os
@@ -14,6 +15,8 @@ from google.cloud import pubsub_v1
 from google.cloud.pubsub_v1.subscriber.exceptions import AcknowledgeError, AcknowledgeStatus
 from google.pubsub_v1 import types
 from pubsub import ack_ids, data
+from record_batch import encode, key_in
+from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
 INVALID = "PERMANENT_FAILURE_INVALID_ACK_ID"
 
@@ -293,6 +296,34 @@ def test_responses_fit_the_emulator_channel(pubsub):
     pubsub.publish(topic, *contents[3:])
     with pubsub.stream(streamed) as stream:
         assert data(pubsub.pull(subscription, len(contents))) == contents == data(stream.take(len(contents)))
+
+
+def test_responses_with_binary_keys_fit_too(pubsub, nyc):
+    nyc.CreateTopic()
+    pulled, streamed = (pubsub.subscription(pubsub.topic_path(nyc.topic)) for _ in range(2))
+    # Together, they have just under 3 MiB, and 4 MiB in base64.
+    keys = [b"\xff" + os.urandom(31_456) for _ in range(100)]
+    nyc.Push(batch={"records": encode([(0, key, b"", []) for key in keys])}, ack_level=ACK_LEVEL_EVERYWHERE)
+    with pubsub.stream(streamed) as stream:
+        for received in (pubsub.pull(pulled, len(keys)), stream.take(len(keys))):
+            assert [base64.b64decode(one.message.ordering_key) for one in received] == keys
+
+
+def test_partitions_have_unique_ids_and_keep_keys_in_order(pubsub, nyc):
+    nyc.CreateTopic(options={"partitions": 3})
+    topic = pubsub.topic_path(nyc.topic)
+    pubsub.publisher.update_topic({"topic": {"name": topic, "labels": {"a": "b"}}, "update_mask": {"paths": ["labels"]}})
+    subscription, keys = pubsub.subscription(topic, enable_message_ordering=True), [key_in(number, 3) for number in range(3)]
+    contents = [{"data": b"%d" % number, "ordering_key": key} for number in (1, 2) for key in keys]
+    contents.append({"data": os.urandom(MIB + 1), "ordering_key": keys[2]})
+    published, received = pubsub.publish(topic, *contents), []
+    assert published == ["1", "1:1", "2:1", "2", "1:2", "2:2", "2:3"]
+    while len(received) < len(contents):
+        received += pubsub.pull(subscription)
+        pubsub.ack(subscription, received[-1:])
+    for key in keys:
+        expected = [(message_id, one["data"]) for message_id, one in zip(published, contents) if one["ordering_key"] == key]
+        assert [(one.message.message_id, one.message.data) for one in received if one.message.ordering_key == key] == expected
 
 
 def test_largest_message_is_sent_alone(pubsub, nyc):
