@@ -20,7 +20,7 @@ pub use crate::backup::LastBackup;
 pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
-pub use crate::subscriptions::{RankedProblem, Subject, rank_problems};
+pub use crate::subscriptions::{RankedProblem, Subject, growth_warning, rank_problems};
 
 /// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
 /// that `trunkline status` and the console show.

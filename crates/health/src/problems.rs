@@ -536,8 +536,8 @@ fn imbalances(map: &ClusterMap, polls: &[PollStoreResponse]) -> impl Iterator<It
         let next_step = match imbalance.cause {
             ImbalanceCause::NeedsRebalance => "Run `trunkline stores rebalance`.",
             ImbalanceCause::LargeBucket { .. } => {
-                "Shorten the retention of its largest topic, spread that traffic over several topics, or give the \
-                 store a larger disk."
+                "Add partitions to its largest topic with `trunkline topics update TOPIC --partitions N`, shorten its \
+                 retention, or give the store a larger disk."
             }
             ImbalanceCause::TooFewStores => "Add a store with `trunkline stores add`, or enlarge the smaller disks.",
         };

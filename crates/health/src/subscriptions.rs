@@ -1,8 +1,9 @@
-//! The problems of subscriptions, and their order among those of the cluster.
+//! The problems of subscriptions, their order among those of the cluster, and their risk when partitions are added.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use trunkline_api::Status;
 use trunkline_api::condition::Condition;
 use trunkline_api::v1::{ListSubscriptionsResponse, Subscription, SubscriptionStatus};
 use trunkline_wire::internal::Problem;
@@ -147,6 +148,29 @@ fn without_consumer(rows: &[Row<'_>], omitted: u64) -> Option<Problem> {
     let next_step =
         format!("{growing}Start the consumers, or delete the subscriptions that are no longer needed.");
     Some(problem(if is_growing { Warning } else { Notice }, "no_consumer", summary, next_step))
+}
+
+/// Returns the sentences that a user must confirm before partitions are added to a topic. `listing` must be the result of a
+/// request for its subscriptions with `order_by_lag`.
+pub fn growth_warning(listing: &Result<ListSubscriptionsResponse, Status>) -> [String; 3] {
+    let lag = match listing {
+        Err(error) => format!("Subscriptions may have some: {}", error.message()),
+        Ok(listing) => {
+            let rows = listing.subscriptions.iter().zip(&listing.statuses);
+            let lagging = rows.filter(|(_, status)| status.lag_messages > 0 || status.error.is_some());
+            match Vec::from_iter(lagging.map(|(subscription, _)| subscription)) {
+                names if names.is_empty() => "No subscription has any now.".to_owned(),
+                names => format!("Subscriptions that have some: {}.", list(&names, 0)),
+            }
+        }
+    };
+    [
+        "The number of partitions can never be lowered.".to_owned(),
+        format!("Most keys move, so the new messages of a key can overtake its unacknowledged ones. {lag}"),
+        "Readers without a subscription must name a partition. So must producers that set their own producer IDs, and they \
+         must number the messages of each partition separately."
+            .to_owned(),
+    ]
 }
 
 /// Names the first of `subscriptions`, and counts the rest together with `omitted` further ones.

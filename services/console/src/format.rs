@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trunkline_client::prost_types::{self, Timestamp};
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::duration::to_std;
 
 /// Stands for a value that is unknown or does not apply.
@@ -20,6 +20,11 @@ pub(crate) fn count(number: u64) -> String {
 /// Formats a count with its noun, such as "1 message" or "2,000 messages".
 pub(crate) fn plural(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
+}
+
+/// Returns the ID of a message as the pages show it, from the numbers in a response.
+pub(crate) fn id(partition: u32, id: u64) -> PartitionedId {
+    PartitionedId { partition: Partition::new(partition).unwrap_or_default(), id: MessageId(id) }
 }
 
 pub(crate) fn bytes(bytes: u64) -> String {

@@ -26,8 +26,8 @@ use crate::layout::with_code;
 
 const DURATION: &str = "google.protobuf.Duration";
 const START_POSITION: &str = "trunkline.v1.StartPosition";
-/// The option that only the server sets.
-const RESTORE: &str = "restore";
+/// The options that only the server sets.
+const SERVER_OPTIONS: [&str; 2] = ["restore", "restored_partitions"];
 
 pub(crate) static TOPIC: LazyLock<OptionForm<TopicOptions>> =
     LazyLock::new(|| OptionForm::new("trunkline.v1.TopicOptions"));
@@ -59,7 +59,7 @@ impl<T: Message + Default> OptionForm<T> {
         let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build script encoded them");
         let descriptor = pool.get_message_by_name(name).expect("the public API has this message");
         let mut options = Vec::new();
-        for option in descriptor.fields().filter(|option| option.name() != RESTORE) {
+        for option in descriptor.fields().filter(|option| !SERVER_OPTIONS.contains(&option.name())) {
             let fields = match option.kind() {
                 Kind::Message(parts)
                     if !option.is_map() && ![DURATION, START_POSITION].contains(&parts.full_name()) =>
@@ -220,6 +220,24 @@ impl Field {
         self.name.contains("bytes")
     }
 
+    /// Returns whether the field is a map from partitions to message IDs. Any other map has texts.
+    fn is_by_partition(&self) -> bool {
+        self.name.starts_with("partitions_")
+    }
+
+    fn entry_form(&self) -> &'static str {
+        if self.is_by_partition() { "partition=ID" } else { "name=value" }
+    }
+
+    fn parse_entry(&self, line: &str) -> Option<(MapKey, Value)> {
+        let (name, value) = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()))?;
+        Some(if self.is_by_partition() {
+            (MapKey::U32(name.parse().ok()?), Value::U64(value.parse().ok()?))
+        } else {
+            (MapKey::String(name.to_owned()), Value::String(value.to_owned()))
+        })
+    }
+
     fn input(&self, values: &Values) -> Markup {
         let text = |name: &str| values.get(name).map_or("", String::as_str);
         let (name, value) = (&self.name, text(&self.name));
@@ -236,7 +254,7 @@ impl Field {
             label {
                 (label(name))
                 @if self.descriptor.is_map() {
-                    textarea name=(name) rows="3" placeholder="One name=value per line" { (value) }
+                    textarea name=(name) rows="3" placeholder={ "One " (self.entry_form()) " per line" } { (value) }
                 } @else if unset.is_empty() {
                     input name=(name) value=(value) autocomplete="off";
                 } @else {
@@ -264,9 +282,10 @@ impl Field {
                 has(new, &line) || !has(old, &line)
             });
             for line in new.lines().filter(|line| !has(old, line)) {
-                let (name, value) = line.split_once('=').ok_or("each line must be `name=value`")?;
-                entries
-                    .insert(MapKey::String(name.trim().to_owned()), Value::String(value.trim().to_owned()));
+                let (name, value) = self
+                    .parse_entry(line)
+                    .ok_or_else(|| format!("each line must be `{}`", self.entry_form()))?;
+                entries.insert(name, value);
             }
         } else if new.is_empty() {
             owner.clear_field(&self.descriptor);
@@ -363,7 +382,12 @@ fn choices(values: &EnumDescriptor) -> Vec<(i32, String)> {
 }
 
 fn entry_line(name: &MapKey, value: &Value) -> String {
-    one_line(&format!("{}={}", name.as_str().unwrap_or_default(), value.as_str().unwrap_or_default()))
+    match (name, value) {
+        (MapKey::U32(partition), Value::U64(id)) => format!("{partition}={id}"),
+        _ => {
+            one_line(&format!("{}={}", name.as_str().unwrap_or_default(), value.as_str().unwrap_or_default()))
+        }
+    }
 }
 
 /// Returns a text that a browser sends back unchanged.
@@ -384,7 +408,8 @@ mod tests {
 
     fn assert_every_field_works<T: Message + Default>(form: &OptionForm<T>) {
         for field in form.fields() {
-            let mut texts = ["5 min", "2.0 MiB", "7", "yes", "a=b", "earliest"].map(str::to_owned).to_vec();
+            let mut texts =
+                ["5 min", "2.0 MiB", "7", "yes", "a=b", "1=2", "earliest"].map(str::to_owned).to_vec();
             if let Kind::Enum(values) = field.descriptor.kind() {
                 texts = choices(&values).into_iter().map(|(_, text)| text).collect();
             }

@@ -1,5 +1,7 @@
 //! The addresses of the console's pages.
 
+use trunkline_types::{Partition, PartitionedId};
+
 /// Returns `path` with a query string. Parameters with an empty value are left out.
 pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
@@ -16,12 +18,19 @@ pub(crate) fn delayed(topic: &str, page: &str) -> String {
     with_query("/topic/delayed", &[("topic", topic), ("page", page)])
 }
 
-pub(crate) fn message(topic: &str, id: u64) -> String {
-    with_query("/message", &[("topic", topic), ("id", &id.to_string())])
+pub(crate) fn message(topic: &str, id: PartitionedId) -> String {
+    with_message("/message", topic, "id", id)
 }
 
-pub(crate) fn download(topic: &str, id: u64) -> String {
-    with_query("/message/payload", &[("topic", topic), ("id", &id.to_string())])
+pub(crate) fn download(topic: &str, id: PartitionedId) -> String {
+    with_message("/message/payload", topic, "id", id)
+}
+
+/// Returns `path` with the topic, the partition unless it is 0, and the ID in the parameter `name`.
+pub(crate) fn with_message(path: &str, topic: &str, name: &str, message: PartitionedId) -> String {
+    let partition =
+        if message.partition == Partition::FIRST { String::new() } else { message.partition.to_string() };
+    with_query(path, &[("topic", topic), ("partition", &partition), (name, &message.id.to_string())])
 }
 
 pub(crate) fn subscription(topic: &str, consumer: &str) -> String {

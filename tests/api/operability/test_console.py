@@ -13,6 +13,7 @@ import pytest
 from client import MIB, RECORD, TIMEOUT, fails, ids, payloads, seconds, stays, tokens, wait_until
 from cluster import Dev, http_get
 from credentials import PLAINTEXT, Credential
+from record_batch import key_in
 from trunkline.v1.message_pb2 import COMPRESSION_ZSTD
 
 SCRIPT = '"><script>alert(1)</script>'
@@ -302,6 +303,32 @@ def test_push_and_seek(console, nyc, topic):
     console.wait_for("will receive 2 messages (IDs 2 to 3) again", "/seek", topic=topic, consumer="c", to=2)
     beyond = console.get("/seek", topic=topic, consumer="c", to=99)
     assert beyond.status == 400 and "at most 5 is allowed" in beyond.text, beyond.text
+
+
+def test_partitions_are_added_browsed_and_moved(console, nyc, topic):
+    nyc.subscribe()
+    nyc.push(b"old")
+    form = console.get("/topic/edit", topic=topic).form() | {"partitions": "3"}
+    wait_until(lambda: f"have some: c of {topic}" in console.post("/topic/edit", **form).text)
+    assert len(nyc.GetTopic().partitions) == 1
+    console.submit("/topic/edit", **console.post("/topic/edit", **form).form())
+
+    pushed = console.submit("/push", topic=topic, payload="named", partition=2)
+    assert "Pushed message 2:1" in pushed.text and "Messages of partition 2" in pushed.text
+    assert "named" in console.get(pushed.link("Show")).text
+    console.submit("/push", topic=topic, payload="keyed", key=key_in(1, 3))
+    console.wait_for("keyed", "/topic", topic=topic, key=key_in(1, 3))
+    console.wait_for("This deletes 3 messages", "/topic/delete", topic=topic)
+
+    def positions():
+        return [one.position for one in nyc.GetSubscription().status.partitions]
+
+    one = console.wait_for("will skip 1 message", "/seek", topic=topic, consumer="c", partition=2, to="latest")
+    moved = console.submit("/seek", **one.hidden_fields())
+    assert "moved to message 2:2" in moved.text and "Partition Acknowledged up to" in moved.text and positions() == [0, 0, 1]
+    every = console.wait_for("will skip: 2.", "/seek", topic=topic, consumer="c", partition="", to="latest")
+    assert "moved in all partitions" in console.submit("/seek", **every.hidden_fields()).text
+    assert positions() == [1, 1, 1]
 
 
 def test_delayed_messages_are_listed(console, nyc, topic):

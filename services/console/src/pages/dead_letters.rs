@@ -170,8 +170,9 @@ fn letter_cells(dead_letter_topic: &str, letter: &DeadLetter) -> Markup {
         "next-pop" => "left out of the next pop's acks",
         _ => "not acknowledged in time",
     };
+    let original = format::id(letter.original_partition, letter.original_id);
     html! {
-        td.nowrap { a href=(urls::message(dead_letter_topic, received.message_id)) { (letter.original_id) } }
+        td.nowrap { a href=(urls::message(dead_letter_topic, received.partitioned_id())) { (original) } }
         td.nowrap.muted { (format::time(received.push_time)) }
         td {
             span.nowrap { (cause) ", " (format::plural(letter.attempts.into(), "attempt")) }

@@ -5,6 +5,7 @@ use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_client::api::{DelayedMessage, ListDelayedMessagesRequest};
+use trunkline_types::PartitionedId;
 
 use crate::layout::{Page, Section, Tone, empty, heading, notice, table};
 use crate::session::Session;
@@ -55,7 +56,7 @@ pub(super) async fn list(
 fn cells(delayed: &DelayedMessage, is_hidden: bool) -> Markup {
     let received = delayed.message.clone().unwrap_or_default();
     html! {
-        td.nowrap { (delayed.delay_id) }
+        td.nowrap { (PartitionedId::unpack(delayed.delay_id).unwrap_or_default()) }
         td.nowrap { (format::time(received.due_time)) }
         td.nowrap.muted { (format::time(received.push_time)) }
         @if is_hidden {

@@ -12,6 +12,7 @@ use trunkline_api::Status;
 use trunkline_client::Client;
 use trunkline_client::api::{Message, ProvenanceKind, ReceivedMessage};
 use trunkline_rpc::budget::counted;
+use trunkline_types::{MessageId, Partition, PartitionedId};
 
 use crate::layout::{Page, Section, empty, heading};
 use crate::session::Session;
@@ -20,16 +21,19 @@ use crate::{format, payload, urls};
 #[derive(Deserialize)]
 pub(super) struct MessageName {
     topic: String,
+    #[serde(default)]
+    partition: Partition,
     id: u64,
     /// Shows JSON without formatting it.
     #[serde(default)]
     raw: bool,
 }
 
-async fn read(client: &Client, topic: &str, id: u64) -> Result<ReceivedMessage, Status> {
+async fn read(client: &Client, topic: &str, id: PartitionedId) -> Result<ReceivedMessage, Status> {
     // Only a read that waits reports that its datacenter is cut off, and may therefore lack the message.
-    let mut messages = client.read(topic, id, 1, Duration::from_millis(1)).await?.messages;
-    let found = messages.pop().filter(|received| received.message_id == id);
+    let mut messages =
+        client.read_partition(topic, id.partition, id.id.0, 1, Duration::from_millis(1)).await?.messages;
+    let found = messages.pop().filter(|received| received.partitioned_id() == id);
     found.ok_or_else(|| {
         Status::not_found(format!("message {id} of {topic} has expired or does not exist yet"))
     })
@@ -37,44 +41,46 @@ async fn read(client: &Client, topic: &str, id: u64) -> Result<ReceivedMessage, 
 
 pub(super) async fn download(
     Extension(session): Extension<Session>,
-    Query(MessageName { topic, id, .. }): Query<MessageName>,
+    Query(MessageName { topic, partition, id, .. }): Query<MessageName>,
 ) -> Result<Response, Page> {
-    let client = session.client()?;
+    let (client, id) = (session.client()?, PartitionedId { partition, id: MessageId(id) });
     let received = read(&client, &topic, id).await?;
     let reservation = session.reserve_download(payload::size(&received))?;
     let payload = match received.large {
-        Some(_) => client.fetch(&topic, id).all().await?,
+        Some(_) => client.fetch(&topic, id.id.0).partition(partition).all().await?,
         None => received.message.unwrap_or_default().payload,
     };
     // The server has accepted the name of the topic, so it needs no escaping. The type keeps a browser from running HTML.
-    let disposition = format!("attachment; filename=\"{topic}-{id}\"");
+    let disposition = format!("attachment; filename=\"{topic}-{id}\"").replace(':', "-");
     let headers = [(CONTENT_TYPE, "application/octet-stream".to_owned()), (CONTENT_DISPOSITION, disposition)];
     Ok((headers, counted(payload, reservation)).into_response())
 }
 
 pub(super) async fn show(
     Extension(session): Extension<Session>,
-    Query(MessageName { topic, id, raw }): Query<MessageName>,
+    Query(MessageName { topic, partition, id: number, raw }): Query<MessageName>,
 ) -> Result<Page, Page> {
-    let client = session.client()?;
+    let at = move |number: u64| PartitionedId { partition, id: MessageId(number) };
+    let (client, id) = (session.client()?, at(number));
     let mut received = read(&client, &topic, id).await?;
-    let retained = client.topic(&topic).await?;
+    let retained = client.topic(&topic).await?.partitions.get(partition.index()).copied().unwrap_or_default();
     let size = payload::size(&received);
     let mut message = received.message.take().unwrap_or_default();
     if received.large.is_some() {
-        message.payload = client.fetch(&topic, id).next().await?.unwrap_or_default();
+        message.payload =
+            client.fetch(&topic, id.id.0).partition(partition).next().await?.unwrap_or_default();
     }
     let (text, shown) = payload::display(&message.payload);
     let json = payload::indented_json(&message.payload);
     let text = json.as_ref().filter(|_| !raw).unwrap_or(&text);
     let command = match received.large {
         Some(_) => format!("trunkline fetch {topic} {id}"),
-        None => format!("trunkline tail {topic} --from {id} --max 1"),
+        None => format!("trunkline tail {topic} --from {partition}:{number} --max 1"),
     };
     let neighbors = html! {
         div.row {
-            @if id > retained.earliest.max(1) { a.button href=(urls::message(&topic, id - 1)) { "← Previous" } }
-            @if id < retained.watermark { a.button href=(urls::message(&topic, id + 1)) { "Next →" } }
+            @if number > retained.earliest.max(1) { a.button href=(urls::message(&topic, at(number - 1))) { "← Previous" } }
+            @if number < retained.watermark { a.button href=(urls::message(&topic, at(number + 1))) { "Next →" } }
         }
     };
     let title = format!("Message {id}");
@@ -136,5 +142,5 @@ fn provenance(received: &ReceivedMessage) -> Markup {
         ProvenanceKind::Redrive => "redriven to the subscription",
         ProvenanceKind::DeadLetter | ProvenanceKind::Unspecified => "which failed in the subscription",
     };
-    html! { dt { "Origin" } dd { "A copy of message " (provenance.original_id) ", " (reason) " " (provenance.consumer) } }
+    html! { dt { "Origin" } dd { "A copy of message " (format::id(provenance.partition, provenance.original_id)) ", " (reason) " " (provenance.consumer) } }
 }

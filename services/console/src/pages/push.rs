@@ -10,7 +10,9 @@ use trunkline_api::status::not_stored;
 use trunkline_client::PushError;
 use trunkline_client::api::{AckLevel, Message};
 use trunkline_client::status::is_not_stored;
+use trunkline_types::{Partition, PartitionedId};
 
+use super::topic::partition;
 use crate::layout::{Page, Section, failure, heading, http_status};
 use crate::session::Session;
 use crate::urls;
@@ -20,6 +22,7 @@ use crate::urls;
 pub(super) struct Draft {
     topic: String,
     key: String,
+    partition: String,
     /// One `name=value` per line.
     attributes: String,
     payload: String,
@@ -35,11 +38,7 @@ pub(super) async fn submit(
     Form(draft): Form<Draft>,
 ) -> Result<Redirect, Page> {
     match push(&session, &draft).await {
-        Ok(id) => {
-            let url =
-                urls::with_query("/topic", &[("topic", draft.topic.trim()), ("pushed", &id.to_string())]);
-            Ok(Redirect::to(&url))
-        }
+        Ok(id) => Ok(Redirect::to(&urls::with_message("/topic", draft.topic.trim(), "pushed", id))),
         Err(PushError { status, receipt, .. }) => {
             let title = match receipt {
                 Some(_) => "The message is stored, but has no ID yet. Do not push it again",
@@ -52,10 +51,11 @@ pub(super) async fn submit(
 }
 
 /// Returns the ID of the message.
-async fn push(session: &Session, draft: &Draft) -> Result<u64, PushError> {
+async fn push(session: &Session, draft: &Draft) -> Result<PartitionedId, PushError> {
     // Browsers send each line break as CRLF.
     let payload = draft.payload.replace("\r\n", "\n").into();
-    let mut message = Message { payload, key: draft.key.clone(), ..Message::default() };
+    let partition = partition(&draft.partition).map_err(|error| not_stored(&error))?.map(Partition::get);
+    let mut message = Message { payload, key: draft.key.clone(), partition, ..Message::default() };
     for line in draft.attributes.lines().filter(|line| !line.trim().is_empty()) {
         let malformed =
             || not_stored(&Status::invalid_argument("Attributes: each line must be `name=value`"));
@@ -64,7 +64,7 @@ async fn push(session: &Session, draft: &Draft) -> Result<u64, PushError> {
     }
     let client = session.client().map_err(|error| not_stored(&error))?;
     let pushed = client.push_one(draft.topic.trim(), message, AckLevel::Ordered).await?;
-    Ok(pushed.message_id.unwrap_or_default())
+    Ok(pushed.partitioned_id().unwrap_or_default())
 }
 
 fn page(draft: &Draft, problem: Option<Markup>) -> Page {
@@ -77,6 +77,10 @@ fn page(draft: &Draft, problem: Option<Markup>) -> Page {
                 // Browsers drop a line break that directly follows the tag.
                 label { "Payload" textarea name="payload" rows="7" autofocus { "\n" (draft.payload) } }
                 label { span { "Key " small { "optional" } } input name="key" value=(draft.key); }
+                label {
+                    span { "Partition " small { "optional; by default, the key chooses it" } }
+                    input name="partition" value=(draft.partition);
+                }
                 label {
                     span { "Attributes " small { "optional, one name=value per line" } }
                     textarea name="attributes" rows="2" { (draft.attributes) }

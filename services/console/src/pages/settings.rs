@@ -12,6 +12,7 @@ use trunkline_client::api::{
     ListSubscriptionsRequest, SubscriptionOptions, TopicOptions, UpdateSubscriptionRequest,
 };
 use trunkline_client::prost_types::FieldMask;
+use trunkline_health::growth_warning;
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_wire::convert::duration::to_std;
 
@@ -20,7 +21,7 @@ use crate::option_form::{SUBSCRIPTION, TOPIC, Values};
 use crate::session::Session;
 use crate::{format, urls};
 
-/// The field with which a form shows that the user has seen the warning about lost messages.
+/// The field with which a form shows that the user has seen the warnings about a change.
 const CONFIRMED: &str = "confirmed";
 
 /// A topic or a subscription. A link can preset nothing else, so that another site cannot prepare a change.
@@ -149,34 +150,51 @@ pub(super) async fn update_topic(
     Form(mut values): Form<Values>,
 ) -> Result<Redirect, Page> {
     let names = Names::of(&values);
-    let result = save_topic(&session, &names.topic, &values).await;
-    if matches!(result, Ok(false)) {
-        values.insert(CONFIRMED.to_owned(), String::new());
-        let text = "Messages beyond the new limits are deleted for good, even if they have not been read. Nothing has \
-                    been changed yet.";
-        let warning = notice(Tone::Warning, "Confirm", "This change can lose messages", text, None);
-        return Err(Editor::Topic.page(&names, &values, Some(warning)));
+    match save_topic(&session, &names.topic, &values).await {
+        Ok(warnings) if !warnings.is_empty() => {
+            values.insert(CONFIRMED.to_owned(), String::new());
+            Err(Editor::Topic.page(&names, &values, Some(html! { @for warning in &warnings { (warning) } })))
+        }
+        result => Editor::Topic.finish(&names, &values, result.map(drop)),
     }
-    Editor::Topic.finish(&names, &values, result.map(drop))
 }
 
-/// Returns `false`, and changes nothing, if the user must confirm the change first.
-async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<bool, Status> {
+/// Returns the warnings that the user must confirm first. If there are any, nothing is changed.
+async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<Vec<Markup>, Status> {
     let current = topic_options(session, topic).await?;
     let (options, changed) = TOPIC.apply(&current, values, session.now_ms())?;
+    let mut warnings = Vec::new();
+    let mut warn = |title: &str, text: &str| {
+        let text = format!("{text} Nothing has been changed yet.");
+        warnings.push(notice(Tone::Warning, "Confirm", title, &text, None));
+    };
     if can_lose_messages(&current, &options) && !values.contains_key(CONFIRMED) {
-        return Ok(false);
+        let text = "Messages beyond the new limits are deleted for good, even if they have not been read.";
+        warn("This change can lose messages", text);
+    }
+    if options.partitions > current.partition_count().get() && !values.contains_key(CONFIRMED) {
+        let request =
+            ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
+        let listing = session.client()?.list_subscriptions(&request).await;
+        warn("This change adds partitions", &growth_warning(&listing).join(" "));
+    }
+    if !warnings.is_empty() {
+        return Ok(warnings);
     }
     let mut paths = Vec::new();
     for name in &changed {
-        // An update mask has one path for both options.
-        paths.push(if name == "retain_within_limits" { "retain_until_acknowledged" } else { name.as_str() });
+        // An update mask has one path for each of these pairs of options.
+        paths.push(match name.as_str() {
+            "retain_within_limits" => "retain_until_acknowledged",
+            "partitions_lost_below" => "declared_lost_below",
+            name => name,
+        });
     }
     // An empty mask would replace all options.
     if !paths.is_empty() {
         session.client()?.update_topic(topic, options, &paths).await?;
     }
-    Ok(true)
+    Ok(Vec::new())
 }
 
 fn can_lose_messages(old: &TopicOptions, new: &TopicOptions) -> bool {
@@ -192,6 +210,10 @@ fn can_lose_messages(old: &TopicOptions, new: &TopicOptions) -> bool {
         || size(new) < size(old)
         || (new.retain_within_limits && !old.retain_within_limits)
         || new.declared_lost_below > old.declared_lost_below
+        || new
+            .partitions_lost_below
+            .iter()
+            .any(|(number, id)| Some(id) > old.partitions_lost_below.get(number))
 }
 
 pub(super) async fn new_subscription(Query(names): Query<Names>) -> Page {
@@ -275,9 +297,11 @@ pub(super) async fn confirm_topic_deletion(
     let found = client.topic(&topic).await?;
     let request = ListSubscriptionsRequest { topic: topic.clone(), ..ListSubscriptionsRequest::default() };
     let listed = client.list_subscriptions(&request).await?;
+    let messages: u64 =
+        found.partitions.iter().map(|one| (one.watermark + 1).saturating_sub(one.earliest.max(1))).sum();
     let loss = format!(
         "This deletes {}, {} and {}{}",
-        format::plural((found.watermark + 1).saturating_sub(found.earliest.max(1)), "message"),
+        format::plural(messages, "message"),
         format::plural(found.stats.map_or(0, |stats| stats.delayed_messages), "delayed message"),
         if listed.next_page_token.is_empty() { "" } else { "more than " },
         format::plural(listed.subscriptions.len() as u64, "subscription"),

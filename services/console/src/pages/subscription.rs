@@ -7,6 +7,7 @@ use serde::Deserialize;
 use trunkline_client::api::{ClientState, ConnectedClient, Subscription, SubscriptionStatus};
 
 use super::subscriptions::{oldest_age, state};
+use super::topic::partition_choice;
 use crate::chart::{self, Measure};
 use crate::format::{self, NONE};
 use crate::layout::{Page, Section, Tone, cut_off_notice, empty, figure, heading, notice, table};
@@ -17,8 +18,11 @@ use crate::{option_form, urls};
 pub(super) struct Name {
     topic: String,
     consumer: String,
-    /// The message to which the user has just moved the subscription.
+    /// The message to which the user has just moved the subscription, or 0 after a seek of several partitions.
     moved: Option<u64>,
+    /// The partition of that message.
+    #[serde(default)]
+    partition: u32,
     /// Whether the user has just saved the options.
     #[serde(default)]
     saved: bool,
@@ -26,7 +30,7 @@ pub(super) struct Name {
 
 pub(super) async fn show(
     Extension(session): Extension<Session>,
-    Query(Name { topic, consumer, moved, saved }): Query<Name>,
+    Query(Name { topic, consumer, moved, partition, saved }): Query<Name>,
 ) -> Result<Page, Page> {
     let client = session.client()?;
     let response = client.subscription(&topic, &consumer).await?;
@@ -37,13 +41,14 @@ pub(super) async fn show(
     let body = html! {
         (heading(&consumer, subtitle, html! { div id="state" data-live { (state(&status)) } }))
         @if let Some(id) = moved {
-            (notice(Tone::Good, "Done", &format!("The subscription was moved to message {id}"), "", None))
+            @let to = if id == 0 { "in all partitions".to_owned() } else { format!("to message {}", format::id(partition, id)) };
+            (notice(Tone::Good, "Done", &format!("The subscription was moved {to}"), "", None))
         }
         @if saved { (notice(Tone::Good, "Done", "The subscription is saved", "", None)) }
         div.stack id="status" data-live {
             (cut_off_notice(status.cut_off))
             @if let Some(stall) = &status.stall {
-                @let oldest = urls::message(&topic, status.oldest_unacknowledged);
+                @let oldest = urls::message(&topic, format::id(status.oldest_partition, status.oldest_unacknowledged));
                 (notice(Tone::Warning, "Stalled", &stall.cause, &stall.advice, Some((&oldest, "Oldest message"))))
             }
             @if !status.dead_letters_blocked.is_empty() {
@@ -52,11 +57,12 @@ pub(super) async fn show(
             (figures(&status))
             (chart::card("The last hour", &history, &[Measure::Lag, Measure::Messages]))
             section.card { header { h2 { "Clients" } } (clients(&status)) }
+            (partitions(&status))
         }
         div.columns {
             div.stack {
                 section.card id="details" data-live { header { h2 { "Details" } } (details(&subscription, &status)) }
-                (seek(&topic, &consumer))
+                (seek(&topic, &consumer, status.partition_count))
             }
             (options(&subscription))
         }
@@ -64,7 +70,7 @@ pub(super) async fn show(
     Ok(Page::new(Section::Subscriptions, format!("{consumer} of {topic}"), body))
 }
 
-fn seek(topic: &str, consumer: &str) -> Markup {
+fn seek(topic: &str, consumer: &str, partition_count: u32) -> Markup {
     html! {
         section.card {
             header { h2 { "Seek" } }
@@ -72,6 +78,7 @@ fn seek(topic: &str, consumer: &str) -> Markup {
                 input type="hidden" name="topic" value=(topic);
                 input type="hidden" name="consumer" value=(consumer);
                 label { "Position" input name="to" required placeholder="earliest, latest, 1042, 2h ago or 2027-01-15T08:00:00Z"; }
+                @if partition_count > 1 { (partition_choice(partition_count, "all", None)) }
                 p.muted { "Move back to replay messages, or forward to skip them. The next page shows the effect and asks you to confirm." }
                 div { button { "Review seek" } }
             }
@@ -154,16 +161,32 @@ fn clients(status: &SubscriptionStatus) -> Markup {
     }
 }
 
+/// Returns the progress in each partition, if there are several.
+fn partitions(status: &SubscriptionStatus) -> Markup {
+    let rows = status.partitions.iter().enumerate().map(|(number, one)| {
+        html! {
+            td { (number) }
+            td.number { (one.position) }
+            td.number { (format::count(one.lag_messages)) }
+            td.number { (format::period(one.lag_time.filter(|_| one.lag_messages > 0))) }
+        }
+    });
+    let headings = ["Partition", ">Acknowledged up to", ">Lag (messages)", ">Oldest message"];
+    html! { @if status.partitions.len() > 1 { section.card { header { h2 { "Partitions" } } (table(&headings, rows)) } } }
+}
+
 fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
     let Subscription { topic, position, .. } = subscription;
     html! {
         dl.facts {
-            dt { "Acknowledged up to" } dd { "message " (position) }
+            @if status.partition_count <= 1 { dt { "Acknowledged up to" } dd { "message " (position) } }
             dt { "Oldest unacknowledged" }
             dd {
-                @match status.oldest_unacknowledged {
-                    0 => { (NONE) }
-                    id => { a href=(urls::message(topic, id)) { "message " (id) } }
+                @let oldest = format::id(status.oldest_partition, status.oldest_unacknowledged);
+                @if status.oldest_unacknowledged == 0 {
+                    (NONE)
+                } @else {
+                    a href=(urls::message(topic, oldest)) { "message " (oldest) }
                 }
                 @if let Some(attempts) = &status.oldest_attempts {
                     ", " (format::plural(attempts.attempts.into(), "attempt")) ", " (format::plural(attempts.nacks.into(), "nack"))
@@ -172,7 +195,7 @@ fn details(subscription: &Subscription, status: &SubscriptionStatus) -> Markup {
             }
             dt { "Dispatcher" } dd { (format::or_none(&status.dispatching_datacenter)) }
             @if subscription.filter_from > 0 {
-                dt { "Filter changed" } dd { "from message " (subscription.filter_from) }
+                dt { "Filter changed" } dd { "from message " (subscription.filter_from) @if status.partition_count > 1 { " of partition 0" } }
             }
         }
     }

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
-use trunkline_types::limits::{PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT};
+use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT};
+use trunkline_types::{Partition, PartitionCount, Partitioner};
 
 use super::topics;
 use crate::chart::{self, Measure};
@@ -35,6 +36,8 @@ const LIVE_BYTES_MAX: u64 = 1 << 20;
 #[serde(default)]
 pub(super) struct Browse {
     topic: String,
+    /// See [`Self::searched`].
+    partition: String,
     key: String,
     attribute: String,
     text: String,
@@ -64,6 +67,13 @@ impl Browse {
         ]
     }
 
+    /// Returns the partition to search: the selected one, or else that of the key, or else the first.
+    fn searched(&self, count: PartitionCount) -> Result<Partition, Status> {
+        let of_key =
+            (!self.key.is_empty()).then(|| Partitioner::new(count, 0, 0).choose(Some(self.key.as_bytes())));
+        Ok(partition(&self.partition)?.or(of_key).unwrap_or_default())
+    }
+
     fn filter(&self) -> MessageFilter {
         let stated = |text: &str| (!text.is_empty()).then(|| text.to_owned());
         let attributes = stated(self.attribute.trim()).into_iter().collect();
@@ -73,7 +83,11 @@ impl Browse {
     /// Returns the address of the same search. `cursor` is `before` or `after`, or empty to start again.
     fn url(&self, cursor: &str, id: u64) -> String {
         let id = if cursor.is_empty() { String::new() } else { id.to_string() };
-        let mut parameters = vec![("topic", self.topic.as_str()), (cursor, id.as_str())];
+        let mut parameters = vec![
+            ("topic", self.topic.as_str()),
+            ("partition", self.partition.as_str()),
+            (cursor, id.as_str()),
+        ];
         parameters.extend(self.fields().map(|[name, _, value, _]| (name, value)));
         urls::with_query("/topic", &parameters)
     }
@@ -101,8 +115,10 @@ pub(super) async fn show(
     let described = client.topic(topic).await?;
     let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
     let history = client.history(topic, "").await;
+    let (count, searched) = (options.partition_count(), browse.searched(options.partition_count())?);
+    let reader = client.in_partition(searched);
     // A read would be retried until its deadline.
-    let found = if options.is_restoring() { Ok(Found::default()) } else { search(&client, &browse).await };
+    let found = if options.is_restoring() { Ok(Found::default()) } else { search(&reader, &browse).await };
     let found = found.unwrap_or_else(|error| Found { error: Some(error), ..Found::default() });
     let is_live = browse.filter().is_empty()
         && found.bytes_read <= LIVE_BYTES_MAX
@@ -116,26 +132,32 @@ pub(super) async fn show(
     };
     let body = html! {
         (heading(topic, html! { a href="/topics" { "Topics" } " / " (topic) }, controls))
-        @if let Some(id) = browse.pushed {
+        @if let Some(id) = browse.pushed.map(|id| format::id(searched.get(), id)) {
             (notice(Tone::Good, "Done", &format!("Pushed message {id}"), "", Some((&urls::message(topic, id), "Show"))))
         }
         @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
-        (restore(&options, described.watermark))
+        (restore(&options, &described))
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
             (figures(topic, &described))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
         section.card {
-            header { h2 { "Messages" } }
+            header { h2 { "Messages" @if count > PartitionCount::ONE { " of partition " (searched) } } }
             form.search action="/topic" {
                 input type="hidden" name="topic" value=(topic);
+                @if count > PartitionCount::ONE {
+                    (partition_choice(count.get(), "of the key, or 0", Some(searched).filter(|_| !browse.partition.is_empty())))
+                }
                 @for [name, label, value, example] in browse.fields() {
                     label { (label) input name=(name) value=(value) placeholder=(example); }
                 }
                 button { "Find" }
             }
             div id="messages" data-live[is_live] { (results(&browse, found)) }
+        }
+        @if count > PartitionCount::ONE {
+            section.card id="partitions" data-live[is_live] { header { h2 { "Partitions" } } (partitions(topic, &described)) }
         }
         section.card {
             header {
@@ -151,20 +173,29 @@ pub(super) async fn show(
 /// Adds the limits that apply if they are not set.
 fn with_defaults(mut options: TopicOptions) -> TopicOptions {
     options.retention_age = options.retention_age.or(RETENTION_AGE_DEFAULT.try_into().ok());
+    options.partitions = options.partition_count().get();
     if options.message_bytes_max == 0 {
         options.message_bytes_max = PAYLOAD_BYTES_MAX;
     }
     options
 }
 
-fn restore(options: &TopicOptions, watermark: u64) -> Markup {
+fn restore(options: &TopicOptions, described: &GetTopicResponse) -> Markup {
     let Some(restore) = &options.restore else { return html! {} };
     let (source, last_id) = (restore.source_topic_id, restore.last_id);
+    let further = &options.restored_partitions;
     if restore.complete {
-        let title = format!("Restored from topic ID {source}, up to message ID {last_id}");
-        return notice(Tone::Neutral, "Restored", &title, "", None);
+        let end = if further.is_empty() { format!(", up to message ID {last_id}") } else { String::new() };
+        return notice(Tone::Neutral, "Restored", &format!("Restored from topic ID {source}{end}"), "", None);
     }
-    let title = format!("The restore has reached message ID {watermark} of {last_id}");
+    let title = if further.is_empty() {
+        format!("The restore has reached message ID {} of {last_id}", described.watermark)
+    } else {
+        let last_ids = [last_id].into_iter().chain(further.iter().map(|one| one.last_id));
+        let done =
+            described.partitions.iter().zip(last_ids).filter(|(one, last_id)| one.watermark >= *last_id);
+        format!("The restore has completed {} of {} partitions", done.count(), further.len() + 1)
+    };
     let text = "Clients cannot use the topic yet. If the restore was interrupted, repeat its command.";
     notice(Tone::Warning, "Restoring", &title, text, None)
 }
@@ -181,6 +212,43 @@ fn figures(topic: &str, described: &GetTopicResponse) -> Markup {
             }
         }
     }
+}
+
+fn partitions(topic: &str, described: &GetTopicResponse) -> Markup {
+    let rows = described.partitions.iter().enumerate().map(|(number, one)| {
+        let url = urls::with_query("/topic", &[("topic", topic), ("partition", &number.to_string())]);
+        html! {
+            td { a href=(url) { (number) } }
+            td.number { (one.earliest) }
+            td.number { (one.watermark) }
+            @for value in topics::values(one.stats) { td.number { (value) } }
+        }
+    });
+    table(&["Partition", ">First ID", ">Last ID", ">Messages/s", ">Throughput", ">Messages", ">Size"], rows)
+}
+
+/// Returns the form field `partition` for a topic that has `count` of them. `unset` describes its empty value.
+pub(super) fn partition_choice(count: u32, unset: &str, selected: Option<Partition>) -> Markup {
+    let selected = selected.map(Partition::get);
+    html! {
+        label {
+            "Partition"
+            select name="partition" {
+                option value="" { (unset) }
+                @for number in 0..count { option value=(number) selected[selected == Some(number)] { (number) } }
+            }
+        }
+    }
+}
+
+/// Parses the form field `partition`, which may be empty.
+pub(super) fn partition(text: &str) -> Result<Option<Partition>, Status> {
+    if text.trim().is_empty() {
+        return Ok(None);
+    }
+    let parsed = text.trim().parse::<u32>().ok().and_then(Partition::new);
+    let invalid = || Status::invalid_argument(format!("Partition: expected a number below {PARTITIONS_MAX}"));
+    parsed.map(Some).ok_or_else(invalid)
 }
 
 /// Parses the position in the form field that is labeled `field`.
@@ -247,7 +315,7 @@ async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
 
 fn cells(topic: &str, received: &ReceivedMessage) -> Markup {
     html! {
-        td.nowrap { a href=(urls::message(topic, received.message_id)) { (received.message_id) } }
+        td.nowrap { a href=(urls::message(topic, received.partitioned_id())) { (received.partitioned_id()) } }
         td.nowrap.muted { (format::time(received.push_time)) }
         (payload::cells(received))
     }
