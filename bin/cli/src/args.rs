@@ -1,14 +1,16 @@
 //! Arguments and value parsers that several commands share.
 
 use std::fmt;
+use std::str::FromStr;
 use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
 pub(crate) use trunkline_client::StartAt;
 use trunkline_client::api::{AckLevel, Compression};
-use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
-use trunkline_types::ProducerId;
+use trunkline_client::{Credentials, Endpoints, InvalidEndpoints, InvalidStartAt};
+use trunkline_types::limits::PARTITIONS_MAX;
+use trunkline_types::{Partition, PartitionCount, PartitionedId, ProducerId};
 
 use crate::failure::Failure;
 
@@ -243,6 +245,40 @@ impl From<CompressionArg> for Compression {
     }
 }
 
+/// A [`StartAt`], or `PARTITION:ID`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Position {
+    partition: Option<Partition>,
+    pub(crate) at: StartAt,
+}
+
+impl FromStr for Position {
+    type Err = InvalidStartAt;
+
+    fn from_str(text: &str) -> Result<Self, InvalidStartAt> {
+        Ok(match text.parse::<PartitionedId>() {
+            Ok(PartitionedId { partition, id }) if text.contains(':') && id.0 > 0 => {
+                Self { partition: Some(partition), at: StartAt::MessageId(id.0) }
+            }
+            _ => Self { partition: None, at: text.parse()? },
+        })
+    }
+}
+
+/// Returns the partition that the flag `--partition` or the `positions` name. Fails if they name different ones.
+pub(crate) fn named_partition(
+    flag: Option<Partition>,
+    positions: &[Option<Position>],
+) -> Result<Option<Partition>, Failure> {
+    let mut named =
+        flag.into_iter().chain(positions.iter().flatten().filter_map(|position| position.partition));
+    let first = named.next();
+    if named.any(|other| Some(other) != first) {
+        return Err(Failure::Usage("the flags name different partitions".to_owned()));
+    }
+    Ok(first)
+}
+
 /// Rejects a URL, whose scheme would otherwise be looked up as part of the host name.
 fn address(text: &str) -> Result<String, InvalidEndpoints> {
     if text.contains("://") { Err(InvalidEndpoints::Url(text.to_owned())) } else { Ok(text.to_owned()) }
@@ -257,6 +293,18 @@ pub(crate) fn api_duration(text: &str) -> Result<prost_types::Duration, String> 
 pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
     Ok((name.to_owned(), value.to_owned()))
+}
+
+/// Parses the number of a partition.
+pub(crate) fn partition(text: &str) -> Result<Partition, String> {
+    let parsed = text.parse::<u32>().ok().and_then(Partition::new);
+    parsed.ok_or_else(|| format!("must be a number below {PARTITIONS_MAX}"))
+}
+
+/// Parses a number of partitions.
+pub(crate) fn partition_count(text: &str) -> Result<PartitionCount, String> {
+    let parsed = text.parse::<u32>().ok().filter(|count| *count > 0).and_then(PartitionCount::new);
+    parsed.ok_or_else(|| format!("must be a number from 1 to {PARTITIONS_MAX}"))
 }
 
 /// Parses a producer ID: a UUID, 32 hexadecimal digits, or a short name, which is padded with zero bytes.
@@ -291,6 +339,21 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn position_can_name_a_partition() {
+        let [bare, first, third, time] =
+            ["17", "0:17", "3:17", "2027-01-15T08:00:00Z"].map(|text| text.parse::<Position>().ok());
+        assert_eq!(third.map(|position| position.at), Some(StartAt::MessageId(17)));
+        assert!(time.is_some() && "3:0".parse::<Position>().is_err());
+        let named = |flag: Option<u32>, positions: &[Option<Position>]| {
+            named_partition(flag.and_then(Partition::new), positions)
+                .map(|named| named.map(Partition::get))
+                .ok()
+        };
+        assert_eq!([named(None, &[bare, time]), named(None, &[bare, first])], [Some(None), Some(Some(0))]);
+        assert_eq!([named(Some(3), &[third, None]), named(Some(3), &[first])], [Some(Some(3)), None]);
+    }
 
     #[test]
     fn argument_values_are_parsed() {

@@ -36,7 +36,9 @@ mod usage;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::args::{AckArgs, Admin, Connection, duration};
+use trunkline_types::PartitionCount;
+
+use crate::args::{AckArgs, Admin, Connection, duration, partition_count};
 use crate::context::Context;
 use crate::failure::Failure;
 use payload::HEADER_BYTES;
@@ -82,6 +84,9 @@ pub struct Args {
     /// Number of topics
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     topics: u32,
+    /// Number of partitions of each topic. The messages have no keys
+    #[arg(long, value_name = "N", default_value_t = PartitionCount::ONE, value_parser = partition_count)]
+    partitions: PartitionCount,
     /// Number of subscribers in each datacenter; each one pops every topic
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=100))]
     subscribers: u32,
@@ -121,6 +126,7 @@ impl Args {
             duration: self.duration,
             level: self.acks.level(),
             topics: self.topics,
+            partitions: self.partitions,
             subscribers: Subscribers::Eager(self.subscribers),
             settle_timeout: self.stragglers,
             probe_dir: self.probe_dir.unwrap_or_else(disk::directory),

@@ -96,8 +96,8 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
                 }
                 outcome
             }
-            Some(Ok(Event::Expired { from, to })) => {
-                let range = ExpiredRange { from, to, ..ExpiredRange::default() };
+            Some(Ok(Event::Expired { partition, from, to })) => {
+                let range = ExpiredRange { partition: partition.get(), from, to, ..ExpiredRange::default() };
                 messages::print_expired(context, &args.topic, &range).map_err(Failure::from)
             }
             Some(Err(status)) => Err(status.into()),
@@ -134,7 +134,8 @@ async fn print(
     context: &mut Context,
     delivery: &Delivery,
 ) -> Result<(), Failure> {
-    let fetch = client.fetch(&args.topic, delivery.id()).for_delivery(&args.consumer, delivery.token());
+    let fetch = client.fetch(&args.topic, delivery.id()).partition(delivery.partition());
+    let fetch = fetch.for_delivery(&args.consumer, delivery.token());
     let message = messages::with_whole_payload(fetch, delivery.received()).await?;
     messages::print_whole(context, &args.topic, &message, delivery.attempt())?;
     Ok(context.out.flush()?)

@@ -96,6 +96,8 @@ pub struct RedriveArgs {
 struct ListLine<'a> {
     #[serde(flatten)]
     message: messages::Line<'a>,
+    #[serde(skip_serializing_if = "output::is_first")]
+    original_partition: u32,
     original_id: u64,
     attempts: u32,
     reason: &'a str,
@@ -110,8 +112,8 @@ struct ListLine<'a> {
 impl ListLine<'_> {
     fn cells(&self) -> Vec<String> {
         vec![
-            self.message.message_id.to_string(),
-            self.original_id.to_string(),
+            self.message.id(),
+            output::message_id(self.original_partition, self.original_id),
             self.attempts.to_string(),
             cause(self.reason, self.error),
             self.message.push_time.clone(),
@@ -176,6 +178,7 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
             remaining -= 1;
             let line = ListLine {
                 message: messages::Line::new(&page.dead_letter_topic, received),
+                original_partition: dead_letter.original_partition,
                 original_id: dead_letter.original_id,
                 attempts: dead_letter.attempts,
                 reason: &dead_letter.reason,

@@ -1,7 +1,10 @@
 //! `trunkline delayed`: lists and cancels the delayed messages of a topic.
 
-use serde::Serialize;
+use std::fmt;
+
+use serde::{Serialize, Serializer};
 use trunkline_client::api::ListDelayedMessagesRequest;
+use trunkline_types::{Partition, PartitionedId};
 
 use crate::args::Connection;
 use crate::confirm::Confirm;
@@ -26,7 +29,7 @@ A cancelled message never gets an ID, so no subscription receives it. It is safe
 /// The subcommands of `trunkline delayed`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// List the delayed messages that are waiting, in the order in which the topic received them
+    /// List the delayed messages that are waiting, by partition and then in the order of their arrival
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
     /// Cancel delayed messages that are waiting
@@ -52,7 +55,7 @@ pub struct CancelArgs {
     /// The topic's name
     topic: String,
     /// The messages to cancel, by the ID in the first column of `trunkline delayed list`
-    #[arg(value_name = "DELAY_ID", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(value_name = "DELAY_ID", required_unless_present = "all", conflicts_with = "all", value_parser = delay_id)]
     delay_ids: Vec<u64>,
     /// Cancel all waiting messages of the topic, after a confirmation
     #[arg(long)]
@@ -63,9 +66,44 @@ pub struct CancelArgs {
     connection: Connection,
 }
 
+/// Parses `PARTITION:ID`, or the number of the API.
+fn delay_id(text: &str) -> Result<u64, &'static str> {
+    let parsed = text.parse::<u64>().or_else(|_| text.parse::<PartitionedId>().map(PartitionedId::pack));
+    parsed.map_err(|_| "must be a delay ID, such as 17 or 3:17")
+}
+
+/// A delay ID of the API. Outside partition 0, it is shown as `PARTITION:ID`, also in JSON, whose parsers may round a number
+/// of that size.
+#[derive(Clone, Copy, Debug)]
+struct DelayId(u64);
+
+impl DelayId {
+    fn in_further_partition(self) -> Option<PartitionedId> {
+        PartitionedId::unpack(self.0).filter(|id| id.partition != Partition::FIRST)
+    }
+}
+
+impl fmt::Display for DelayId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.in_further_partition() {
+            Some(id) => write!(f, "{id}"),
+            None => write!(f, "{}", self.0),
+        }
+    }
+}
+
+impl Serialize for DelayId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.in_further_partition() {
+            Some(id) => serializer.collect_str(&id),
+            None => serializer.serialize_u64(self.0),
+        }
+    }
+}
+
 #[derive(Debug, Serialize)]
 struct ListLine<'a> {
-    delay_id: u64,
+    delay_id: DelayId,
     #[serde(flatten)]
     message: messages::Line<'a>,
 }
@@ -89,7 +127,7 @@ impl ListLine<'_> {
 struct CancelLine<'a> {
     topic: &'a str,
     cancelled: u64,
-    not_waiting: &'a [u64],
+    not_waiting: &'a [DelayId],
 }
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
@@ -109,7 +147,7 @@ async fn list(args: ListArgs, context: &mut Context) -> Result<(), Failure> {
         for delayed in page.messages.iter().take(usize::try_from(max - listed).unwrap_or(usize::MAX)) {
             let Some(received) = &delayed.message else { continue };
             let line = ListLine {
-                delay_id: delayed.delay_id,
+                delay_id: DelayId(delayed.delay_id),
                 message: messages::Line::new(&request.topic, received),
             };
             context.out.add_row(&mut table, &line, ListLine::cells)?;
@@ -144,7 +182,7 @@ async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> 
         (client.cancel_all_delayed_messages(topic).await?, Vec::new())
     } else {
         let response = client.cancel_delayed_messages(topic, &args.delay_ids).await?;
-        (response.cancelled, response.not_waiting)
+        (response.cancelled, Vec::from_iter(response.not_waiting.into_iter().map(DelayId)))
     };
     context.out.print(&CancelLine { topic, cancelled, not_waiting: &not_waiting }, |line, out| {
         writeln!(out, "cancelled {} of {}", count(line.cancelled, "delayed message"), line.topic)
@@ -153,7 +191,7 @@ async fn cancel(args: CancelArgs, context: &mut Context) -> Result<(), Failure> 
         return Ok(());
     }
     context.out.flush()?;
-    let ids: Vec<String> = not_waiting.iter().map(u64::to_string).collect();
+    let ids: Vec<String> = not_waiting.iter().map(DelayId::to_string).collect();
     context.note(&format!(
         "not waiting: {}. These messages are already due, were cancelled earlier, or do not exist",
         ids.join(", ")

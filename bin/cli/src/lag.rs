@@ -114,7 +114,7 @@ fn cells(detail: &Detail) -> Vec<String> {
     vec![
         detail.subscription.topic.clone(),
         detail.subscription.consumer.clone(),
-        detail.subscription.position.to_string(),
+        detail.position(),
         detail.outstanding.to_string(),
         detail.backlog(),
         detail.lag(),

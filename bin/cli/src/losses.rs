@@ -5,13 +5,15 @@
 
 use std::time::Duration;
 
+use trunkline_api::cause::Cause;
 use trunkline_api::status::not_found;
 use trunkline_client::api::{
     GetTopicResponse, ListSubscriptionsRequest, StartPosition, Subscription, TopicOptions,
 };
 use trunkline_client::{Client, Code, StartAt};
+use trunkline_health::growth_warning;
 use trunkline_types::limits::RETENTION_AGE_DEFAULT;
-use trunkline_types::{ByteSize, NodeId, Role};
+use trunkline_types::{ByteSize, NodeId, Partition, Role};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus};
 
@@ -41,15 +43,26 @@ async fn find_topic(client: &Client, topic: &str) -> Result<GetTopicResponse, Fa
     }
 }
 
-/// Returns the number of a topic's retained messages whose IDs are below `end`.
-fn messages_below(topic: &GetTopicResponse, end: u64) -> u64 {
-    end.min(topic.watermark + 1).saturating_sub(topic.earliest.max(1))
+/// Returns the number of a partition's retained messages whose IDs are below `end`.
+fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u64 {
+    let (earliest, watermark) = match topic.partitions.get(partition) {
+        Some(info) => (info.earliest, info.watermark),
+        None if partition == 0 => (topic.earliest, topic.watermark),
+        None => return 0,
+    };
+    end.min(watermark + 1).saturating_sub(earliest.max(1))
+}
+
+/// Formats the number of the retained messages of all partitions.
+fn all_messages(topic: &GetTopicResponse) -> String {
+    let partitions = 0..topic.partitions.len().max(1);
+    count(partitions.map(|partition| messages_below(topic, partition, u64::MAX)).sum(), "message")
 }
 
 /// Describes the deletion of a topic.
 pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Failure> {
     let found = find_topic(client, topic).await?;
-    let messages = count(messages_below(&found, u64::MAX), "message");
+    let messages = all_messages(&found);
     let size = found.stats.map(|stats| format!(" ({})", ByteSize(stats.retained_bytes))).unwrap_or_default();
     let mut lines =
         vec![format!("This permanently deletes topic {topic} and its {messages}{size} in every datacenter.")];
@@ -109,11 +122,14 @@ pub(crate) async fn of_subscription(client: &Client, topic: &str, consumer: &str
         Err(error) if error.code() == Code::NotFound => return Err(no_such_subscription(topic, consumer)),
         found => found?,
     };
-    let position = found.subscription.unwrap_or_default().position;
-    let lag = count(found.status.unwrap_or_default().lag_messages, "unacknowledged message");
+    let (position, status) =
+        (found.subscription.unwrap_or_default().position, found.status.unwrap_or_default());
+    let place =
+        if status.partition_count > 1 { String::new() } else { format!("is at position {position} and ") };
+    let lag = count(status.lag_messages, "unacknowledged message");
     Ok(format!(
-        "This permanently deletes the subscription of {consumer} to {topic}, which is at position {position} and has \
-         {lag}.\nThe messages stay in the topic."
+        "This permanently deletes the subscription of {consumer} to {topic}, which {place}has {lag}.\nThe messages stay \
+         in the topic."
     ))
 }
 
@@ -127,44 +143,53 @@ pub(crate) async fn of_delayed(client: &Client, topic: &str) -> Result<String, F
     ))
 }
 
-/// Describes a seek.
+/// Describes a seek of `partition`, which must be that of `client`, or of all partitions.
 pub(crate) async fn of_seek(
     client: &Client,
     topic: &str,
     consumer: &str,
+    partition: Option<Partition>,
     to: StartPosition,
 ) -> Result<String, Failure> {
-    let effect = match client.preview_seek(topic, consumer, to).await {
-        Ok(preview) => preview.to_string(),
+    let preview = match client.preview_seek(topic, consumer, to).await {
+        Err(error) if partition.is_none() && matches!(Cause::of(&error), Cause::WrongPartition(_)) => {
+            client.preview_seek_partitions(topic, consumer, to).await.map(|all| all.to_string())
+        }
+        result => result.map(|one| one.to_string()),
+    };
+    let effect = match preview {
+        Ok(effect) => effect,
         // A seek needs only the manage permission, but the search for a time needs the consume permission.
         Err(error) if error.code() == Code::PermissionDenied => {
             format!("The number of skipped or replayed messages is unknown: {}", describe(&error))
         }
         Err(error) => return Err(error.into()),
     };
-    Ok(format!("This moves {consumer} in {topic}, and discards its acknowledgements.\n{effect}"))
+    let place = partition.map(|partition| format!("partition {partition} of ")).unwrap_or_default();
+    Ok(format!("This moves {consumer} in {place}{topic}, and discards its acknowledgements.\n{effect}"))
 }
 
 /// Describes an update of a topic, which sets the fields of `new` that `paths` names. Returns `None` if the update
-/// loses nothing.
+/// needs no confirmation.
 pub(crate) async fn of_update(
     client: &Client,
     topic: &str,
     new: &TopicOptions,
     paths: &[&str],
-    now_ms: u64,
 ) -> Result<Option<String>, Failure> {
     let found = find_topic(client, topic).await?;
     let old = found.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
     let duration = |time: Option<prost_types::Duration>| time.and_then(to_std).filter(|time| !time.is_zero());
     let age = |options: &TopicOptions| duration(options.retention_age).unwrap_or(RETENTION_AGE_DEFAULT);
     let show = |time: Duration| output::age(time.as_secs());
-    let total = count(messages_below(&found, u64::MAX), "message");
-    let older_than =
-        async |limit: Duration| match client.message_id_at(topic, StartAt::Ago(limit).start(now_ms)).await {
-            Ok(id) => format!("{} of {total}", messages_below(&found, id)),
-            Err(_) => format!("an unknown part of {total}"),
-        };
+    let total = all_messages(&found);
+    let older_than = async |limit: Duration| match client
+        .message_ids_by_partition(topic, StartAt::Earliest, StartAt::Ago(limit))
+        .await
+    {
+        Ok(older) => format!("{} of {total}", older.iter().map(|ids| ids.end - ids.start).sum::<u64>()),
+        Err(_) => format!("an unknown part of {total}"),
+    };
     let mut lines = Vec::new();
     if paths.contains(&"retention_age") && age(new) < age(&old) {
         let (from, to, older) = (show(age(&old)), show(age(new)), older_than(age(new)).await);
@@ -176,15 +201,11 @@ pub(crate) async fn of_update(
         if options.retention_bytes == 0 { u64::MAX } else { options.retention_bytes }
     };
     if paths.contains(&"retention_bytes") && size_limit(new) < size_limit(&old) {
-        let excess = found.stats.map_or_else(
-            || format!("an unknown part of {total}"),
-            |stats| {
-                let excess = ByteSize(stats.retained_bytes.saturating_sub(new.retention_bytes));
-                format!("{excess} of {} in {total}", ByteSize(stats.retained_bytes))
-            },
-        );
-        lines
-            .push(format!("This limits {topic} to {}. Above that: {excess}.", ByteSize(new.retention_bytes)));
+        let (limit, scope) =
+            (new.retention_bytes, if found.partitions.len() > 1 { " per partition" } else { "" });
+        let excess = excess(&found, limit)
+            .map_or_else(|| format!("an unknown part of {total}"), |excess| format!("{excess} in {total}"));
+        lines.push(format!("This limits {topic} to {}{scope}. Above that: {excess}.", ByteSize(limit)));
     }
     let protection = |options: &TopicOptions| duration(options.retain_until_acknowledged);
     if paths.contains(&"retain_until_acknowledged") && protection(new) < protection(&old) {
@@ -201,14 +222,44 @@ pub(crate) async fn of_update(
                 .to_owned(),
         );
     }
-    if paths.contains(&"declared_lost_below") && new.declared_lost_below > old.declared_lost_below {
-        let (id, below) = (new.declared_lost_below, messages_below(&found, new.declared_lost_below));
-        lines.push(format!(
-            "This lets consumers of {topic} skip each message below ID {id} ({below} of {total}) that is corrupt on \
-             every replica. Intact messages are still delivered."
-        ));
+    if paths.contains(&"declared_lost_below") {
+        lines.extend(raised_declarations(&old, new).map(|(partition, id)| {
+            let below = messages_below(&found, partition as usize, id);
+            let id = output::message_id(partition, id);
+            format!(
+                "This lets consumers of {topic} skip each message below ID {id} ({below} of {total}) that is corrupt on \
+                 every replica. Intact messages are still delivered."
+            )
+        }));
+    }
+    let (from, to) = (old.partition_count(), new.partition_count());
+    if paths.contains(&"partitions") && to > from {
+        lines.push(format!("This raises the partitions of {topic} from {from} to {to}."));
+        let request =
+            ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
+        lines.extend(growth_warning(&client.list_subscriptions(&request).await));
     }
     Ok((!lines.is_empty()).then(|| lines.join("\n")))
+}
+
+/// Formats the part of a topic's size by which its partitions exceed `limit` bytes each. Returns `None` if it is unknown.
+fn excess(topic: &GetTopicResponse, limit: u64) -> Option<String> {
+    let total = topic.stats?.retained_bytes;
+    let sizes = topic.partitions.iter().filter_map(|info| info.stats).map(|stats| stats.retained_bytes);
+    let excess: u64 = match topic.partitions.len() {
+        0 | 1 => total.saturating_sub(limit),
+        _ => sizes.map(|bytes| bytes.saturating_sub(limit)).sum(),
+    };
+    Some(format!("{} of {}", ByteSize(excess), ByteSize(total)))
+}
+
+/// Returns each partition in which `new` declares more messages lost than `old`, with the new ID.
+fn raised_declarations(old: &TopicOptions, new: &TopicOptions) -> impl Iterator<Item = (u32, u64)> {
+    let first = (new.declared_lost_below > old.declared_lost_below).then_some((0, new.declared_lost_below));
+    let further = new.partitions_lost_below.iter().map(|(partition, id)| (*partition, *id));
+    first
+        .into_iter()
+        .chain(further.filter(move |(partition, id)| Some(id) > old.partitions_lost_below.get(partition)))
 }
 
 /// Returns the stores and voters of the cluster, each with the part of its status that is known.

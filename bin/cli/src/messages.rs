@@ -20,7 +20,9 @@ use crate::output;
 #[derive(Debug, Serialize)]
 pub(crate) struct Line<'a> {
     topic: &'a str,
-    pub(crate) message_id: u64,
+    #[serde(skip_serializing_if = "output::is_first")]
+    partition: u32,
+    message_id: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,6 +66,7 @@ impl<'a> Line<'a> {
         let text = std::str::from_utf8(&message.payload).ok();
         Self {
             topic,
+            partition: received.partition,
             message_id: received.message_id,
             payload: text.filter(|_| received.large.is_none() && !message.null_payload),
             payload_base64: text.is_none().then(|| STANDARD.encode(&message.payload)),
@@ -86,6 +89,11 @@ impl<'a> Line<'a> {
         }
     }
 
+    /// Returns the ID in the form that commands accept.
+    pub(crate) fn id(&self) -> String {
+        output::message_id(self.partition, self.message_id)
+    }
+
     /// Returns the payload as escaped text, or its size if it is binary or large.
     pub(crate) fn payload(&self) -> Cow<'_, str> {
         match (&self.large, &self.payload_base64) {
@@ -105,7 +113,7 @@ impl<'a> Line<'a> {
     }
 
     fn write(&self, out: &mut dyn Write, payload: &str) -> io::Result<()> {
-        write!(out, "{:>8}  {}  {payload}", self.message_id, self.push_time)?;
+        write!(out, "{:>8}  {}  {payload}", self.id(), self.push_time)?;
         let key = self.key();
         if !key.is_empty() {
             write!(out, "  key={key}")?;
@@ -136,7 +144,7 @@ impl<'a> Line<'a> {
             write!(out, "  (attempt {attempt})")?;
         }
         if let Some((id, consumer)) = self.original_id.zip(self.redriven_to) {
-            write!(out, "  (message {id} redriven to {consumer})")?;
+            write!(out, "  (message {} redriven to {consumer})", output::message_id(self.partition, id))?;
         }
         writeln!(out)
     }
@@ -180,6 +188,8 @@ pub(crate) struct Large {
 #[derive(Debug, Serialize)]
 struct Expired<'a> {
     topic: &'a str,
+    #[serde(skip_serializing_if = "output::is_first")]
+    partition: u32,
     expired_from: u64,
     expired_to: u64,
 }
@@ -241,17 +251,18 @@ pub(crate) fn print_raw(context: &mut Context, received: &ReceivedMessage) -> io
     writeln!(out)
 }
 
-/// Describes the message IDs from `from` up to but excluding `to`.
-pub(crate) fn describe_expired(from: u64, to: u64) -> String {
-    format!("messages {from} to {} have expired", to.saturating_sub(1))
+/// Describes the message IDs of `partition` from `from` up to but excluding `to`.
+pub(crate) fn describe_expired(partition: u32, from: u64, to: u64) -> String {
+    let [first, last] = [from, to.saturating_sub(1)].map(|id| output::message_id(partition, id));
+    format!("messages {first} to {last} have expired")
 }
 
 /// Prints a range of message IDs that expired before they were read.
 pub(crate) fn print_expired(context: &mut Context, topic: &str, range: &ExpiredRange) -> io::Result<()> {
-    let line = Expired { topic, expired_from: range.from, expired_to: range.to };
-    context
-        .out
-        .print(&line, |line, out| writeln!(out, "{}", describe_expired(line.expired_from, line.expired_to)))
+    let line = Expired { topic, partition: range.partition, expired_from: range.from, expired_to: range.to };
+    context.out.print(&line, |line, out| {
+        writeln!(out, "{}", describe_expired(line.partition, line.expired_from, line.expired_to))
+    })
 }
 
 /// Formats a timestamp as RFC 3339 in UTC, with millisecond precision.

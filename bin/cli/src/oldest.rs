@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use trunkline_client::api::ReceivedMessage;
+use trunkline_types::Partition;
+
 use crate::args::Connection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -25,21 +28,28 @@ pub struct Args {
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
     let client = context.client(&args.connection)?;
-    let is_cut_off = client.current_topic(&args.topic).await?.cut_off;
-    let mut from = 0;
+    let found = client.current_topic(&args.topic).await?;
+    let (is_cut_off, count) = (found.cut_off, found.topic.unwrap_or_default().partition_count());
+    let (mut partitions, mut from) = (Vec::from_iter(count.partitions()), 0);
     if let Some(consumer) = &args.consumer {
-        let response = client.subscription(&args.topic, consumer).await?;
-        from = response.status.unwrap_or_default().oldest_unacknowledged;
+        let status = client.subscription(&args.topic, consumer).await?.status.unwrap_or_default();
+        (partitions, from) =
+            (Vec::from_iter(Partition::new(status.oldest_partition)), status.oldest_unacknowledged);
         if from == 0 {
             let text = format!("{consumer} has acknowledged every message of {}", args.topic);
             return report_none(context, is_cut_off, &text);
         }
     }
-    let page = client.read(&args.topic, from, 1, Duration::ZERO).await?;
-    for range in &page.expired {
-        messages::print_expired(context, &args.topic, range)?;
+    let mut oldest: Option<ReceivedMessage> = None;
+    for partition in partitions {
+        let page = client.read_partition(&args.topic, partition, from, 1, Duration::ZERO).await?;
+        for range in &page.expired {
+            messages::print_expired(context, &args.topic, range)?;
+        }
+        let candidates = oldest.into_iter().chain(page.messages.into_iter().next());
+        oldest = candidates.min_by_key(|message| message.push_time.map(|time| (time.seconds, time.nanos)));
     }
-    let Some(message) = page.messages.first() else {
+    let Some(message) = &oldest else {
         return report_none(context, is_cut_off, &format!("there is no message in {}", args.topic));
     };
     context.warn_if_cut_off(is_cut_off);

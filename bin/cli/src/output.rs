@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{CellAlignment, Table};
+use trunkline_types::{MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::duration;
 
 /// Returns an empty borderless table. `right` lists the indexes of right-aligned columns.
@@ -69,6 +70,16 @@ pub(crate) fn preview(text: &str) -> String {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }
+}
+
+/// Formats the ID of a message as `PARTITION:ID`, or as the ID alone in partition 0.
+pub(crate) fn message_id(partition: u32, id: u64) -> String {
+    PartitionedId { partition: Partition::new(partition).unwrap_or_default(), id: MessageId(id) }.to_string()
+}
+
+/// Returns whether the JSON output leaves out the field of this partition.
+pub(crate) fn is_first(partition: &u32) -> bool {
+    *partition == 0
 }
 
 /// Formats a number with a noun, which gets an `s` unless the number is 1.

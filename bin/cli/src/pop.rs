@@ -179,7 +179,7 @@ async fn print(
     let mut batch = Batch::new(&context.process, client, topic, &args.consumer, response);
     for range in &response.expired {
         if args.raw {
-            context.note(&messages::describe_expired(range.from, range.to));
+            context.note(&messages::describe_expired(range.partition, range.from, range.to));
         } else {
             messages::print_expired(context, topic, range)?;
         }
@@ -194,8 +194,8 @@ async fn print(
             Step::Stop => break,
         }
         let (message, attempt) = (delivery.message.clone().unwrap_or_default(), delivery.attempt);
-        let fetch =
-            client.fetch(topic, message.message_id).for_delivery(&args.consumer, delivery.token.clone());
+        let fetch = client.fetch(topic, message.message_id).partition(message.partitioned_id().partition);
+        let fetch = fetch.for_delivery(&args.consumer, delivery.token.clone());
         if let Some(path) = &args.output {
             files::save(fetch, &message, path).await?;
             messages::print(context, topic, &message, Some(attempt))?;

@@ -15,14 +15,16 @@ use tokio::time::timeout;
 use trunkline_api::status::is_not_stored;
 use trunkline_client::api::{Header, Message};
 use trunkline_client::{Client, Code, PendingPush, PushError, PushOutcome, Pushed, StreamOptions};
-use trunkline_types::ProducerId;
 use trunkline_types::limits::{PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX};
+use trunkline_types::{Partition, ProducerId};
 
-use crate::args::{AckArgs, CompressionArg, Connection, StartAt, api_duration, duration, pair, producer};
+use crate::args::{
+    AckArgs, CompressionArg, Connection, StartAt, api_duration, duration, pair, partition, producer,
+};
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
 use crate::files::FileSource;
-use crate::input;
+use crate::{input, output};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   trunkline push orders 'hello'
@@ -70,6 +72,9 @@ pub struct Args {
     /// Like --key, but takes any bytes, in base64
     #[arg(long, value_name = "BASE64", conflicts_with = "key", value_parser = base64_bytes)]
     key_base64: Option<Bytes>,
+    /// The partition, from 0. --producer needs it if the topic has several [default: chosen by the key, as in Kafka]
+    #[arg(long, value_name = "N", value_parser = partition)]
+    partition: Option<Partition>,
     /// Add an attribute; can be repeated
     #[arg(long = "attribute", value_name = "NAME=VALUE", value_parser = pair)]
     attributes: Vec<(String, String)>,
@@ -83,7 +88,7 @@ pub struct Args {
     /// The time to live: subscriptions skip the message once this time has passed [default: the topic's default TTL]
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     ttl: Option<prost_types::Duration>,
-    /// The producer ID, for deduplication: messages with the same producer ID and sequence number are
+    /// The producer ID, for deduplication: messages with the same partition, producer ID and sequence number are
     /// delivered once, however often and wherever they are pushed. A UUID, 32 hexadecimal digits, or a name
     /// of at most 16 bytes [default: random]
     #[arg(long, value_name = "ID", requires = "sequence", value_parser = producer)]
@@ -113,6 +118,8 @@ pub struct Args {
 struct Line<'a> {
     topic: &'a str,
     receipt: Option<&'a str>,
+    #[serde(skip_serializing_if = "output::is_first")]
+    partition: u32,
     message_id: Option<u64>,
     /// Whether the message is a duplicate, in which case the ID is the original's.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -130,6 +137,7 @@ impl<'a> Line<'a> {
         Self {
             topic: &args.topic,
             receipt: Some(pushed.receipt.as_str()).filter(|receipt| !receipt.is_empty()),
+            partition: pushed.partition.get(),
             message_id: pushed.message_id,
             duplicate: pushed.duplicate,
             delayed: (args.delay.is_some() || args.at.is_some()) && !pushed.duplicate,
@@ -138,7 +146,8 @@ impl<'a> Line<'a> {
     }
 
     fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let id = self.message_id.map(|id| format!(" as message {id}")).unwrap_or_default();
+        let id = self.message_id.map(|id| format!(" as message {}", output::message_id(self.partition, id)));
+        let id = id.unwrap_or_default();
         let duplicate_note = if self.duplicate { " (a duplicate of an earlier push)" } else { "" };
         let delay_note = if self.delayed { "; the message gets its ID when it is due" } else { "" };
         writeln!(out, "pushed to {}{id}{duplicate_note}{delay_note}", self.topic)?;
@@ -248,6 +257,7 @@ impl Args {
             headers: self.headers.iter().map(|text| header(text)).collect(),
             timestamp: self.timestamp.map(Into::into),
             ttl: self.ttl,
+            partition: self.partition.map(Partition::get),
             ..Message::default()
         };
         let message = match (self.delay, self.at) {

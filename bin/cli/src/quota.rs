@@ -86,7 +86,7 @@ pub struct Limits {
     /// For a principal: producer IDs that each store remembers, at most 250000. `default` is 50000
     #[arg(long, value_name = "COUNT", value_parser = producer_limit, conflicts_with_all = ["prefix", "all_topics"])]
     producers: Option<LimitUpdate>,
-    /// For a prefix: the number of topics
+    /// For a prefix: the number of topics. Each partition counts as one
     #[arg(long, value_name = "COUNT", value_parser = count_limit, conflicts_with_all = ["principal", "default"])]
     topics: Option<LimitUpdate>,
     /// For a prefix: the number of subscriptions of all its topics
@@ -95,7 +95,7 @@ pub struct Limits {
     /// For a prefix: the highest retention age that each topic may be given
     #[arg(long, value_name = "TIME", value_parser = age_limit, conflicts_with_all = ["principal", "default"])]
     retention_age: Option<LimitUpdate>,
-    /// For a prefix: the highest retention size that each topic may be given, at least 1MiB. It also limits
+    /// For a prefix: the highest retention size of each topic, summed over its partitions; at least 1MiB. It also limits
     /// each topic's waiting delayed messages
     #[arg(long, value_name = "SIZE", value_parser = size_limit, conflicts_with_all = ["principal", "default"])]
     retention_bytes: Option<LimitUpdate>,

@@ -3,8 +3,9 @@
 use std::io::{self, Write};
 
 use serde::Serialize;
+use trunkline_types::{Partition, PartitionCount};
 
-use crate::args::{Connection, StartAt};
+use crate::args::{Connection, Position, named_partition, partition};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -15,6 +16,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline seek orders billing --to 2h          # replay the last two hours
   trunkline seek orders billing --to 2027-01-15T08:00:00Z
   trunkline seek orders billing --to latest      # skip the backlog
+  trunkline seek orders billing --to 3:1000      # only partition 3
 
 Messages that were popped before the seek can no longer be acknowledged. Other consumers are not affected.
 A seek does not skip delayed messages that are still scheduled; see `trunkline delayed`.
@@ -27,9 +29,12 @@ pub struct Args {
     topic: String,
     /// The consumer's name
     consumer: String,
-    /// The new position: earliest, latest, a message ID, a timestamp, or an age such as 2h
+    /// The new position: earliest, latest, a message ID, PARTITION:ID, a timestamp, or an age such as 2h
     #[arg(long, value_name = "ID|TIME")]
-    to: StartAt,
+    to: Position,
+    /// Move only this partition. A message ID needs it if the topic has several [default: all]
+    #[arg(long, value_name = "N", value_parser = partition)]
+    partition: Option<Partition>,
     #[command(flatten)]
     confirm: Confirm,
     #[command(flatten)]
@@ -40,27 +45,43 @@ pub struct Args {
 struct Line<'a> {
     topic: &'a str,
     consumer: &'a str,
-    position: u64,
+    /// The only partition that has moved, if the command names one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<Partition>,
+    /// The server returns it only for partition 0, so it is left out if another one has moved.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<u64>,
     generation: u64,
     delayed_messages: u64,
 }
 
 pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure> {
-    let to = args.to.start(context.process.wall_clock_ms());
-    let client = context.client(&args.connection)?;
+    let to = args.to.at.start(context.process.wall_clock_ms());
+    let partition = named_partition(args.partition, &[Some(args.to)])?;
+    let client = context.client(&args.connection)?.in_partition(partition);
     let (topic, consumer) = (args.topic.as_str(), args.consumer.as_str());
     if args.confirm.is_needed() {
-        args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, to).await?)?;
+        args.confirm.ask(context, &losses::of_seek(&client, topic, consumer, partition, to).await?)?;
     }
     let (subscription, delayed_messages) = client.seek_and_count_delayed(topic, consumer, to).await?;
-    let (position, generation) = (subscription.position, subscription.generation);
-    let line = Line { topic, consumer, position, generation, delayed_messages };
+    let is_only_first = match partition {
+        Some(partition) => partition == Partition::FIRST,
+        None => client.partition_count(topic).await.unwrap_or_default() == PartitionCount::ONE,
+    };
+    let (position, generation) = (is_only_first.then_some(subscription.position), subscription.generation);
+    let line = Line { topic, consumer, partition, position, generation, delayed_messages };
     Ok(context.out.print(&line, write_text)?)
 }
 
 fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
-    let Line { topic, consumer, position, delayed_messages, .. } = *line;
-    writeln!(out, "{consumer} continues in {topic} from message {}", position + 1)?;
+    let Line { topic, consumer, partition, position, delayed_messages, .. } = *line;
+    let place = match (partition, position) {
+        (Some(partition), _) => format!("partition {partition} of {topic}"),
+        (None, Some(_)) => topic.to_owned(),
+        (None, None) => format!("all partitions of {topic}"),
+    };
+    let start = position.map_or_else(|| "the new position".to_owned(), |id| format!("message {}", id + 1));
+    writeln!(out, "{consumer} continues in {place} from {start}")?;
     if delayed_messages > 0 {
         writeln!(
             out,

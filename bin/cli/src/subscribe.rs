@@ -49,10 +49,14 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
         }
         result => result?,
     };
-    context.out.print(&Line::new(subscription), |line, out| {
+    let line = Line::with_partitions(&client, subscription).await;
+    context.out.print(&line, |line, out| {
         let Line { topic, consumer, position, .. } = line;
         let command = if line.has_webhook() { "subscriptions describe" } else { "pop" };
-        writeln!(out, "{consumer} is subscribed to {topic} from message {}", position + 1)?;
+        match line.partition_count {
+            Some(count) => writeln!(out, "{consumer} is subscribed to all {count} partitions of {topic}")?,
+            None => writeln!(out, "{consumer} is subscribed to {topic} from message {}", position + 1)?,
+        }
         writeln!(out, "next: trunkline {command} {topic} {consumer}")
     })?;
     Ok(())

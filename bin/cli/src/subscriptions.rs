@@ -25,7 +25,7 @@ const UPDATE_EXAMPLES: &str = "Examples:
 /// The subcommands of `trunkline subscriptions`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// List subscriptions, sorted by topic and consumer
+    /// List subscriptions, sorted by topic and consumer, with their positions in partition 0
     #[command(
         after_help = "Examples:\n  trunkline subscriptions list\n  trunkline subscriptions list --topic orders --json"
     )]
@@ -154,12 +154,18 @@ async fn update(
     let update_mask = Some(prost_types::FieldMask { paths: paths.clone() });
     let request =
         UpdateSubscriptionRequest { topic, consumer, options: Some(options), update_mask, filter_from };
-    let updated = context.client(connection)?.update_subscription(&request).await?;
-    let line = Updated { subscription: Line::new(updated), updated: paths };
+    let client = context.client(connection)?;
+    let updated = client.update_subscription(&request).await?;
+    let line = Updated { subscription: Line::with_partitions(&client, updated).await, updated: paths };
     context.out.print(&line, |Updated { subscription, updated }, out| {
         writeln!(out, "{} of {}: {}", subscription.consumer, subscription.topic, subscription.options)?;
         if updated.iter().any(|path| path == "filter") {
-            writeln!(out, "the filter applies from message {}", subscription.filter_from.unwrap_or(1))?;
+            let place = if subscription.partition_count.is_some() { " of partition 0" } else { "" };
+            writeln!(
+                out,
+                "the filter applies from message {}{place}",
+                subscription.filter_from.unwrap_or(1)
+            )?;
         }
         Ok(())
     })?;

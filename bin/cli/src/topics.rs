@@ -5,12 +5,13 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use serde::Serialize;
+use trunkline_client::Client;
 use trunkline_client::api::{
     AckLevel, Compression, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats,
 };
-use trunkline_types::ByteSize;
+use trunkline_types::{ByteSize, Partition, PartitionCount, PartitionedId};
 
-use crate::args::{AckArgs, CompressionArg, Connection, duration, pair, size};
+use crate::args::{AckArgs, CompressionArg, Connection, duration, pair, partition_count, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -36,7 +37,7 @@ pub enum Command {
     },
     /// Create a topic. Succeeds if it already exists, unless a flag that you give has another value there
     #[command(
-        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing\n  trunkline topics create logs --compression zstd",
+        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing\n  trunkline topics create logs --compression zstd --partitions 16",
         mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local]"))
     )]
     Create {
@@ -50,6 +51,9 @@ pub enum Command {
         /// Compress the messages that producers have not compressed, before they are replicated and stored
         #[arg(long, value_enum, value_name = "ALGORITHM", default_value_t = CompressionArg::None)]
         compression: CompressionArg,
+        /// The number of partitions. Each is an ordered log that must fit on one disk [default: 1]
+        #[arg(long, value_name = "N", value_parser = partition_count)]
+        partitions: Option<PartitionCount>,
         /// Add a label; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
@@ -59,7 +63,7 @@ pub enum Command {
         connection: Connection,
     },
     /// Change a topic's options. Options that are not given keep their values. Asks for confirmation if the change
-    /// can lose messages
+    /// can lose messages, or adds partitions
     #[command(
         after_help = "Examples:\n  trunkline topics update orders --retention-age 7d\n  trunkline topics update orders --retention-bytes 0 --ack ordered",
         mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one"))
@@ -75,10 +79,13 @@ pub enum Command {
         /// Compress the messages that are pushed from now on, unless their producers have compressed them
         #[arg(long, value_enum, value_name = "ALGORITHM")]
         compression: Option<CompressionArg>,
+        /// Raise the number of partitions. This moves most keys to another partition, and cannot be undone
+        #[arg(long, value_name = "N", value_parser = partition_count)]
+        partitions: Option<PartitionCount>,
         /// Let readers skip messages below this ID that are corrupt on every replica. Readers are notified of
-        /// the gap; 0 turns this off
-        #[arg(long, value_name = "ID")]
-        declare_lost_below: Option<u64>,
+        /// the gap; 0 turns this off. It applies to one partition, by default 0
+        #[arg(long, value_name = "[PARTITION:]ID")]
+        declare_lost_below: Option<PartitionedId>,
         /// Set a label, replacing all existing labels; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
@@ -118,7 +125,7 @@ pub struct RetentionArgs {
     /// for 100 days
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
-    /// Delete the oldest messages when the topic exceeds this size. The limit is approximate, but size-based
+    /// Delete the oldest messages when a partition exceeds this size. The limit is approximate, but size-based
     /// deletion always leaves at least this many bytes. 0 means no limit
     #[arg(long, value_name = "SIZE", value_parser = size)]
     retention_bytes: Option<u64>,
@@ -177,6 +184,22 @@ struct Line<'a> {
     watermark: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     restore: Option<Restore>,
+    #[serde(flatten)]
+    stats: Option<Stats>,
+    /// Set if there are several partitions. The message IDs above are then those of partition 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_count: Option<u32>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    partitions_lost_below: &'a BTreeMap<u32, u64>,
+    /// Only `describe` has them, if there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<PartitionLine>,
+}
+
+#[derive(Debug, Serialize)]
+struct PartitionLine {
+    earliest: u64,
+    watermark: u64,
     #[serde(flatten)]
     stats: Option<Stats>,
 }
@@ -239,11 +262,21 @@ struct Deleted<'a> {
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { prefix, probes, connection } => list(prefix, probes, &connection, context).await,
-        Command::Create { topic, acks, message_bytes_max, compression, labels, retention, connection } => {
+        Command::Create {
+            topic,
+            acks,
+            message_bytes_max,
+            compression,
+            partitions,
+            labels,
+            retention,
+            connection,
+        } => {
             let mut options = TopicOptions {
                 default_ack_level: acks.level().into(),
                 message_bytes_max,
                 compression: Compression::from(compression).into(),
+                partitions: partitions.map_or(0, PartitionCount::get),
                 labels: labels.into_iter().collect(),
                 ..TopicOptions::default()
             };
@@ -256,6 +289,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             acks,
             message_bytes_max,
             compression,
+            partitions,
             declare_lost_below,
             labels,
             retention,
@@ -275,16 +309,16 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 options.compression = Compression::from(algorithm).into();
                 paths.push("compression");
             }
-            if let Some(id) = declare_lost_below {
-                options.declared_lost_below = id;
-                paths.push("declared_lost_below");
+            if let Some(count) = partitions {
+                options.partitions = count.get();
+                paths.push("partitions");
             }
             if !labels.is_empty() {
                 options.labels = labels.into_iter().collect();
                 paths.push("labels");
             }
             retention.apply(&mut options, &mut paths);
-            update(&topic, options, &paths, confirm, &connection, context).await
+            update(&topic, options, paths, declare_lost_below, confirm, &connection, context).await
         }
         Command::Describe { topic, connection } => {
             let response = context.client(&connection)?.current_topic(&topic).await?;
@@ -296,26 +330,51 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     }
 }
 
-/// Sets the fields of `options` that `paths` names.
+/// Sets the fields of `options` that `paths` names, and declares the messages below `lost_below` lost.
 async fn update(
     topic: &str,
-    options: TopicOptions,
-    paths: &[&str],
+    mut options: TopicOptions,
+    mut paths: Vec<&str>,
+    lost_below: Option<PartitionedId>,
     confirm: Confirm,
     connection: &Connection,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    if paths.is_empty() {
+    if paths.is_empty() && lost_below.is_none() {
         return Err(Failure::Usage("give at least one option to change".to_owned()));
     }
-    let (client, now_ms) = (context.client(connection)?, context.process.wall_clock_ms());
+    let client = context.client(connection)?;
+    if let Some(below) = lost_below {
+        declare_lost(&client, topic, below, &mut options).await?;
+        paths.push("declared_lost_below");
+    }
     if confirm.is_needed()
-        && let Some(consequences) = losses::of_update(&client, topic, &options, paths, now_ms).await?
+        && let Some(consequences) = losses::of_update(&client, topic, &options, &paths).await?
     {
         confirm.ask(context, &consequences)?;
     }
-    let topic = client.update_topic(topic, options, paths).await?;
+    let topic = client.update_topic(topic, options, &paths).await?;
     describe(context, &topic, None)
+}
+
+/// Adds `below` to `options`. An update replaces the declarations of all partitions, so this copies the current ones.
+async fn declare_lost(
+    client: &Client,
+    topic: &str,
+    below: PartitionedId,
+    options: &mut TopicOptions,
+) -> Result<(), Failure> {
+    let current =
+        client.current_topic(topic).await?.topic.and_then(|topic| topic.options).unwrap_or_default();
+    options.declared_lost_below = current.declared_lost_below;
+    options.partitions_lost_below = current.partitions_lost_below;
+    if below.partition == Partition::FIRST {
+        options.declared_lost_below = below.id.0;
+    } else {
+        options.partitions_lost_below.insert(below.partition.get(), below.id.0);
+        options.partitions_lost_below.retain(|_, id| *id > 0);
+    }
+    Ok(())
 }
 
 async fn delete(
@@ -353,7 +412,7 @@ async fn list(
             context.out.add_row(&mut table, &Line { stats, ..line(topic, &options, None) }, |line| {
                 let names =
                     [line.topic.to_owned(), line.topic_id.to_string(), line.default_ack_level.to_owned()];
-                names.into_iter().chain(line.stats.map_or(["?"; 4].map(String::from), Stats::cells)).collect()
+                names.into_iter().chain(stats_cells(line.stats)).collect()
             })?;
         }
         request.page_token = page.next_page_token;
@@ -376,9 +435,11 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
         ("default ack level", line.default_ack_level.to_owned()),
         ("largest message", format!("{} bytes", line.message_bytes_max)),
     ];
+    rows.extend(line.partition_count.map(|count| ("partitions", count.to_string())));
     rows.push(("retention age", output::age(line.retention_age_seconds)));
     if line.retention_bytes > 0 {
-        rows.push(("retention size", format!("{} bytes", line.retention_bytes)));
+        let scope = if line.partition_count.is_some() { " per partition" } else { "" };
+        rows.push(("retention size", format!("{} bytes{scope}", line.retention_bytes)));
     }
     if line.retain_until_acknowledged_seconds > 0 {
         rows.push(("retention if unacknowledged", output::age(line.retain_until_acknowledged_seconds)));
@@ -389,14 +450,19 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     if let Some(algorithm) = line.compression {
         rows.push(("compression", algorithm.to_owned()));
     }
-    if let Some(id) = line.declared_lost_below {
+    let further = line.partitions_lost_below.iter().map(|(number, id)| output::message_id(*number, *id));
+    for id in line.declared_lost_below.map(|id| id.to_string()).into_iter().chain(further) {
         rows.push(("declared lost", format!("corrupt messages below message {id}")));
     }
     if let Some(Restore { source_topic_id, last_id, complete }) = line.restore {
         let name = if complete { "restored" } else { "being restored" };
-        rows.push((name, format!("from topic ID {source_topic_id}, up to message {last_id}")));
+        let end =
+            if line.partition_count.is_some() { String::new() } else { format!(", up to message {last_id}") };
+        rows.push((name, format!("from topic ID {source_topic_id}{end}")));
     }
-    if let Some((earliest, watermark)) = line.earliest.zip(line.watermark) {
+    if let Some((earliest, watermark)) =
+        line.earliest.zip(line.watermark).filter(|_| line.partitions.is_empty())
+    {
         rows.push(("readable from message", earliest.to_string()));
         rows.push(("readable up to message", watermark.to_string()));
     }
@@ -417,7 +483,22 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
         let (name, value) = (output::escape(name), output::escape(value));
         writeln!(out, "{:<24}{name}={value}", "label")?;
     }
-    Ok(())
+    if line.partitions.is_empty() { Ok(()) } else { write_partitions(out, &line.partitions) }
+}
+
+fn write_partitions(out: &mut dyn Write, partitions: &[PartitionLine]) -> io::Result<()> {
+    let headings = ["partition", "readable from", "up to", "messages", "size", "messages/s", "bytes/s"];
+    let mut table = output::table(&headings, &[0, 1, 2, 3, 4, 5, 6]);
+    for (number, PartitionLine { earliest, watermark, stats }) in partitions.iter().enumerate() {
+        let ids = [number.to_string(), earliest.to_string(), watermark.to_string()];
+        table.add_row(Vec::from_iter(ids.into_iter().chain(stats_cells(*stats))));
+    }
+    writeln!(out)?;
+    output::write_table(out, &table)
+}
+
+fn stats_cells(stats: Option<Stats>) -> [String; 4] {
+    stats.map_or(["?"; 4].map(String::from), Stats::cells)
 }
 
 fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopicResponse>) -> Line<'a> {
@@ -425,6 +506,13 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or_default()
     };
     let retention_age = seconds(options.retention_age);
+    let partitions =
+        state.iter().filter(|state| state.partitions.len() > 1).flat_map(|state| &state.partitions);
+    let partitions = partitions.map(|one| PartitionLine {
+        earliest: one.earliest,
+        watermark: one.watermark,
+        stats: one.stats.as_ref().map(Stats::new),
+    });
     Line {
         topic: &topic.name,
         topic_id: topic.topic_id,
@@ -455,6 +543,9 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
             complete: restore.complete,
         }),
         stats: state.and_then(|state| state.stats.as_ref()).map(Stats::new),
+        partition_count: Some(options.partitions).filter(|count| *count > 1),
+        partitions_lost_below: &options.partitions_lost_below,
+        partitions: partitions.collect(),
     }
 }
 

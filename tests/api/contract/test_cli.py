@@ -12,6 +12,7 @@ from datetime import datetime, timezone
 import pytest
 from client import MIB, RECORD, TIMEOUT, ids, payloads, seconds, stays, wait_until
 from cluster import BINARY
+from record_batch import key_in
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
 
@@ -52,6 +53,42 @@ def test_messages_are_printed_as_json(run, topic, tmp_path):
     run(f"push T --file {tmp_path / 'binary'} --ack everywhere")
     _, binary = run("tail T --from earliest --max 2")
     assert binary["payload_base64"] == "/wD+" and "payload" not in binary
+
+
+def places(rows):
+    return sorted((row.get("partition", 0), row["message_id"]) for row in rows)
+
+
+def test_commands_cover_all_partitions_or_name_one(run, shared, nyc, topic, tmp_path):
+    large = tmp_path / "large"
+    large.write_bytes(os.urandom(MIB + 1))
+    assert run("topics create T --partitions 3")[0]["partition_count"] == run("subscribe T c")[0]["partition_count"] == 3
+    pushes = ["first --partition 2", f"--file {large} --partition 2", f"keyed --key {key_in(1, 3)}", "last --partition 0"]
+    all_four = places(run(f"push T {arguments} --ack everywhere")[0] for arguments in pushes)
+    assert all_four == [(0, 1), (1, 1), (2, 1), (2, 2)] == places(run("tail T --until latest"))
+    assert places(run("tail T --last 1")) == [(0, 1), (1, 1), (2, 2)]
+    assert places(run("tail T --from 2:2 --max 1") + run("tail T --last 1 --contains keyed") + run("oldest T")) == [(1, 1), (2, 1), (2, 2)]
+    assert "must be set" in shared.cli("tail", topic, "--from", "1", check=False).stderr
+    run(f"fetch T 2:2 --output {tmp_path / 'copy'}")
+    assert (tmp_path / "copy").read_bytes() == large.read_bytes()
+    assert [one["watermark"] for one in run("topics describe T")[0]["partitions"]] == [1, 1, 2]
+    assert "its 4 messages" in shared.cli("topics", "delete", topic, check=False).stderr
+
+    assert "will skip: 4." in shared.cli("seek", topic, "c", "--to", "latest", check=False).stderr
+    assert places(run("consume T c --max 4")) == all_four
+    run("seek T c --to 2:2 --yes")
+    assert [one["lag_messages"] for one in run("subscriptions describe T c")[0]["partitions"]] == [0, 0, 1]
+    assert shared.cli("oldest", topic, "c").stdout.split()[0] == "2:2"
+    run(f"pop T c --wait 30s --output {tmp_path / 'popped'}")
+    assert (tmp_path / "popped").read_bytes() == large.read_bytes()
+
+    nyc.push(*({"partition": number, "delay": seconds(3600)} for number in (0, 2)))
+    wait_until(lambda: [one["delay_id"] for one in run("delayed list T")] == [1, "2:1"])
+    assert run("delayed cancel T 2:1")[0]["cancelled"] == 1
+    assert [one["delay_id"] for one in run("delayed list T")] == [1]
+    run("topics update T --declare-lost-below 2:2 --yes")
+    [updated] = run("topics update T --declare-lost-below 1 --partitions 4 --yes")
+    assert (updated["declared_lost_below"], updated["partitions_lost_below"], updated["partition_count"]) == (1, {"2": 2}, 4)
 
 
 def test_record_fields_are_pushed_and_printed(run, nyc):

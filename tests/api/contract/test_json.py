@@ -31,6 +31,12 @@ subscriptions update NAME NAME-c --ack-deadline 2m
 push NAME NAME-1 --ack ordered --key NAME-key --attribute NAME=NAME-value
 push NAME NAME-2 --ack ordered --attribute NAME=NAME-value
 push NAME-new NAME-3
+topics create NAME-wide --partitions 2
+!topics update NAME-wide --partitions 3
+subscribe NAME-wide NAME-c
+topics describe NAME-wide
+subscriptions describe NAME-wide NAME-c
+seek NAME-wide NAME-c --partition 1 --to earliest --yes
 push NAME NAME-4 --ack ordered --delay 1h
 topics list
 topics describe NAME

@@ -14,6 +14,7 @@ use trunkline_client::api::{AckLevel, SubscriptionOptions, TopicOptions};
 use trunkline_client::{Client, Code, Endpoints, Options};
 use trunkline_rpc::Network;
 use trunkline_rpc::process::TaskGuard;
+use trunkline_types::PartitionCount;
 
 use super::cpu::CpuTicks;
 use super::disk::DiskProbe;
@@ -33,6 +34,8 @@ use crate::failure::Failure;
 const TOPIC_CALLS_MAX: usize = 64;
 /// Maximum number of concurrent Subscribe calls. It is higher because each takes several WAN round trips.
 const SUBSCRIBE_CALLS_MAX: usize = 512;
+/// Maximum number of partitions of all topics together, because each can have a waiting reader in every datacenter.
+const ALL_PARTITIONS_MAX: u32 = 10_000;
 
 /// The parameters of one benchmark run: the load to generate and the cluster to send it to.
 #[derive(Clone, Debug)]
@@ -47,6 +50,8 @@ pub struct LoadSpec {
     pub level: AckLevel,
     /// The number of topics that the run creates.
     pub topics: u32,
+    /// The number of partitions of each topic.
+    pub partitions: PartitionCount,
     /// The number and behavior of the subscribers.
     pub subscribers: Subscribers,
     /// How long to wait at the end without progress before undelivered messages count as lost.
@@ -96,6 +101,11 @@ pub async fn run_load_with(
         let problem = format!("--topics is at most {STREAMED_TOPICS_MAX} without --rate");
         return Err(Failure::Usage(problem));
     }
+    if load.partitions > PartitionCount::ONE
+        && load.topics.saturating_mul(load.partitions.get()) > ALL_PARTITIONS_MAX
+    {
+        return Err(Failure::Usage(format!("--topics times --partitions is at most {ALL_PARTITIONS_MAX}")));
+    }
     let network = context.network_for(&load.connection.credentials)?;
     let client = context.client_over(network.clone(), &load.connection)?;
     let datacenters = match &load.connection.datacenter {
@@ -122,6 +132,7 @@ pub async fn run_load_with(
         ),
         datacenters: Arc::new(datacenters),
         topics: Arc::new(topics),
+        partitions: load.partitions,
         pool: Arc::new(PayloadGenerator::new(&context.process, run, load.sizes)),
         started: Instant::now(),
         level: load.level,
@@ -234,7 +245,8 @@ async fn probe(disk: &mut DiskProbe, is_closed_loop: bool, context: &mut Context
 /// start with thousands of dispatcher acquisitions.
 async fn prepare(load: &LoadSpec, bench: &RunState) -> Result<(), Failure> {
     let first = &bench.clients[0];
-    let creating = bench.topics.iter().map(|topic| first.create_topic(topic, TopicOptions::default()));
+    let options = TopicOptions { partitions: load.partitions.get(), ..TopicOptions::default() };
+    let creating = bench.topics.iter().map(|topic| first.create_topic(topic, options.clone()));
     let mut creating = stream::iter(creating).buffer_unordered(TOPIC_CALLS_MAX);
     while let Some(created) = creating.next().await {
         created?;

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use trunkline_client::Client;
 use trunkline_client::api::AckLevel;
 use trunkline_rpc::Process;
+use trunkline_types::PartitionCount;
 
 use super::payload::PayloadGenerator;
 use super::recorder::Recorder;
@@ -25,6 +26,7 @@ pub(super) struct RunState {
     pub(super) readers: Arc<Vec<Client>>,
     pub(super) datacenters: Arc<Vec<String>>,
     pub(super) topics: Arc<Vec<String>>,
+    pub(super) partitions: PartitionCount,
     pub(super) pool: Arc<PayloadGenerator>,
     pub(super) recorder: Recorder,
     pub(super) started: Instant,

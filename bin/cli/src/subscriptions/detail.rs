@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 
 use serde::Serialize;
-use trunkline_client::api::{ConnectedClient, Subscription, SubscriptionStatus};
+use trunkline_client::api::{ConnectedClient, PartitionStatus, Subscription, SubscriptionStatus};
 
 use super::line::Line;
 use crate::output::{self, seconds};
@@ -19,6 +19,8 @@ pub(crate) struct Detail {
     /// The lag by commit time. `None` if the server could not determine it.
     pub(crate) lag_seconds: Option<f64>,
     lag_growing: bool,
+    #[serde(skip_serializing_if = "output::is_first")]
+    oldest_partition: u32,
     oldest_unacknowledged: Option<u64>,
     pub(crate) dispatching_datacenter: Option<String>,
     pub(crate) stall: Option<Stall>,
@@ -36,6 +38,22 @@ pub(crate) struct Detail {
     /// Only `describe` receives the clients.
     #[serde(skip_serializing_if = "Option::is_none")]
     clients: Option<Vec<ClientDetail>>,
+    /// Only `describe` receives them, if there are several.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<PartitionDetail>,
+}
+
+#[derive(Debug, Serialize)]
+struct PartitionDetail {
+    position: u64,
+    lag_messages: u64,
+    lag_seconds: Option<f64>,
+}
+
+impl From<PartitionStatus> for PartitionDetail {
+    fn from(PartitionStatus { position, lag_messages, lag_time }: PartitionStatus) -> Self {
+        Self { position, lag_messages, lag_seconds: seconds(lag_time) }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -95,13 +113,16 @@ impl From<ConnectedClient> for ClientDetail {
 impl Detail {
     /// Converts one entry of a listing, which has no clients.
     pub(crate) fn new(subscription: Subscription, status: SubscriptionStatus) -> Self {
+        let partition_count = Some(status.partition_count).filter(|count| *count > 1);
+        let partitions = status.partitions.into_iter().filter(|_| partition_count.is_some());
         Self {
             generation: subscription.generation,
-            subscription: Line::new(subscription),
+            subscription: Line { partition_count, ..Line::new(subscription) },
             outstanding: status.outstanding,
             lag_messages: status.lag_messages,
             lag_seconds: seconds(status.lag_time),
             lag_growing: status.lag_growing,
+            oldest_partition: status.oldest_partition,
             oldest_unacknowledged: Some(status.oldest_unacknowledged).filter(|&id| id > 0),
             dispatching_datacenter: Some(status.dispatching_datacenter).filter(|name| !name.is_empty()),
             stall: status.stall.map(|stall| Stall {
@@ -124,6 +145,7 @@ impl Detail {
                 error: Some(oldest.error).filter(|text| !text.is_empty()),
             }),
             clients: None,
+            partitions: partitions.map(PartitionDetail::from).collect(),
         }
     }
 
@@ -139,12 +161,20 @@ impl Detail {
 
     /// Formats the lag in seconds, with millisecond precision.
     pub(crate) fn lag(&self) -> String {
-        self.lag_seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
+        lag_time(self.lag_seconds)
     }
 
-    /// Writes one line for each field, and then a table of the clients.
+    /// Formats the position, or the number of partitions if each has its own.
+    pub(crate) fn position(&self) -> String {
+        match self.subscription.partition_count {
+            Some(count) => format!("in {count} partitions"),
+            None => self.subscription.position.to_string(),
+        }
+    }
+
+    /// Writes one line for each field, and then tables of the partitions and the clients.
     pub(super) fn write_text(&self, out: &mut dyn Write) -> io::Result<()> {
-        let Line { topic, consumer, position, options, filter_from } = &self.subscription;
+        let Line { topic, consumer, options, filter_from, .. } = &self.subscription;
         let mut rows = vec![("topic", topic.clone()), ("consumer", consumer.clone())];
         match &self.stall {
             Some(Stall { reason, cause, advice }) => {
@@ -165,7 +195,7 @@ impl Detail {
             )
         };
         rows.extend([
-            ("position", position.to_string()),
+            ("position", self.position()),
             ("outstanding", self.outstanding.to_string()),
             ("lag in messages", self.backlog()),
             ("lag in time", self.lag()),
@@ -180,12 +210,16 @@ impl Detail {
         if let Some(filter) = options.filter() {
             rows.extend([("filter", filter.to_owned()), ("skipped by the filter", recent(self.filtered))]);
         }
-        rows.extend(filter_from.map(|id| ("filter changed", format!("from message {id}"))));
+        let place = if self.subscription.partition_count.is_some() { " of partition 0" } else { "" };
+        rows.extend(filter_from.map(|id| ("filter changed", format!("from message {id}{place}"))));
         if self.ttl_expired > 0 {
             rows.push(("past their TTL", recent(self.ttl_expired)));
         }
         for (name, value) in rows {
             writeln!(out, "{name:<24}{}", output::escape(&value))?;
+        }
+        if !self.partitions.is_empty() {
+            write_partitions(out, &self.partitions)?;
         }
         match self.clients.as_deref() {
             None | Some([]) => Ok(()),
@@ -194,9 +228,9 @@ impl Detail {
     }
 
     fn oldest(&self) -> Option<String> {
-        let id = self.oldest_unacknowledged?;
+        let id = output::message_id(self.oldest_partition, self.oldest_unacknowledged?);
         let Some(Attempts { attempts, nacks, client_id, held, .. }) = &self.oldest_attempts else {
-            return Some(id.to_string());
+            return Some(id);
         };
         let client = match (client_id.as_str(), held) {
             ("", true) => ", held by a client without an ID".to_owned(),
@@ -208,6 +242,24 @@ impl Detail {
             (output::count((*attempts).into(), "attempt"), output::count((*nacks).into(), "nack"));
         Some(format!("{id} ({attempts}, {nacks}{client})"))
     }
+}
+
+fn write_partitions(out: &mut dyn Write, partitions: &[PartitionDetail]) -> io::Result<()> {
+    let mut table = output::table(&["partition", "position", "lag", "lag time"], &[0, 1, 2, 3]);
+    for (number, PartitionDetail { position, lag_messages, lag_seconds }) in partitions.iter().enumerate() {
+        table.add_row([
+            number.to_string(),
+            position.to_string(),
+            lag_messages.to_string(),
+            lag_time(*lag_seconds),
+        ]);
+    }
+    writeln!(out)?;
+    output::write_table(out, &table)
+}
+
+fn lag_time(seconds: Option<f64>) -> String {
+    seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
 }
 
 fn write_clients(out: &mut dyn Write, clients: &[ClientDetail]) -> io::Result<()> {

@@ -8,6 +8,7 @@ use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 use trunkline_api::DESCRIPTORS;
+use trunkline_client::Client;
 use trunkline_client::api::{Subscription, SubscriptionOptions};
 
 use crate::{messages, output};
@@ -28,6 +29,9 @@ pub(crate) struct Line {
     /// The first ID to which the filter applies, if earlier messages have another one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) filter_from: Option<u64>,
+    /// Set if the topic is known to have several partitions. `position` and `filter_from` are those of partition 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) partition_count: Option<u32>,
 }
 
 impl Line {
@@ -38,7 +42,14 @@ impl Line {
             position: subscription.position,
             options: Options(subscription.options.unwrap_or_default()),
             filter_from: Some(subscription.filter_from).filter(|&id| id > 0),
+            partition_count: None,
         }
+    }
+
+    /// Like [`Self::new`], and looks up the number of partitions. A failed lookup must not fail a change that has succeeded.
+    pub(crate) async fn with_partitions(client: &Client, subscription: Subscription) -> Self {
+        let count = client.partition_count(&subscription.topic).await.unwrap_or_default();
+        Self { partition_count: Some(count.get()).filter(|count| *count > 1), ..Self::new(subscription) }
     }
 
     pub(crate) fn has_webhook(&self) -> bool {

@@ -79,6 +79,8 @@ async fn losses_are_described_and_need_a_terminal() {
         ("topics update t --retention-age 7d", "from 100days to 7days. Older than that: 20 of 100 messages"),
         ("topics update t --retention-bytes 1MiB", "Above that: 2.0 MiB of 3.0 MiB"),
         ("topics update t --declare-lost-below 16", "(5 of 100 messages)"),
+        ("topics update t --partitions 2", "from 1 to 2."),
+        ("topics update t --partitions 2", "Subscriptions that have some: billing of t."),
         ("subscriptions delete t billing", "position 40 and has 70 unacknowledged messages"),
         ("seek t billing --to latest", "skip 70 messages (IDs 41 to 110)"),
         ("seek t billing --to 111", "skip 70 messages"),
@@ -122,10 +124,15 @@ async fn only_yes_confirms() {
 #[tokio::test(start_paused = true)]
 async fn harmless_and_confirmed_updates_do_not_ask() {
     let (fixture, changes) = start_server();
-    for flags in ["--retention-age 200d", "--retention-bytes 0", "--ack ordered", "--retention-age 1d --yes"]
-    {
+    for flags in [
+        "--retention-age 200d",
+        "--retention-bytes 0",
+        "--ack ordered",
+        "--partitions 1",
+        "--retention-age 1d --yes",
+    ] {
         let (exit, _, err) = fixture.run(&format!("topics update t {flags}")).await;
         assert_eq!((exit, err.as_str()), (Exit::Done, ""), "{flags}");
     }
-    assert_eq!(changes.load(Ordering::Relaxed), 4);
+    assert_eq!(changes.load(Ordering::Relaxed), 5);
 }

@@ -9,8 +9,8 @@ async fn bench_loses_and_duplicates_nothing() {
     let disk = dev.directory().display().to_string();
     let bench =
         ["bench", "--rate", "100", "--size", "5000", "--duration", "3s", "--json", "--probe-dir", &disk];
-    for topics in ["2", "70"] {
-        let printed = dev.cli(&[&bench[..], &["--topics", topics]].concat());
+    for (topics, partitions) in [("2", "1"), ("70", "2")] {
+        let printed = dev.cli(&[&bench[..], &["--topics", topics, "--partitions", partitions]].concat());
         let row: Value = serde_json::from_str(&printed).unwrap_or_else(|_| panic!("one object: {printed}"));
         let number = |name: &str| row[name].as_u64().unwrap_or_else(|| panic!("{name}: {printed}"));
         assert_eq!((number("lost"), number("duplicated"), number("redelivered")), (0, 0, 0), "{printed}");
