@@ -37,6 +37,8 @@ INVALID = [
     ("CreateTopic", "options.labels", {"options": {"labels": TOO_MANY_PAIRS}}),
     ("CreateTopic", "options.labels", {"options": {"labels": TOO_LARGE_PAIR}}),
     ("CreateTopic", "options.compression", {"options": {"compression": 3}}),
+    ("CreateTopic", "options.partitions", {"options": {"partitions": 1025}}),
+    ("CreateTopic", "options.partitions_lost_below", {"options": {"partitions": 2, "partitions_lost_below": {2: 1}}}),
     ("CreateTopic", "options.default_ttl", {"options": {"default_ttl": seconds(0.9)}}),
     ("CreateTopic", "options.retention_age", {"options": {"retention_age": seconds(0.9)}}),
     ("CreateTopic", "options.retention_age", {"options": {"retention_age": seconds(3650 * DAY + 1)}}),

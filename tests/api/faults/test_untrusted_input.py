@@ -82,7 +82,8 @@ def extreme_fields(descriptor):
     """Yields one dict for each extreme value of each field, including nested fields."""
     for field in descriptor.fields:
         if field.message_type and field.message_type.GetOptions().map_entry:
-            yield {field.name: {"": "", "é" * 20_000: "\0"}}
+            has_texts = field.message_type.fields_by_name["key"].type == field.TYPE_STRING
+            yield {field.name: {"": "", "é" * 20_000: "\0"} if has_texts else {2**32 - 1: 2**64 - 1}}
             continue
         if field.message_type:
             values = extreme_fields(field.message_type)

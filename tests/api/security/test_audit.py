@@ -77,6 +77,15 @@ def test_cancellation_names_its_messages(secured, tenant):
     assert resources() == [f"topic={user.topic} delay_ids={ids}" for ids in ("7,8", "all")]
 
 
+def test_growth_needs_manage_and_is_recorded(secured, tenant):
+    user, producer = tenant.user("manage"), tenant.user("push,consume")
+    user.CreateTopic()
+    assert outcome(lambda: producer.update_topic(partitions=2)) == "PERMISSION_DENIED"
+    user.update_topic(partitions=3)
+    [record] = wait_until(lambda: secured.records(principal=user.name, action="TopicService/UpdateTopic"))
+    assert record["resource"] == f"topic={user.topic} partitions=3"
+
+
 def test_automatic_creation_has_a_record(secured, tenant):
     user = tenant.user("push,manage")
     user.push(b"creates the topic")

@@ -226,6 +226,17 @@ def test_topics_of_a_prefix_are_limited(secured, tenant, neighbor):
     wait_until(lambda: outcome(third.CreateTopic) == "OK")
 
 
+def test_partitions_count_toward_the_quotas_of_a_prefix(secured, tenant):
+    user = tenant.user("manage")
+    secured.change_policy(f"quota set --prefix {tenant.prefix} --topics 4 --retention-bytes 8MiB")
+    assert_exceeded(lambda: user.CreateTopic(options={"partitions": 5}))
+    assert user.CreateTopic(options={"partitions": 2}).topic.options.retention_bytes == 4 * MIB
+    assert_exceeded(lambda: user.update_topic(partitions=3))
+    user.update_topic(partitions=4, retention_bytes=2 * MIB)
+    assert_exceeded(lambda: user.update_topic(partitions=5, retention_bytes=MIB))
+    assert_exceeded(user.using(topic=f"{tenant.prefix}second").CreateTopic)
+
+
 def test_subscriptions_of_a_prefix_are_limited(secured, tenant, neighbor):
     user = tenant.user("consume,manage")
     secured.change_policy(f"quota set --prefix {tenant.prefix} --subscriptions 2")

@@ -315,7 +315,7 @@ impl FakeCluster {
             token: message.message_id.to_be_bytes().to_vec().into(),
             message: Some(message),
             attempt: 1,
-            nacks: 0,
+            ..Delivery::default()
         };
         let deliveries = messages.into_iter().take(request.max_messages as usize).map(delivery).collect();
         Ok(PopResponse { deliveries, ..PopResponse::default() })

@@ -131,7 +131,8 @@ impl Driver {
         let next = tokio::time::timeout(Duration::from_secs(number(step, "wait")), consumer.next()).await;
         let Some(Event::Message(delivery)) = next.ok().flatten().transpose()? else { return Ok(Value::Null) };
         let payload = if delivery.received().large.is_some() {
-            client.fetch(topic, delivery.id()).for_delivery(CONSUMER, delivery.token()).all().await?
+            let fetch = client.fetch(topic, delivery.id()).partition(delivery.partition());
+            fetch.for_delivery(CONSUMER, delivery.token()).all().await?
         } else {
             delivery.message().payload.clone()
         };
