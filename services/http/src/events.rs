@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::{self, invalid, reason};
-use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, pop_service};
+use trunkline_api::v1::{ConsumeRequest, ConsumeResponse, ConsumeStart, ExpiredRange, pop_service};
 use trunkline_api::{Code, Status, check};
 use trunkline_rpc::Receiver;
 use trunkline_rpc::http_api::{HttpResponse, Outcome, ResponseBody};
@@ -250,20 +250,32 @@ async fn next_part(events: Option<Events>) -> Option<(Bytes, Option<Events>)> {
 /// Returns the events for `response`, and the request that replaces the credit that it has used.
 fn to_events(response: ConsumeResponse, position: &mut Position) -> Result<(Bytes, Bytes), Status> {
     let (mut text, mut messages, mut bytes) = (String::new(), 0, 0);
-    // Without a subscription, an expired range precedes the messages of its response.
-    for range in response.expired {
-        let id = position.advance(range.partition, range.to.saturating_sub(1))?;
-        let data =
-            json!({"partition": range.partition, "from": range.from.to_string(), "to": range.to.to_string()});
-        write_event(&mut text, "expired", Some(id), &data);
-    }
+    // The events of a partition must be in the order of their IDs, or a client that reconnects would miss some.
+    let mut expired = response.expired;
     for received in response.deliveries.into_iter().filter_map(|delivery| delivery.message) {
+        let is_earlier = |range: &mut ExpiredRange| {
+            range.partition == received.partition && range.from < received.message_id
+        };
+        for range in expired.extract_if(.., is_earlier) {
+            write_expired(&mut text, &range, position)?;
+        }
         let id = position.advance(received.partition, received.message_id)?;
         write_event(&mut text, "message", Some(id), &write_typed(RECEIVED_MESSAGE, &received));
         messages += 1;
         bytes += received.message.as_ref().map_or(0, check::size) as u64;
     }
+    for range in &expired {
+        write_expired(&mut text, range, position)?;
+    }
     Ok((to_bytes(text), credit(messages, bytes)))
+}
+
+fn write_expired(text: &mut String, range: &ExpiredRange, position: &mut Position) -> Result<(), Status> {
+    let id = position.advance(range.partition, range.to.saturating_sub(1))?;
+    let data =
+        json!({"partition": range.partition, "from": range.from.to_string(), "to": range.to.to_string()});
+    write_event(text, "expired", Some(id), &data);
+    Ok(())
 }
 
 fn credit(credit_messages: u32, credit_bytes: u64) -> Bytes {

@@ -293,7 +293,8 @@ async fn record_fields_are_pushed_and_written() {
 
 #[tokio::test(start_paused = true)]
 async fn events_have_ids_from_the_start_and_heartbeats() {
-    let expired = vec![v1::ExpiredRange { from: 6, to: 9, ..v1::ExpiredRange::default() }];
+    let range = |from, to| v1::ExpiredRange { from, to, ..v1::ExpiredRange::default() };
+    let expired = vec![range(6, 9), range(10, 12)];
     let deliveries =
         vec![v1::Delivery { message: Some(received(9, b"a\n\nid: 1")), ..v1::Delivery::default() }];
     let streamed =
@@ -311,7 +312,10 @@ async fn events_have_ids_from_the_start_and_heartbeats() {
     );
     let text = next_text(&mut stream).await;
     let fields: Vec<&str> = text.lines().filter(|line| !line.starts_with("data: ")).collect();
-    assert_eq!(fields, ["event: expired", "id: 8", "", "event: message", "id: 9", ""]);
+    assert_eq!(
+        fields,
+        ["event: expired", "id: 8", "", "event: message", "id: 9", "", "event: expired", "id: 11", ""]
+    );
     let started = Instant::now();
     assert!(next_text(&mut stream).await.starts_with("event: heartbeat\n"));
     assert_eq!(started.elapsed(), Duration::from_secs(10));
