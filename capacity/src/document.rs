@@ -76,15 +76,15 @@ impl Document {
 
     /// Takes a number and gives it `name`.
     pub(crate) fn named(&mut self, key: &str, name: &str, unit: Unit) -> Term {
-        let value = self.take(key, unit.expected(), |value| match value {
-            Value::String(text) => unit.parse(text),
-            #[allow(clippy::cast_precision_loss, reason = "numbers of a plan are far below 2^53")]
-            Value::Integer(number) if is_unitless(unit) => unit.validate(*number as f64),
-            Value::Float(number) if is_unitless(unit) => unit.validate(*number),
-            _ => None,
-        });
+        let value = self.take(key, unit.expected(), |value| number(value, unit));
         // `finish` will report the error, so any placeholder works.
         Term::new(name, value.unwrap_or(1.0), unit)
+    }
+
+    /// Takes a whole number from 1 to `max`.
+    pub(crate) fn count_up_to(&mut self, key: &str, max: u32) -> f64 {
+        let read = |value: &Value| number(value, Unit::Count).filter(|count| *count <= f64::from(max));
+        self.take(key, &format!("a whole number from 1 to {max}"), read).unwrap_or(1.0)
     }
 
     /// Takes a list of two to nine distinct names. Call it first, because other keys depend on the names.
@@ -140,6 +140,16 @@ impl Document {
             format!("one of {}", siblings.join(", "))
         };
         format!("{}: {key} is unknown, expected {expected}", self.file)
+    }
+}
+
+fn number(value: &Value, unit: Unit) -> Option<f64> {
+    match value {
+        Value::String(text) => unit.parse(text),
+        #[allow(clippy::cast_precision_loss, reason = "numbers of a plan are far below 2^53")]
+        Value::Integer(number) if is_unitless(unit) => unit.validate(*number as f64),
+        Value::Float(number) if is_unitless(unit) => unit.validate(*number),
+        _ => None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trunkline_types::limits::BUCKETS_MAX;
+use trunkline_types::limits::{BUCKETS_MAX, PARTITIONS_MAX};
 
 use crate::document::Document;
 use crate::error::PlanError;
@@ -34,6 +34,8 @@ pub(crate) struct Load {
     pub(crate) topics: Term,
     pub(crate) messages_per_topic: Term,
     pub(crate) largest_topic: Term,
+    /// The number of partitions of the largest topic.
+    pub(crate) partitions: f64,
     pub(crate) message_size: Term,
     pub(crate) message_size_max: Term,
     pub(crate) consumers: Term,
@@ -186,11 +188,17 @@ fn wan(document: &mut Document, table: &str, names: &[String]) -> Wan {
 }
 
 impl Load {
+    /// Returns the messages per second of the largest topic, which has at least those of an average one.
+    pub(crate) fn largest_topic_rate(&self) -> Term {
+        self.largest_topic.clone().max(self.messages_per_topic.clone())
+    }
+
     fn take(document: &mut Document) -> Self {
         Self {
             topics: document.quantity("load.topics", Unit::Count),
             messages_per_topic: document.quantity("load.messages-per-topic", Unit::PerDay),
             largest_topic: document.quantity("load.largest-topic", Unit::PerDay),
+            partitions: document.count_up_to("load.partitions-of-largest-topic", PARTITIONS_MAX),
             message_size: document.quantity("load.message-size", Unit::Bytes),
             message_size_max: document.quantity("load.message-size-max", Unit::Bytes),
             consumers: document.quantity("load.consumers", Unit::Count),
@@ -308,7 +316,7 @@ impl Failures {
             machine: both("machine", "machine failures"),
             disk: both("disk", "disk failures"),
             datacenter: both("datacenter", "datacenter failures"),
-            cut: both("partition", "partitions"),
+            cut: both("partition", "network partitions"),
             destroyed: both("destroyed", "datacenters destroyed"),
         }
     }

@@ -1,6 +1,7 @@
 //! Combines both models, their growth curves and the failure simulation into one plan.
 
 use serde::Serialize;
+use trunkline_types::limits::PARTITIONS_MAX;
 
 use crate::inputs::Inputs;
 use crate::measured::Measured;
@@ -22,6 +23,9 @@ pub struct Plan {
     pub growth: Vec<GrowthPoint>,
     /// The failure simulation. `None` if even one year has too many failures to simulate.
     pub year: Option<FailureSimulation>,
+    /// The lowest power of two of partitions with which the stores have the space and the throughput for the largest topic.
+    /// `None` if no number suffices.
+    pub partitions_needed: Option<u32>,
     #[serde(skip)]
     pub(crate) fleet: Fleet,
 }
@@ -74,8 +78,18 @@ impl Plan {
             GrowthPoint::at(inputs, measured, topics / inputs.load.topics.value)
         });
         let year = year::simulate(inputs, &fleet, years, seed);
-        Self { reference, trunkline, growth: growth.collect(), year, fleet }
+        let partitions_needed = partitions_needed(inputs, measured);
+        Self { reference, trunkline, growth: growth.collect(), year, partitions_needed, fleet }
     }
+}
+
+fn partitions_needed(inputs: &Inputs, measured: &Measured) -> Option<u32> {
+    let mut inputs = inputs.clone();
+    (0..=PARTITIONS_MAX.ilog2()).map(|exponent| 1_u32 << exponent).find(|partitions| {
+        inputs.load.partitions = f64::from(*partitions);
+        let (_, fleet) = trunkline::compute(&inputs, measured);
+        fleet.fits && fleet.keeps_up
+    })
 }
 
 impl GrowthPoint {

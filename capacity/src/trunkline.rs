@@ -36,6 +36,8 @@ pub(crate) struct Fleet {
     pub(crate) stored: f64,
     /// Whether those bytes fit on the disk.
     pub(crate) fits: bool,
+    /// Whether each store can write its part of the largest topic at peak load.
+    pub(crate) keeps_up: bool,
     /// The memory of one store.
     pub(crate) memory: f64,
     /// The part of `memory` that is block cache.
@@ -84,6 +86,7 @@ pub(crate) fn compute(inputs: &Inputs, measured: &Measured) -> (Worksheet, Fleet
         medium: stores.machine.name,
         stored: stores.fullest.value,
         fits: stores.fits,
+        keeps_up: stores.keeps_up,
         memory: stores.memory.value,
         cache: stores.cache.value,
         cores: frontends.cores.value,

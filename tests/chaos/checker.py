@@ -283,6 +283,15 @@ def nothing_is_deleted(history):
                 yield f"{describe(event)} reports missing data: {event['error'] or event.get('expired') or event['state']}"
 
 
+def requests_get_consecutive_ids(history):
+    """I11: the messages of one request that are not duplicates get consecutive IDs, in the request's order."""
+    for push in history.pushes:
+        id_of = history.id_of[push["topic_id"]]
+        ids = [id_of[value] for value in values(push) if value in id_of and value != push.get("large")]
+        if any(second != first + 1 for first, second in zip(ids, ids[1:])):
+            yield f"{describe(push)} got the IDs {ids}"
+
+
 def deleted_topics_stay_deleted(history):
     """I3: a re-created topic has a new ID, and a datacenter does not serve a topic after deleting it."""
     deleted = {event["topic_id"]: event for event in history.of("delete") if not event["error"]}
@@ -351,6 +360,7 @@ RULES = [
     ids_follow_real_time,
     errors_are_truthful,
     nothing_is_deleted,
+    requests_get_consecutive_ids,
     processes_exit_only_as_documented,
     no_node_panics_or_diverges,
     memory_is_bounded,

@@ -3,7 +3,8 @@
 Every message has a unique number, its `value`, from which its payload is derived. A retry sends new values.
 Every event has a `type` and the time at which it was recorded, `end`. A call also has `start`, `datacenter` and `error`.
 
-push      topic_id, level, first (value), outcomes (a letter per message), ids (0 if none), producer, sequence, stream
+push      topic_id, level, first (value), outcomes (a letter per message), ids (0 if none), producer, sequence, stream;
+          `large`, if that value was sent in a request of its own
 read      topic_id, ids, values, expired; `final` if it is part of the last, complete read
 deliver   topic_id, ids, values, expired
 ack       topic_id, ids; recorded before the acknowledgement is sent

@@ -79,8 +79,8 @@ EXAMPLES = [
     ),
     (
         checker.one_id_names_one_message,
-        history(push(1, "??"), read([2], [2]), final=[1]),
-        history(push(1, "??"), read([2], [1]), final=[1]),
+        history(push(1, "?"), push(2, "?"), read([2], [2]), final=[1]),
+        history(push(1, "?"), push(2, "?"), read([2], [1]), final=[1]),
     ),
     (
         checker.one_id_names_one_message,
@@ -136,8 +136,8 @@ EXAMPLES = [
     ),
     (
         checker.streams_keep_their_order,
-        history(push(1, "AA", stream=1), state(10, down=stores("sea")), final=[2, 1]),
-        history(push(1, "AA", stream=1), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
+        history(push(1, stream=1), push(2, stream=1), state(10, down=stores("sea")), final=[2, 1]),
+        history(push(1, stream=1), push(2, stream=1), state(10, cut=NYC_CUT_OFF), final=[2, 1]),
     ),
     (
         checker.ids_follow_real_time,
@@ -148,6 +148,16 @@ EXAMPLES = [
     (checker.errors_are_truthful, history(call("receipt", 20, value=0, state="NEVER_STORED", id=0)), history()),
     (checker.nothing_is_deleted, history(read([], [], expired=[[1, 2]])), history(read([], []))),
     (checker.nothing_is_deleted, history(read([], [], error="DATA_LOSS")), history(read([], [], error="UNAVAILABLE"))),
+    (
+        checker.requests_get_consecutive_ids,
+        history(push(1, "AA"), push(3), final=[1, 3, 2]),
+        history(push(1, "AA", large=2), push(3), final=[1, 3, 2]),
+    ),
+    (
+        checker.requests_get_consecutive_ids,
+        history(push(1, "AAA", producer="p", sequence=1), push(4, producer="p", sequence=2), final=[1, 4, 3]),
+        history(push(1, "AAA", producer="p", sequence=1), push(4, producer="p", sequence=2), final=[4, 1, 3]),
+    ),
     (
         checker.processes_exit_only_as_documented,
         history(exit(2, "replace the node")),

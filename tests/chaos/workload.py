@@ -240,7 +240,8 @@ class Workload:
         for fields, messages in batches:
             if with_large and fields is batches[1][0]:
                 stream.send(messages=messages[:-1])
-                send_large(stream, fields["first"] + BATCH - 1)
+                fields["large"] = fields["first"] + BATCH - 1
+                send_large(stream, fields["large"])
             else:
                 stream.send(topic=fields["topic"], messages=messages, ack_level=fields["level"])
         try:

@@ -33,19 +33,30 @@ pub(crate) fn both(plan: &Plan) -> String {
 /// Describes the machines that Trunkline needs.
 fn result(plan: &Plan) -> String {
     let shown = |name| plan.trunkline.get(name).map_or("", |line| &line.shown);
-    let Fleet { stores, frontends, medium, fits, fits_one_machine, .. } = plan.fleet;
+    let Fleet { stores, frontends, medium, fits, keeps_up, fits_one_machine, .. } = plan.fleet;
     let mut text = format!(
         "Trunkline needs {} machines, at {}. Each datacenter has {stores} stores on {medium} and {frontends} frontends,\n\
          which run the other services. This cluster tolerates the loss of a datacenter and of one more machine.\n",
         shown("machines"),
         shown("price"),
     );
+    let remedy = |other: &str| match plan.partitions_needed {
+        Some(count) => format!("The largest topic needs {count} partitions (partitions-of-largest-topic={count})."),
+        None => format!("More partitions do not suffice. {other}"),
+    };
     if !fits {
         let _ = writeln!(
             text,
-            "The data DOES NOT FIT: the fullest store needs {}, because a topic or a bucket is never split.\n\
-             Split the largest topic, shorten the retention, or use more buckets or larger disks.",
+            "The data DOES NOT FIT: the fullest store needs {}, because a partition or a bucket is never split.\n{}",
             shown("fullest store"),
+            remedy("Shorten the retention, use more buckets or larger disks, or use several topics."),
+        );
+    } else if !keeps_up {
+        let _ = writeln!(
+            text,
+            "A store CANNOT KEEP UP with the largest topic: it must write {}.\n{}",
+            shown("peak of the largest topic"),
+            remedy("Use faster disks, or more stores than this plan has."),
         );
     } else if fits_one_machine {
         text += "This load also fits on one machine per datacenter. Such a cluster tolerates the loss of one of them.\n";

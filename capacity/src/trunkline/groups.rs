@@ -30,6 +30,10 @@ pub(super) fn compute(
     let commits = sheet.step("position commits", Unit::PerSecond, commits);
     let [ordering, position] = counts(inputs, demand, &commits, sheet);
 
+    let topic_peak = inputs.load.largest_topic_rate() * &inputs.load.peak;
+    sheet.at_most("ordering the largest topic", Unit::PerSecond, topic_peak, &design.ordering_group_throughput);
+    sheet.note("one group orders all partitions of a topic");
+
     let ticks = Term::number(1.0) / &design.tick;
     let assignments = (&demand.pushed_peak / &ordering).min(ticks.clone());
     let assignments = sheet.line("ordering entries per group", Unit::PerSecond, assignments);
@@ -59,14 +63,25 @@ pub(super) fn compute(
     Groups { counts: [ordering.value, position.value], entries: bytes }
 }
 
+/// Returns the number of ordering groups.
+pub(super) fn ordering_groups(inputs: &Inputs, demand: &Demand) -> Term {
+    let (design, load) = (&inputs.trunkline, &inputs.load);
+    groups_for(inputs, &demand.pushed_peak, &design.ordering_group_throughput * &design.busy)
+        .max(groups_for(inputs, &(&load.topics * &design.snapshot_per_topic), design.snapshot_max.clone()))
+        .max(groups_for(inputs, &load.topics, design.topics_per_group_max.clone()))
+}
+
+/// Returns the number of groups that `load` needs after it has grown.
+fn groups_for(inputs: &Inputs, load: &Term, per_group: Term) -> Term {
+    (load * &inputs.trunkline.growth_allowance / per_group).ceil()
+}
+
 /// Returns the numbers of ordering groups and of position groups.
 fn counts(inputs: &Inputs, demand: &Demand, commits: &Term, sheet: &mut Worksheet) -> [Term; 2] {
     let (design, load) = (&inputs.trunkline, &inputs.load);
     let subscriptions = &load.consumers * &load.topics_per_consumer;
-    let needed = |load: &Term, per_group: Term| (load * &design.growth_allowance / per_group).ceil();
-    let ordering = needed(&demand.pushed_peak, &design.ordering_group_throughput * &design.busy)
-        .max(needed(&(&load.topics * &design.snapshot_per_topic), design.snapshot_max.clone()))
-        .max(needed(&load.topics, design.topics_per_group_max.clone()));
+    let needed = |load: &Term, per_group: Term| groups_for(inputs, load, per_group);
+    let ordering = ordering_groups(inputs, demand);
     let position = needed(commits, &design.position_group_throughput * &design.busy)
         .max(needed(&(&subscriptions * &design.snapshot_per_subscription), design.snapshot_max.clone()))
         .max(needed(&subscriptions, design.subscriptions_per_group_max.clone()));

@@ -66,8 +66,8 @@ fn message_loss(inputs: &Inputs, demand: &Demand, stores: &Stores<'_>, sheet: &m
     let here = &demand.pushed_peak / &inputs.datacenters.count;
     let at_once = sheet.line("lost with a destroyed datacenter", Unit::Factor, &here * &lag);
     sheet.note("messages at LOCAL; none are lost at ORDERED, or with a single machine");
-    let waiting = sheet.line("lost if it was partitioned first", Unit::Factor, here * &failures.cut.duration);
-    sheet.note("messages that were waiting on its disks for the partition to end");
+    let waiting = sheet.line("lost if it was cut off first", Unit::Factor, here * &failures.cut.duration);
+    sheet.note("messages that were waiting on its disks for the network to return");
     // On average, the disks are destroyed halfway through a partition.
     let cut_off = &failures.cut.frequency * &failures.cut.duration * waiting / Term::number(2.0);
     let local = &inputs.datacenters.count * &failures.destroyed.frequency * (at_once + cut_off);

@@ -1,6 +1,6 @@
 //! Computes the number of stores and chooses their disk type.
 
-use super::space::Space;
+use super::space::{FullestStore, Space};
 use crate::demand::Demand;
 use crate::inputs::{Inputs, Machine};
 use crate::measured::Measured;
@@ -20,6 +20,8 @@ pub(super) struct Stores<'a> {
     pub(super) fullest: Term,
     /// Whether the data of the fullest store fits on its disk.
     pub(super) fits: bool,
+    /// Whether that store can write its part of the largest topic at peak load.
+    pub(super) keeps_up: bool,
     /// The memory of one store in bytes.
     pub(super) memory: Term,
     /// The part of `memory` that is block cache, mostly for filters.
@@ -60,7 +62,7 @@ pub(super) fn compute<'a>(
         if ssd.price.value < hdd.price.value { ssd } else { hdd };
     let count = sheet.line("message store", Unit::Count, count);
     sheet.note(&format!("on {}, which costs less", machine.name));
-    let fullest = space.fullest_store(&count, machine, sheet);
+    let FullestStore { bytes: fullest, topic_share } = space.fullest_store(&count, machine, sheet);
     let fits = fullest.value <= machine.disk.value * inputs.trunkline.full.value;
     let remaining = (&count - &one).max(one.clone());
     let reads =
@@ -74,11 +76,13 @@ pub(super) fn compute<'a>(
     let write_rate = (&machine.throughput / &measured.written_per_payload).min(machine.network.clone());
     let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
     sheet.note("sorting pauses at this rate");
-    let topic_peak = &space.largest_topic * &load.peak * &load.message_size;
-    sheet.at_most("peak of the largest topic", Unit::BytesPerSecond, topic_peak, &write_rate);
+    let topic_peak = load.largest_topic_rate() * &load.peak * &load.message_size * topic_share;
+    let topic_peak = sheet.at_most("peak of the largest topic", Unit::BytesPerSecond, topic_peak, &write_rate);
+    sheet.note("on the store that has the most of its partitions");
+    let keeps_up = topic_peak.value <= write_rate.value;
     background_work(inputs, measured, [&records, &fullest], machine, sheet);
     let replay_rate = replay_rate(inputs, &count, machine, sheet);
-    let stored = space.total;
+    let stored = space.stored();
     Stores {
         machine,
         count,
@@ -86,6 +90,7 @@ pub(super) fn compute<'a>(
         stored,
         fullest,
         fits,
+        keeps_up,
         memory,
         cache,
         reads,

@@ -40,9 +40,12 @@ fn only_small_load_fits_one_machine() {
 
 #[test]
 fn oversized_topic_is_reported() {
-    let is_reported = |words| plan(words).expect("a plan").contains("The data DOES NOT FIT");
-    assert!(is_reported("--years 1 --what-if largest-topic=100/s"));
-    assert!(!is_reported("--years 1"));
+    let text = plan("--years 1 --what-if largest-topic=100/s").expect("a plan");
+    assert!(text.contains("The data DOES NOT FIT"), "{text}");
+    let (_, remedy) = text.split_once(" partitions (").expect("a remedy");
+    let (change, _) = remedy.split_once(')').expect("its end");
+    let text = plan(&format!("--years 1 --what-if largest-topic=100/s,{change}")).expect("a plan");
+    assert!(!text.contains("DOES NOT FIT"), "{text}");
 }
 
 #[test]

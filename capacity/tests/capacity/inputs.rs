@@ -69,6 +69,10 @@ fn invalid_override_is_rejected() {
             "\"disk\" is ambiguous, expected one of failures.disk, machines.hdd.disk, machines.ssd.disk",
         ),
         ("size=5kb", "load.message-size is \"5kb\", expected a size with its unit, such as \"5 kB\""),
+        (
+            "partitions-of-largest-topic=1025",
+            "load.partitions-of-largest-topic is \"1025\", expected a whole number from 1 to 1024",
+        ),
         ("copies=0", "datacenters.copies is \"0\", expected a whole number above 0, such as 3"),
     ] {
         assert_rejected(TEXT, &[change], &format!("--what-if: {expected}"));

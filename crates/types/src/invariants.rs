@@ -1,5 +1,7 @@
 //! The guarantees that must hold under any failure. ARCHITECTURE.md explains how each is enforced, and the
 //! simulator has a check for each.
+//!
+//! Message IDs, their order and deduplication belong to a partition. A topic has one unless its options add more.
 
 use std::fmt;
 
@@ -34,26 +36,26 @@ invariants! {
     DATACENTER_REDUNDANCY = "I2", "datacenter redundancy",
         "A message with an ID is durable in two datacenters, so losing either neither loses nor renumbers it.";
     TOTAL_ORDER = "I3", "total order",
-        "A (topic, ID) pair always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
+        "An ID of a partition always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
     EVENTUAL_ORDERING = "I4", "eventual ordering",
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable. \
          A delayed message gets it once it is due, and never earlier, unless a committed cancellation comes first.";
     NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
-        "A position advances only past IDs that were delivered, explicitly skipped, or reported as expired.";
+        "A position in a partition advances only past IDs that were delivered, explicitly skipped, or reported as expired.";
     DEDUPLICATION = "I6", "deduplication",
-        "Exactly one of all pushes with the same (topic, producer, sequence) gets an ID, in whichever datacenter they arrive.";
+        "Exactly one of all pushes with the same (partition, producer, sequence) gets an ID, in whichever datacenter they arrive.";
     LOCAL_AVAILABILITY = "I7", "local availability",
-        "LOCAL pushes to an existing topic succeed while two replicas of its bucket, one of them local, are connected.";
+        "LOCAL pushes to an existing topic succeed while two replicas of the partition's bucket, one of them local, are connected.";
     PRODUCER_ORDER = "I8", "producer order",
-        "A PushStream's messages are ordered as sent, unless its coordinator fails or its datacenter is partitioned.";
+        "A PushStream's messages to one partition are ordered as sent, unless its coordinator fails or its datacenter is cut off.";
     REAL_TIME_ORDER = "I8b", "real-time order",
-        "If m1 was acknowledged at ORDERED before the push of m2 began in any datacenter, then ID(m1) < ID(m2).";
+        "If m1 was acknowledged at ORDERED before the push of m2 to the same partition began in any datacenter, then ID(m1) < ID(m2).";
     TRUTHFUL_ERRORS = "I9", "truthful errors",
         "Every error states whether the push was definitely not stored. Such a push is never delivered.";
     EXPLICIT_DELETION = "I10", "explicit deletion",
         "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
     CONSECUTIVE_IDS = "I11", "consecutive IDs",
-        "The messages of one push request that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
+        "The messages of one push request to one partition that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
 }
 
 #[cfg(test)]

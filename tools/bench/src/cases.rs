@@ -163,6 +163,8 @@ pub(crate) const LARGE_AT_PEAK: NeutralLoad =
     neutral(5_000, Pace::PerSecond(723), &[ACK_P50, ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE]);
 pub(crate) const LARGE_SATURATED: NeutralLoad = neutral(5_000, Pace::InFlight(1_024), THROUGHPUT);
 pub(crate) const SMALL_SATURATED: NeutralLoad = neutral(100, Pace::InFlight(4_096), THROUGHPUT);
+/// Leaves nearly all partitions idle while subscribers wait on them.
+pub(crate) const NEARLY_IDLE: NeutralLoad = neutral(100, Pace::PerSecond(1), &[SERVER_CORES]);
 const THROUGHPUT: &[&str] = &[RECEIVED_RATE, CPU_PER_MESSAGE];
 
 /// The light loads come first, because the heavy ones leave compactions behind.
@@ -181,9 +183,7 @@ const KAFKA_LOADS: &[NeutralLoad] = &[
     SMALL_SATURATED,
     neutral(100, Pace::InFlight(32_768), THROUGHPUT),
 ];
-/// The first load leaves nearly all partitions idle.
-const PARTITION_LOADS: &[NeutralLoad] =
-    &[neutral(100, Pace::PerSecond(1), &[SERVER_CORES]), LARGE_SATURATED, SMALL_SATURATED];
+const PARTITION_LOADS: &[NeutralLoad] = &[NEARLY_IDLE, LARGE_SATURATED, SMALL_SATURATED];
 /// Many small requests, which make the JVM compile a broker's code.
 pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
 
@@ -192,6 +192,7 @@ pub(crate) const MESSAGES: &str = "messages";
 pub(crate) const BATCHES: &str = "batches";
 pub(crate) const PARTITIONED_MESSAGES: &str = "messages, 256 partitions";
 pub(crate) const PARTITIONED_BATCHES: &str = "batches, 256 partitions";
+pub(crate) const MOST_PARTITIONS: &str = "messages, 1,024 partitions";
 pub(crate) const WITH_FSYNC: &str = "with fsync";
 pub(crate) const UNCOMPRESSED: &str = "uncompressed";
 pub(crate) const ZSTD: &str = "zstd";
@@ -215,6 +216,7 @@ const WITH_BATCHES: Variant =
 const PARTITION_VARIANTS: &[Variant] = &[
     WITH_MESSAGES,
     partitioned(PARTITIONED_MESSAGES, &["trunkline", "--partitions=256"]),
+    partitioned(MOST_PARTITIONS, &["trunkline", "--partitions=1024"]),
     WITH_BATCHES,
     partitioned(PARTITIONED_BATCHES, &["trunkline", "--batches", "--partitions=256"]),
     variant("keys", &["trunkline", "--keys"]),
@@ -344,7 +346,7 @@ static CASES: &[Case] = &[
     .repeated(),
     Case::new(
         "partitions",
-        "one topic with 1 or 256 partitions, no WAN delay",
+        "one topic with 1, 256 or 1,024 partitions, no WAN delay",
         Scenario::Comparison { loads: PARTITION_LOADS, variants: PARTITION_VARIANTS, peers: &[] },
         5,
     )

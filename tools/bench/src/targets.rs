@@ -1,7 +1,7 @@
 //! The performance targets: limits on a measured value, or on its ratio to that of another system or variant.
 
 use crate::cases::{
-    BATCHES, Case, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, PARTITIONED_BATCHES, PARTITIONED_MESSAGES,
+    BATCHES, Case, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, MOST_PARTITIONS, NEARLY_IDLE, PARTITIONED_BATCHES, PARTITIONED_MESSAGES,
     SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED, WITH_FSYNC, ZSTD,
 };
 use crate::metric::*;
@@ -82,6 +82,13 @@ pub(crate) fn of(case: &Case) -> Vec<Target> {
                     target(&load.name_of(RECEIVED_RATE), many, Some((TRUNKLINE, one)), AtLeast(0.7))
                 })
             })
+            // Idle partitions must cost no CPU. The margin is for the noise of such a small value.
+            .chain([target(
+                &NEARLY_IDLE.name_of(SERVER_CORES),
+                MOST_PARTITIONS,
+                Some((TRUNKLINE, MESSAGES)),
+                AtMost(1.2),
+            )])
             .collect(),
         "compression" => [WAN_PER_PAYLOAD, DISK_PER_PAYLOAD]
             .into_iter()

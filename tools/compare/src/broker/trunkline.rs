@@ -257,15 +257,21 @@ fn encode(payloads: Vec<Bytes>) -> api::EncodedBatch {
     api::EncodedBatch { records, ..Default::default() }
 }
 
-/// Appends the stamps of an entry, which is one message or a batch. Returns the bytes of credit that it has used.
+/// Appends the stamps of an entry, which is one message or a batch. Returns the bytes of credit that it has used,
+/// which are the sizes of its messages. The load has no attributes.
 fn unpack(entry: api::ReceivedMessage, stamps: &mut Vec<Result<Stamp>>) -> usize {
     if let Some(message) = entry.message {
         stamps.push(stamp(&message.payload));
-        return message.payload.len();
+        return message.payload.len() + message.key.len();
     }
-    let bytes = entry.records.len();
+    let mut bytes = 0;
     match RecordBatch::parse(entry.records).and_then(|batch| batch.open()) {
-        Ok(records) => stamps.extend(records.iter().map(|record| stamp(record.value.unwrap_or_default()))),
+        Ok(records) => {
+            for record in records.iter() {
+                stamps.push(stamp(record.value.unwrap_or_default()));
+                bytes += record.size();
+            }
+        }
         Err(error) => stamps.push(Err(anyhow!("a batch {error}"))),
     }
     bytes
@@ -285,10 +291,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_yields_the_stamp_of_each_message() {
+    fn batch_yields_the_stamp_and_the_size_of_each_message() {
         let records = encode(vec![vec![1; 100].into(), vec![2; 100].into()]).records;
         let mut stamps = Vec::new();
-        unpack(api::ReceivedMessage { records, ..Default::default() }, &mut stamps);
+        assert_eq!(unpack(api::ReceivedMessage { records, ..Default::default() }, &mut stamps), 200);
         assert_eq!(stamps.into_iter().collect::<Result<Vec<_>>>().unwrap(), [[1; 16], [2; 16]]);
     }
 }

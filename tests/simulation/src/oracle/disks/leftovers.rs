@@ -12,7 +12,7 @@ use trunkline_wire::internal::StoredBatch;
 use super::{PAYLOADS, RECORDS, all_rows};
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [&str; 10] = [
+const BY_TOPIC: [&str; 11] = [
     "index",
     "sequences",
     "sequence-ids",
@@ -23,6 +23,7 @@ const BY_TOPIC: [&str; 10] = [
     "trims",
     "sizes",
     "delays",
+    "tails",
 ];
 /// The column families whose keys start with a log number.
 const BY_LOG: [&str; 5] = [RECORDS, PAYLOADS, "runs", "orders", "voids"];
