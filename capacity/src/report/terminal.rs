@@ -41,7 +41,9 @@ fn result(plan: &Plan) -> String {
         shown("price"),
     );
     let remedy = |other: &str| match plan.partitions_needed {
-        Some(count) => format!("The largest topic needs {count} partitions (partitions-of-largest-topic={count})."),
+        Some(count) => {
+            format!("The largest topic needs {count} partitions (partitions-of-largest-topic={count}).")
+        }
         None => format!("More partitions do not suffice. {other}"),
     };
     if !fits {

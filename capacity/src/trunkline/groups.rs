@@ -31,7 +31,12 @@ pub(super) fn compute(
     let [ordering, position] = counts(inputs, demand, &commits, sheet);
 
     let topic_peak = inputs.load.largest_topic_rate() * &inputs.load.peak;
-    sheet.at_most("ordering the largest topic", Unit::PerSecond, topic_peak, &design.ordering_group_throughput);
+    sheet.at_most(
+        "ordering the largest topic",
+        Unit::PerSecond,
+        topic_peak,
+        &design.ordering_group_throughput,
+    );
     sheet.note("one group orders all partitions of a topic");
 
     let ticks = Term::number(1.0) / &design.tick;

@@ -76,7 +76,8 @@ impl<'a> Space<'a> {
     pub(super) fn stores_needed(&self, machine: &Machine) -> Term {
         let usable = machine.disk.value * self.inputs.trunkline.full.value;
         // More stores cannot divide the largest topic's part in one bucket.
-        let divisible = self.excess.value * self.inputs.datacenters.copies.value * (1.0 - self.bucket_share());
+        let divisible =
+            self.excess.value * self.inputs.datacenters.copies.value * (1.0 - self.bucket_share());
         let most = ((self.total.value + divisible) / usable * STORES_FACTOR_MAX).ceil();
         let fits = |&stores: &f64| {
             let even_topics = self.total.value / stores * self.imbalance_of_equal_topics(stores);
@@ -88,7 +89,12 @@ impl<'a> Space<'a> {
     }
 
     /// Returns the fullest of `count` stores.
-    pub(super) fn fullest_store(&self, count: &Term, machine: &Machine, sheet: &mut Worksheet) -> FullestStore {
+    pub(super) fn fullest_store(
+        &self,
+        count: &Term,
+        machine: &Machine,
+        sheet: &mut Worksheet,
+    ) -> FullestStore {
         let load = &self.inputs.load;
         let usable = &machine.disk * &self.inputs.trunkline.full;
         let bound = |value, unit| Term::described(value, unit, "bound for random placement");

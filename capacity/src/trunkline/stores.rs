@@ -77,7 +77,8 @@ pub(super) fn compute<'a>(
     let write_rate = sheet.step("write throughput per store", Unit::BytesPerSecond, write_rate);
     sheet.note("sorting pauses at this rate");
     let topic_peak = load.largest_topic_rate() * &load.peak * &load.message_size * topic_share;
-    let topic_peak = sheet.at_most("peak of the largest topic", Unit::BytesPerSecond, topic_peak, &write_rate);
+    let topic_peak =
+        sheet.at_most("peak of the largest topic", Unit::BytesPerSecond, topic_peak, &write_rate);
     sheet.note("on the store that has the most of its partitions");
     let keeps_up = topic_peak.value <= write_rate.value;
     background_work(inputs, measured, [&records, &fullest], machine, sheet);

@@ -86,7 +86,8 @@ fn planned_share_of_a_partitioned_topic_bounds_real_placement() {
         let changes = [format!("buckets={buckets}"), format!("partitions-of-largest-topic={partitions}")];
         let sheet = plan(&changes).trunkline;
         let line = |name| sheet.get(name).expect("a line");
-        let layout = PartitionLayout { buckets, groups: line("ordering groups").shown.parse().expect("a count") };
+        let layout =
+            PartitionLayout { buckets, groups: line("ordering groups").shown.parse().expect("a count") };
         let mut bucket_sizes = BTreeMap::<u16, u32>::new();
         for partition in PartitionCount::new(partitions).expect("a valid count").partitions() {
             let id = layout.partition_id(TopicId::new(1, Bucket(7)), partition);

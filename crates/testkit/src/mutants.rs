@@ -17,6 +17,7 @@
 //! - `delay`: bugs in releasing delayed messages.
 //! - `time`: bugs in keeping the time and in seeking to a time.
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
+//! - `partitions`: bugs in topics with several partitions.
 
 mod access;
 mod cut_off;
@@ -28,6 +29,7 @@ mod entries;
 mod full_disk;
 mod leases;
 mod lying_disk;
+mod partitions;
 mod resize;
 mod restore;
 mod sessions;
@@ -142,7 +144,7 @@ crate::named_enum! {
         WebhookAuthorizedOnce = "authorize a webhook only when it is set",
         /// A position commit that has failed counts as successful, so it opens the commit window.
         FailedCommitOpensWindow = "keep delivering after a failed commit",
-        /// A server counts as connected while its local voter responds, so its readers are never told of a partition.
+        /// A server counts as connected while its local voter responds, so its readers are never told that it is cut off.
         LocalVoterHidesPartition = "take a response of the local voter for contact with the cluster",
         /// A server counts a voter without a leader as unreachable, so its readers get errors during an election.
         ElectionTakenForPartition = "take an election for a partition",
@@ -238,6 +240,16 @@ crate::named_enum! {
         AckOrderIgnored = "streams: apply the acks of a key in any order",
         /// A stream that does not read keeps receiving messages, and uses up their attempts.
         ReceiptsIgnored = "streams: deliver to a stream that does not read",
+        /// A subscription starts an added partition after a message that it has not received.
+        AddedPartitionStartsLate = "partitions: start an added partition after its first message",
+        /// A commit has the acknowledged IDs without their partition, so they count for partition 0.
+        CommitInFirstPartition = "partitions: commit all IDs in partition 0",
+        /// A seek of all partitions moves only partition 0.
+        SeekInFirstPartition = "partitions: seek only in partition 0",
+        /// The key chooses the partition of a retry again, although partitions have been added.
+        RetryPartitionedAnew = "partitions: choose the partition of a retry anew",
+        /// The deletion of a topic removes only partition 0 from the stores.
+        OnlyFirstPartitionDeleted = "partitions: delete only partition 0",
     }
 }
 
@@ -287,9 +299,7 @@ impl MutantHooks {
             Mutant::FailedCommitOpensWindow => Some(Arc::new(delivery::HidesCommitFailures)),
             Mutant::LocalVoterHidesPartition => Some(Arc::new(cut_off::AlwaysCurrent)),
             Mutant::ElectionTakenForPartition => Some(Arc::new(cut_off::LeaderlessIsUnreachable)),
-            Mutant::TakeoverKeepsOnlyPosition => Some(edits_acquired(|stored| {
-                stored.acknowledged.retain(|range| range.from == stored.start_id);
-            })),
+            Mutant::TakeoverKeepsOnlyPosition => Some(edits_acquired(delivery::keep_only_positions)),
             Mutant::RetryDelayNotCommitted => Some(edits_acquired(|stored| {
                 stored.delivery_counts.iter_mut().for_each(|count| count.delay_ms = 0);
             })),
@@ -330,8 +340,8 @@ impl MutantHooks {
             Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
             })),
-            // The other mutants edit `Consume` requests, need one interceptor per node, or change a different port.
-            _ => leases::edits_requests(mutant),
+            // The other mutants have their interceptor there, need one per node, or change a different port.
+            _ => leases::edits_requests(mutant).or_else(|| partitions::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }

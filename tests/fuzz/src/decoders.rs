@@ -17,7 +17,7 @@ use trunkline_testkit::SimulatedProcess;
 use trunkline_types::{
     Bucket, ClusterId, ClusterMap, GroupId, Incarnation, Lane, LogId, Node, NodeId, Ordinal, Placement,
 };
-use trunkline_types::{Receipt, Role, Sequence, TopicId};
+use trunkline_types::{PartitionCount, Receipt, Role, Sequence, TopicId};
 use trunkline_wire::internal::{ChunkedPayload, StoredBatch};
 
 use crate::input::Input;
@@ -101,7 +101,9 @@ pub(crate) fn position_log(input: &mut Input<'_>) {
         }
     }
     for topic in state.topics(TopicId(0)).take(64) {
-        state.lowest_position(topic);
+        for partition in PartitionCount::MAX.partitions().take(4) {
+            state.lowest_position(topic, partition);
+        }
     }
     state.page("", None, None, None, 10);
     let snapshot = state.snapshot();

@@ -46,6 +46,7 @@ pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> 
     publish(near, far).await?;
     publish_delayed(near).await?;
     consume(near, far).await?;
+    use_partitions(near, far).await?;
     back_up(near).await?;
     administer(near, far).await
 }
@@ -180,6 +181,48 @@ async fn consume(near: &Client, far: &Client) -> Result<(), Status> {
         }
     }
     Ok(())
+}
+
+/// Leaves a topic that has grown to three partitions, and a subscription with progress in them.
+async fn use_partitions(near: &Client, far: &Client) -> Result<(), Status> {
+    let (topic, consumer) = ("partitioned", "default");
+    let options = |partitions: u32| message!(TopicOptions { partitions: partitions });
+    near.call(
+        topic_service::CREATE_TOPIC,
+        &message!(CreateTopicRequest { topic: topic, options: options(2) }),
+    )
+    .await?;
+    near.subscribe(topic, consumer).await?;
+    let grow =
+        message!(UpdateTopicRequest { topic: topic, options: options(3), update_mask: mask("partitions") });
+    near.call(topic_service::UPDATE_TOPIC, &grow).await?;
+    let messages = [
+        message!(Message { payload: "keyed", key: "key" }),
+        message!(Message { payload: "named", partition: 1_u32 }),
+        message!(Message { partition: 2_u32, producer_id: vec![7_u8; 16], producer_sequence: 1_u64 }),
+    ];
+    let push = message!(PushRequest { topic: topic, messages: messages, ack_level: AckLevel::Everywhere });
+    near.call(push_service::PUSH, &push).await?;
+    near.call(pop_service::READ, &message!(ReadRequest { topic: topic, from: 1_u64, partition: 1_u32 }))
+        .await?;
+    let deliveries = near.pop(topic, consumer, Vec::new()).await?.deliveries;
+    let tokens: Vec<Bytes> = deliveries.into_iter().map(|delivery| delivery.token).collect();
+    near.call(pop_service::ACK, &message!(AckRequest { topic: topic, consumer: consumer, tokens: tokens }))
+        .await?;
+    far.call(
+        pop_service::GET_SUBSCRIPTION,
+        &message!(GetSubscriptionRequest { topic: topic, consumer: consumer }),
+    )
+    .await?;
+    let to = message!(StartPosition { at: v1::start_position::At::MessageId(1) });
+    let seek = message!(SeekRequest { topic: topic, consumer: consumer, to: to, partition: 2_u32 });
+    near.call(pop_service::SEEK, &seek).await?;
+
+    let (requests, mut responses) = near.open(pop_service::CONSUME).await?;
+    let start = message!(ConsumeStart { topic: topic, from_ids: [1_u64, 1] });
+    let credit = message!(ConsumeRequest { start: start, credit_messages: 4_u32, credit_bytes: 1_u64 << 20 });
+    let _ = requests.send(&credit).await;
+    responses.next().await.map(drop)
 }
 
 /// Reads [`TOPIC`] as a backup does. Completes one restore, and leaves another incomplete, so that its calls stay valid.

@@ -95,9 +95,9 @@ pub(crate) const CORRUPTION_IS_REPAIRED: Invariant = Invariant {
     description: "The next scrubbing pass repairs corrupt records that no client reads, if a replica has them.",
 };
 /// Checked by [`crate::cut_off`], because it needs readers that are idle.
-pub(crate) const PARTITIONS_ARE_REPORTED: Invariant = Invariant {
+pub(crate) const CUT_OFF_IS_REPORTED: Invariant = Invariant {
     id: "G16",
-    name: "partitions are reported",
+    name: "being cut off is reported",
     description: "Waiting readers get CUT_OFF within the failure timeout if and only if their datacenter is cut off.",
 };
 /// Checked by [`crate::buffering_clients`].
@@ -105,6 +105,12 @@ pub(crate) const BUFFERING_IS_SAFE: Invariant = Invariant {
     id: "G17",
     name: "buffering is safe",
     description: "On request, a key stays in order after a nack, and a stream that does not read is paused and uses up no attempts.",
+};
+/// Checked by [`crate::features`].
+pub(crate) const PARTITIONS_ARE_CONSISTENT: Invariant = Invariant {
+    id: "G18",
+    name: "partitions are consistent",
+    description: "A topic has a committed number of partitions, and seeks and deletions cover all of them. A key is in the partition of its hash, goes to one client at a time, and is in order within a partition.",
 };
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
@@ -162,9 +168,10 @@ pub fn is_violation(finding: &str) -> bool {
         &LEASES_HOLD,
         &NOTHING_IS_EARLY,
         &CORRUPTION_IS_REPAIRED,
-        &PARTITIONS_ARE_REPORTED,
+        &CUT_OFF_IS_REPORTED,
         &BUFFERING_IS_SAFE,
         &RESTORE_MATCHES_BACKUP,
+        &PARTITIONS_ARE_CONSISTENT,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

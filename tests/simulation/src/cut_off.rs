@@ -17,7 +17,7 @@ use trunkline_testkit::network::Side;
 use trunkline_testkit::{Client, MapBuilder, eventually};
 use trunkline_types::limits::DEFAULT_FAILURE_TIMEOUT;
 
-use crate::check::PARTITIONS_ARE_REPORTED;
+use crate::check::CUT_OFF_IS_REPORTED;
 use crate::cluster::Cluster;
 use crate::oracle::Violation;
 use crate::services::{Options, PortHooks};
@@ -92,7 +92,7 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
         sleep(RECOVERY).await;
     }
     cluster.assert_alive();
-    let violation = |description| Violation { invariant: PARTITIONS_ARE_REPORTED, description }.to_string();
+    let violation = |description| Violation { invariant: CUT_OFF_IS_REPORTED, description }.to_string();
     findings.into_iter().map(violation).collect()
 }
 

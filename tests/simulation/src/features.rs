@@ -9,6 +9,7 @@ mod clients;
 mod delays;
 mod job_queue;
 mod leases;
+mod partitions;
 mod redrive;
 mod restored_jobs;
 mod skips;
@@ -24,6 +25,7 @@ pub use self::clients::Clients;
 pub use self::delays::Delays;
 pub use self::job_queue::JobQueue;
 use self::leases::Leases;
+use self::partitions::Partitions;
 use self::redrive::Redrives;
 pub use self::restored_jobs::RestoredJobs;
 use self::skips::Skips;
@@ -36,13 +38,14 @@ const USED_FOR: Duration = Duration::from_secs(45);
 
 /// Starts all workloads, and returns the future that runs them.
 pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
-    let (backup, restored_jobs, delays, jobs, leases, redrives, skips) = tokio::join!(
+    let (backup, restored_jobs, delays, jobs, leases, partitions, redrives, skips) = tokio::join!(
         biased;
         Backup::start(clients, &options.push),
         RestoredJobs::start(clients),
         Delays::start(clients, DELAYED_PUSH_INTERVAL),
         JobQueue::start(clients, JOBS),
         Leases::start(clients),
+        Partitions::start(clients),
         Redrives::start(clients),
         Skips::start(clients),
     );
@@ -52,6 +55,7 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
         async move { delays.run().await }.boxed_local(),
         async move { jobs.run(USED_FOR).await }.boxed_local(),
         async move { leases.run().await }.boxed_local(),
+        async move { partitions.run().await }.boxed_local(),
         async move { redrives.run().await }.boxed_local(),
         async move { skips.run().await }.boxed_local(),
     ]);

@@ -79,9 +79,12 @@ impl Tamper for AcksDeliveredOnTakeover {
                 };
                 let key = (stored.topic.clone(), request.consumer);
                 let highest = lock(&self.0.0).get(&key).copied().unwrap_or(0);
-                if highest >= stored.start_id {
-                    let rest = stored.acknowledged.iter().map(|range| range.to).max().unwrap_or(0);
-                    stored.acknowledged = vec![Range { from: stored.start_id, to: rest.max(highest + 1) }];
+                if let [progress] = &mut stored.partitions[..]
+                    && highest >= progress.start_id
+                {
+                    let rest = progress.acknowledged.iter().map(|range| range.to).max().unwrap_or(0);
+                    progress.acknowledged =
+                        vec![Range { from: progress.start_id, to: rest.max(highest + 1) }];
                 }
             }));
         }
@@ -114,8 +117,10 @@ impl Tamper for CommitsHighWaterMarks {
         body: Result<Bytes, Status>,
     ) -> Result<Bytes, Status> {
         let body = body?;
-        if let Some(stored) = acquired(path, &body) {
-            lock(&self.start_ids).insert((stored.topic_id, stored.consumer), stored.start_id);
+        if let Some(stored) = acquired(path, &body)
+            && let [progress] = &stored.partitions[..]
+        {
+            lock(&self.start_ids).insert((stored.topic_id, stored.consumer.clone()), progress.start_id);
         }
         Ok(body)
     }
@@ -179,6 +184,13 @@ pub(super) fn edits_acquired(change: fn(&mut StoredSubscription)) -> Arc<dyn Tam
     edits_responses(position_service::ACQUIRE.path(), move |response: &mut AcquireResponse| {
         response.subscription.iter_mut().for_each(change);
     })
+}
+
+/// Removes the acknowledgements after the position of each partition.
+pub(super) fn keep_only_positions(stored: &mut StoredSubscription) {
+    for progress in &mut stored.partitions {
+        progress.acknowledged.retain(|range| range.from == progress.start_id);
+    }
 }
 
 /// Makes the position group reject commits without changes, and reports them as successful.

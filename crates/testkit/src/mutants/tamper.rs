@@ -105,6 +105,25 @@ impl<F: Fn(Bytes) -> Bytes + Send + Sync + 'static> Tamper for EditsResponses<F>
     }
 }
 
+/// Returns an interceptor that applies `change` to each request of the unary method at `path`.
+pub(super) fn edits_unary_requests<M: Message + Default + 'static>(
+    path: &'static str,
+    change: impl Fn(&mut M) + Send + Sync + 'static,
+) -> Arc<dyn Tamper> {
+    Arc::new(EditsUnaryRequests { path, change: move |body: Bytes| edit::<M>(body, &change) })
+}
+
+struct EditsUnaryRequests<F> {
+    path: &'static str,
+    change: F,
+}
+
+impl<F: Fn(Bytes) -> Bytes + Send + Sync + 'static> Tamper for EditsUnaryRequests<F> {
+    fn request(&self, path: &'static str, request: Bytes) -> Bytes {
+        if path == self.path { (self.change)(request) } else { request }
+    }
+}
+
 /// Returns an interceptor that applies `change` to the messages of each batch on its way to a store.
 pub(super) fn edits_appended(
     change: impl Fn(&mut [StoredMessage]) + Copy + Send + Sync + 'static,

@@ -87,6 +87,11 @@ impl Scenario {
             | Mutant::BackupKeepsOnlyPosition
             | Mutant::ReleaseTimeUnchecked
             | Mutant::StaleRoundAccepted
+            | Mutant::AddedPartitionStartsLate
+            | Mutant::CommitInFirstPartition
+            | Mutant::SeekInFirstPartition
+            | Mutant::RetryPartitionedAnew
+            | Mutant::OnlyFirstPartitionDeleted
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,

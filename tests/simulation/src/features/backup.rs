@@ -216,7 +216,12 @@ impl Backup {
             last_id: saved.range.last_id,
             complete: false,
         });
-        let request = v1::BeginRestoreRequest { topic: COPY.to_owned(), options: source.options, restore };
+        let request = v1::BeginRestoreRequest {
+            topic: COPY.to_owned(),
+            options: source.options,
+            restore,
+            ..Default::default()
+        };
         self.clients.call(backup_service::BEGIN_RESTORE, &request).await
     }
 
@@ -336,7 +341,7 @@ impl Backup {
 }
 
 fn reference(topic: &v1::Topic) -> v1::TopicReference {
-    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id }
+    v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition: 0 }
 }
 
 fn chunks(payload: &Bytes, chunk_bytes: u64) -> impl Iterator<Item = Bytes> {

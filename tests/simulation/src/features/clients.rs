@@ -1,5 +1,6 @@
 //! The kit that all workloads share: clients, the phase of the run, the faults that limit a guarantee, and the results.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,11 +13,11 @@ use trunkline_api::{Message, Status};
 use trunkline_testkit::process::EPOCH_MS;
 use trunkline_testkit::{Client, Random};
 use trunkline_types::invariants::Invariant;
-use trunkline_types::{Bucket, ClusterMap, Role, TopicName};
+use trunkline_types::{Bucket, ClusterMap, Partition, Role, TopicId, TopicName};
 
 use crate::cluster::Cluster;
 use crate::faults::FaultKind;
-use crate::oracle::{Deployment, Fault, Feature, Oracle, Violation};
+use crate::oracle::{Deployment, Fault, Feature, MessageNumber, Oracle, Violation};
 use crate::plan::index;
 use crate::simulation::World;
 
@@ -117,6 +118,25 @@ impl Clients {
 
     pub(super) fn bucket(&self, topic: &str) -> Bucket {
         TopicName::new(topic.to_owned()).expect("a valid name").bucket(self.maps.borrow().buckets)
+    }
+
+    pub(super) fn partition_bucket(&self, topic: &str, partition: Partition) -> Bucket {
+        let first = TopicId::new(1, self.bucket(topic));
+        self.maps.borrow().partition_layout().partition_id(first, partition).bucket()
+    }
+
+    /// Scans the disks, and returns the messages that a current store has. It leaves out restored stores, which may have to
+    /// keep a bucket that they no longer follow (I10).
+    pub(super) async fn messages_on_disk(&self) -> BTreeSet<MessageNumber> {
+        let copies = self.oracle.disks().read().await;
+        let map = self.maps.borrow().clone();
+        let stores: Vec<_> = self.oracle.with(|record| {
+            let stores = map.nodes_of(Role::MessageStore).filter(|store| !record.was_restored(&store.name));
+            stores.filter_map(|store| record.deployment.store_index(store)).collect()
+        });
+        let stored =
+            copies.into_iter().filter(|(_, copies)| copies.0.iter().any(|copy| stores.contains(copy)));
+        stored.map(|(message, _)| message).collect()
     }
 
     /// Returns the true time in Unix milliseconds.
@@ -220,23 +240,54 @@ impl Clients {
         self.all[0].create_topic(topic).await.expect("there are no faults");
     }
 
-    /// Returns a topic and its IDs. The read is linearizable.
+    /// Returns a topic and the IDs of its partition 0. The read is linearizable.
     pub(super) async fn range(&self, topic: &str) -> Result<v1::GetTopicRangeResponse, Status> {
-        let topic = Some(v1::TopicReference { name: topic.to_owned(), topic_id: 0 });
+        self.partition_range(topic, Partition::FIRST).await
+    }
+
+    /// Like [`Self::range`], for any partition.
+    pub(super) async fn partition_range(
+        &self,
+        topic: &str,
+        partition: Partition,
+    ) -> Result<v1::GetTopicRangeResponse, Status> {
+        let topic =
+            Some(v1::TopicReference { name: topic.to_owned(), topic_id: 0, partition: partition.get() });
         self.call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: false })
             .await
     }
 
-    /// Returns the messages of a topic, at least up to its current last ID, as `client` reads them.
+    /// Returns the partitions of a topic in order, each with its last ID.
+    pub(super) async fn last_ids(&self, topic: &str) -> Result<Vec<(Partition, u64)>, Status> {
+        let first = self.range(topic).await?;
+        let mut last_ids = vec![(Partition::FIRST, first.last_id)];
+        for partition in first.topic.unwrap_or_default().partition_count().partitions().skip(1) {
+            last_ids.push((partition, self.partition_range(topic, partition).await?.last_id));
+        }
+        Ok(last_ids)
+    }
+
+    /// Returns the messages of a topic with one partition, at least up to its current last ID, as `client` reads them.
     pub(super) async fn read_all(
         &self,
         client: &Client,
         topic: &str,
     ) -> Result<Vec<v1::ReceivedMessage>, Status> {
-        let (last_id, mut messages) = (self.range(topic).await?.last_id, Vec::new());
+        self.read_partition(client, topic, Partition::FIRST).await
+    }
+
+    /// Like [`Self::read_all`], for any partition.
+    pub(super) async fn read_partition(
+        &self,
+        client: &Client,
+        topic: &str,
+        partition: Partition,
+    ) -> Result<Vec<v1::ReceivedMessage>, Status> {
+        let (last_id, mut messages) = (self.partition_range(topic, partition).await?.last_id, Vec::new());
         while (messages.len() as u64) < last_id {
             let from = messages.len() as u64 + 1;
-            messages.extend(self.retry(async |_| non_empty(read(client, topic, from).await?)).await?);
+            messages
+                .extend(self.retry(async |_| non_empty(read(client, topic, partition, from).await?)).await?);
         }
         Ok(messages)
     }
@@ -311,10 +362,11 @@ pub(super) async fn push(
 pub(super) async fn read(
     client: &Client,
     topic: &str,
+    partition: Partition,
     from: u64,
 ) -> Result<Vec<v1::ReceivedMessage>, Status> {
-    let wait = (CALL_TIMEOUT / 2).try_into().ok();
-    let request = v1::ReadRequest { topic: topic.to_owned(), from, wait, ..Default::default() };
+    let (wait, partition) = ((CALL_TIMEOUT / 2).try_into().ok(), Some(partition.get()));
+    let request = v1::ReadRequest { topic: topic.to_owned(), partition, from, wait, ..Default::default() };
     Ok(client.call_with_timeout(CALL_TIMEOUT, pop_service::READ, &request).await?.messages)
 }
 

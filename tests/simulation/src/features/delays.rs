@@ -15,6 +15,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use trunkline_api::v1::{AckLevel, Message, ReceivedMessage};
 use trunkline_testkit::Client;
+use trunkline_types::Partition;
 use trunkline_types::invariants::{CONSECUTIVE_IDS, EVENTUAL_ORDERING};
 use trunkline_wire::convert::timestamp;
 
@@ -178,7 +179,7 @@ impl Delays {
     async fn read(&self, client: &Client, seen: &RefCell<Vec<Seen>>) {
         loop {
             let from = seen.borrow().len() as u64 + 1;
-            let Ok(messages) = read(client, Self::TOPIC, from).await else {
+            let Ok(messages) = read(client, Self::TOPIC, Partition::FIRST, from).await else {
                 sleep(PAUSE).await;
                 continue;
             };

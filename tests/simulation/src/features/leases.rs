@@ -24,11 +24,10 @@ use trunkline_api::v1::{
     Message, SubscriptionOptions, pop_service,
 };
 use trunkline_api::{Code, Status};
-use trunkline_delivery::token::Token;
 use trunkline_testkit::Client;
 
 use super::clients::{CALL_TIMEOUT, Clients, push};
-use super::subscription::{Subscription, id_of, tokens};
+use super::subscription::{Subscription, dispatcher_of, id_of, tokens};
 use crate::check::{GLOBAL_NAMES_ARE_UNIQUE, LEASES_HOLD};
 use crate::oracle::Feature;
 
@@ -211,12 +210,4 @@ fn options() -> SubscriptionOptions {
         key_delivery: KeyDelivery::OneAtATime.into(),
         ..Default::default()
     }
-}
-
-/// Returns the fencing token of the dispatcher that made a delivery.
-fn dispatcher_of(delivery: &Delivery) -> u64 {
-    let Ok(Token::Delivery(token)) = Token::decode(&delivery.token) else {
-        panic!("{delivery:?} has no valid token")
-    };
-    token.fencing_token.0
 }

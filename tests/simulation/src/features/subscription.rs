@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use trunkline_api::Status;
+use trunkline_api::v1::start_position::At;
 use trunkline_api::v1::{self, AckMode, DeadLetterPolicy, Delivery, SubscriptionOptions, pop_service};
+use trunkline_delivery::token::Token;
 use trunkline_testkit::Client;
+use trunkline_types::Partition;
 
 use super::clients::{CALL_TIMEOUT, Clients};
 
 /// How long a `Pop` waits for a message.
-const POP_WAIT: Duration = Duration::from_secs(2);
+pub(super) const POP_WAIT: Duration = Duration::from_secs(2);
 const ACK_DEADLINE: Duration = Duration::from_secs(2);
 /// The mean pause of a [`Consumer`] between two pops.
 const POP_INTERVAL: Duration = Duration::from_millis(1_500);
@@ -49,6 +52,31 @@ impl Subscription<'_> {
         Ok(response.subscription.unwrap_or_default())
     }
 
+    /// Returns the generation, and the position in each partition.
+    pub(super) async fn positions(self, client: &Client) -> Result<(u64, Vec<u64>), Status> {
+        let (topic, consumer) = self.names();
+        let request = v1::GetSubscriptionRequest { topic, consumer, without_status: false };
+        let response =
+            client.call_with_timeout(CALL_TIMEOUT, pop_service::GET_SUBSCRIPTION, &request).await?;
+        let partitions = response.status.unwrap_or_default().partitions;
+        let positions = partitions.iter().map(|status| status.position).collect();
+        Ok((response.subscription.unwrap_or_default().generation, positions))
+    }
+
+    /// Moves one partition, or all of them. Returns the new generation.
+    pub(super) async fn seek(
+        self,
+        client: &Client,
+        partition: Option<Partition>,
+        at: At,
+    ) -> Result<u64, Status> {
+        let ((topic, consumer), to) = (self.names(), Some(v1::StartPosition { at: Some(at) }));
+        let partition = partition.map(Partition::get);
+        let request = v1::SeekRequest { topic, consumer, to, partition, seek_id: String::new() };
+        let response = client.call_with_timeout(CALL_TIMEOUT, pop_service::SEEK, &request).await?;
+        Ok(response.subscription.unwrap_or_default().generation)
+    }
+
     pub(super) async fn pop(self, client: &Client) -> Result<Vec<Delivery>, Status> {
         let ((topic, consumer), wait) = (self.names(), POP_WAIT.try_into().ok());
         let request = v1::PopRequest { topic, consumer, max_messages: 1_000, wait, ..Default::default() };
@@ -56,11 +84,15 @@ impl Subscription<'_> {
     }
 
     pub(super) async fn ack(self, client: &Client, deliveries: &[Delivery]) -> Result<(), Status> {
-        if deliveries.is_empty() {
+        self.ack_tokens(client, tokens(deliveries)).await
+    }
+
+    pub(super) async fn ack_tokens(self, client: &Client, tokens: Vec<Bytes>) -> Result<(), Status> {
+        if tokens.is_empty() {
             return Ok(());
         }
         let (topic, consumer) = self.names();
-        let request = v1::AckRequest { topic, consumer, tokens: tokens(deliveries), commit_later: false };
+        let request = v1::AckRequest { topic, consumer, tokens, commit_later: false };
         client.call_with_timeout(CALL_TIMEOUT, pop_service::ACK, &request).await.map(drop)
     }
 
@@ -86,6 +118,14 @@ pub(super) fn id_of(delivery: &Delivery) -> u64 {
 
 pub(super) fn tokens(deliveries: &[Delivery]) -> Vec<Bytes> {
     deliveries.iter().map(|delivery| delivery.token.clone()).collect()
+}
+
+/// Returns the fencing token of the dispatcher that made a delivery.
+pub(super) fn dispatcher_of(delivery: &Delivery) -> u64 {
+    let Ok(Token::Delivery(token)) = Token::decode(&delivery.token) else {
+        panic!("{delivery:?} has no valid token")
+    };
+    token.fencing_token.0
 }
 
 /// The options and the behavior of a [`Consumer`].

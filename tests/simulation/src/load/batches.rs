@@ -30,7 +30,7 @@ pub(super) fn content(messages: Vec<Message>, random: &Random) -> (Vec<Message>,
         records: RecordBatch::encode(&messages, 0).compress(random_compression(random)).into_bytes(),
         producer_id: messages[0].producer_id.clone(),
         producer_sequence: messages[0].producer_sequence,
-        ttl: None,
+        ..EncodedBatch::default()
     };
     (Vec::new(), Some(batch))
 }

@@ -209,7 +209,8 @@ impl ReplayClient {
         let (topic, consumer) = self.names();
         let id = if self.random.one_in(4) { 1 } else { 1 + self.random.below(position + 1) };
         let to = Some(StartPosition { at: Some(start_position::At::MessageId(id)) });
-        let request = SeekRequest { topic, consumer, to, seek_id: format!("{:x}", self.random.bits()) };
+        let seek_id = format!("{:x}", self.random.bits());
+        let request = SeekRequest { topic, consumer, to, seek_id, partition: None };
         let subscription =
             self.call_until_ok(pop_service::SEEK, &request).await.subscription.unwrap_or_default();
         self.with(|replayed| {

@@ -44,5 +44,9 @@ trunkline_testkit::named_enum! {
         Restore = "topic restored",
         /// A subscription was restored together with dead letters.
         RestoredJobs = "dead letters restored",
+        /// A message of an added partition was delivered.
+        Partition = "added partition delivered",
+        /// Seeks in a topic with several partitions were checked.
+        PartitionSeek = "seek in several partitions",
     }
 }

@@ -79,11 +79,14 @@ impl<'a> Restore<'a> {
             complete: false,
         };
         let request =
-            v1::BeginRestoreRequest { topic: TOPIC.to_owned(), options: None, restore: Some(restore) };
+            v1::BeginRestoreRequest { topic: TOPIC.to_owned(), restore: Some(restore), ..Default::default() };
         let begun = client.call(backup_service::BEGIN_RESTORE, &request).await.expect("the name is free");
         assert_eq!(begun.next_id, first_id);
-        let topic =
-            begun.topic.map(|topic| v1::TopicReference { name: topic.name, topic_id: topic.topic_id });
+        let topic = begun.topic.map(|topic| v1::TopicReference {
+            name: topic.name,
+            topic_id: topic.topic_id,
+            partition: 0,
+        });
         Self { client, topic }
     }
 

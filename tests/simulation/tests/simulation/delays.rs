@@ -361,7 +361,7 @@ fn waiting_messages_are_saved_and_restored() {
         push(client, TOPIC, AckLevel::Everywhere, delayed.to_vec()).await;
         assert_eq!(read(client, TOPIC, 1).await, [2]);
 
-        let topic = Some(v1::TopicReference { name: TOPIC.to_owned(), topic_id: 0 });
+        let topic = Some(v1::TopicReference { name: TOPIC.to_owned(), ..Default::default() });
         let range = client
             .call(backup_service::GET_TOPIC_RANGE, &v1::GetTopicRangeRequest { topic, with_released: true })
             .await
@@ -370,7 +370,7 @@ fn waiting_messages_are_saved_and_restored() {
         assert_eq!((range.last_id, released.cutoffs.len(), released.pending.len()), (1, 1, 0));
         let source = range.topic.expect("a topic");
         let reference = |topic: &v1::Topic| {
-            Some(v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id })
+            Some(v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition: 0 })
         };
         let save = async |waiting, last_id| {
             let request =
@@ -389,8 +389,12 @@ fn waiting_messages_are_saved_and_restored() {
             last_id: 1,
             complete: false,
         });
-        let request =
-            v1::BeginRestoreRequest { topic: "copy".to_owned(), options: source.options.clone(), restore };
+        let request = v1::BeginRestoreRequest {
+            topic: "copy".to_owned(),
+            options: source.options.clone(),
+            restore,
+            ..Default::default()
+        };
         let begun = client.call(backup_service::BEGIN_RESTORE, &request).await.expect("the restore begins");
         let topic = begun.topic.as_ref().and_then(reference);
         for (messages, next_id) in [(released, 2), (waiting.clone(), 3), (waiting, 3)] {

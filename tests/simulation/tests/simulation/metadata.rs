@@ -263,7 +263,13 @@ fn repeated_seek_returns_the_current_position() {
         let (topic, consumer) = ("t".to_owned(), "c".to_owned());
         let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
         let seek_id = "once".to_owned();
-        let seek = v1::SeekRequest { topic: topic.clone(), consumer: consumer.clone(), to, seek_id };
+        let seek = v1::SeekRequest {
+            topic: topic.clone(),
+            consumer: consumer.clone(),
+            to,
+            seek_id,
+            partition: None,
+        };
         nyc.call(pop_service::SEEK, &seek).await.unwrap();
         sleep(SETTLE).await;
         // The voter of sea has the seek, but misses the acknowledgement.
