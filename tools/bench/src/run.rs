@@ -10,6 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use trunkline_cli::bench::{Interrupted, LoadSpec, Report, Subscribers, run_load_with};
 use trunkline_cli::{Connection, Context, CredentialArgs, Failure};
 use trunkline_launcher::{Cluster, DEV};
+use trunkline_types::PartitionCount;
 
 use crate::cases::Workload;
 use crate::options::Options;
@@ -72,6 +73,7 @@ impl Run<'_> {
             level: workload.level,
             // A polling subscriber needs several topics.
             topics: scaled(workload.topics).max(workload.topics.min(8)),
+            partitions: PartitionCount::ONE,
             subscribers: match workload.subscribers {
                 Subscribers::Polling { count, topics_each, every } => {
                     Subscribers::Polling { count: scaled(count), topics_each, every }

@@ -88,8 +88,8 @@ impl Tamper for PartitionsRetriesAnew {
         edit(request, |push: &mut PushRequest| {
             let partitioner = Partitioner::new(self.0.get(&push.topic), 0, 0);
             for message in &mut push.messages {
-                if message.partition.is_some() && message.partition_key().is_some() {
-                    message.partition = Some(partitioner.choose(message.partition_key()).get());
+                if message.partition.is_some() && message.key_bytes().is_some() {
+                    message.partition = Some(partitioner.choose(message.key_bytes()).get());
                 }
             }
         })

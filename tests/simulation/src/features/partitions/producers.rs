@@ -77,7 +77,7 @@ impl Producers {
         while !self.clients.is_recovered() {
             let partitioner = Partitioner::new(self.count.get(), 0, self.clients.now_ms());
             let new = self.new_request(|message| {
-                let partition = partitioner.choose(message.partition_key());
+                let partition = partitioner.choose(message.key_bytes());
                 let sequence = sequences.entry(partition).or_default();
                 *sequence += 1;
                 message.producer_id = PRODUCER.to_vec().into();
@@ -183,7 +183,7 @@ impl Producers {
                 if sent.message.producer_id.is_empty() { EVENTUAL_ORDERING } else { DEDUPLICATION };
             self.clients.report(invariant, format!("message {index} has the IDs {first_id} and {id}"));
         }
-        let key = sent.message.partition_key();
+        let key = sent.message.key_bytes();
         let mut counts = COUNTS.into_iter().filter_map(PartitionCount::new);
         if key.is_some() && !counts.any(|count| Partitioner::new(count, 0, 0).choose(key) == id.partition) {
             let finding = format!("\"{}\" is in partition {}", sent.message.key, id.partition);

@@ -40,7 +40,7 @@ impl Cluster for SimulatedCluster<'_> {
         Err(Status::internal("the restore of one topic has changed the access policy"))
     }
 
-    async fn fetch(&self, _: &str, id: u64, _: bool) -> Result<Vec<u8>, Status> {
+    async fn fetch(&self, _: &v1::TopicReference, id: u64, _: bool) -> Result<Vec<u8>, Status> {
         Err(Status::internal(format!("message {id} was saved with a large payload")))
     }
 
