@@ -340,7 +340,7 @@ impl MutantHooks {
             Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
             })),
-            // The other mutants have their interceptor there, need one per node, or change a different port.
+            // These two modules select their own interceptors. The other mutants need one per node, or change a different port.
             _ => leases::edits_requests(mutant).or_else(|| partitions::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
