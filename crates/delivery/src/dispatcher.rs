@@ -24,6 +24,11 @@
 //! below that ID are unacknowledged, so every acknowledgement moves it, wherever the oldest unacknowledged message
 //! is. This one rule bounds the dispatcher's memory and the state of the position group (see ADR 23).
 //!
+//! # Partitions
+//!
+//! The message IDs of all inputs and outputs are [packed](pack), so they name their partition. Inside, the module `merge`
+//! numbers the messages of all partitions as one log. Limits, keys and retries therefore apply across partitions.
+//!
 //! # Modules
 //!
 //! This file passes each event to the components that it concerns. A module uses only those below it.
@@ -40,8 +45,9 @@
 //! | `prefetch` | Messages in memory, and the reads that fetch them. |
 //! | `skips` | Messages that are acknowledged without a delivery, for example because of their TTL. |
 //! | `ledger` | Which messages are acknowledged, outstanding or expired, and when they are redelivered. |
+//! | `merge` | Translates between packed IDs and the merged IDs that the modules above it use. |
 //! | `locality` | Decides when the dispatcher should move to another datacenter. |
-//! | `effect`, `policy`, `payload`, `client` | The inputs and outputs. |
+//! | `effect`, `policy`, `payload`, `client`, `packed` | The inputs and outputs. |
 
 mod client;
 mod dead_letters;
@@ -49,7 +55,9 @@ mod diagnosis;
 mod effect;
 mod ledger;
 mod locality;
+mod merge;
 mod messages;
+mod packed;
 mod payload;
 mod policy;
 mod prefetch;
@@ -62,8 +70,10 @@ mod skips;
 mod tests;
 mod waiting;
 
-use trunkline_types::MessageId;
+use std::collections::{BTreeMap, BTreeSet};
+
 use trunkline_types::limits::WAITING_POPS_MAX;
+use trunkline_types::{IntervalSet, MessageId, Partition, PartitionedId};
 
 pub use client::{Client, Key, KeyShard};
 pub use diagnosis::{
@@ -72,9 +82,10 @@ pub use diagnosis::{
 };
 pub use effect::{
     AckRejection, DeliveredMessage, DeliveryOptions, Effect, Event, ExhaustedMessage, ExpiredTokens, Nack,
-    Ownership, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
+    NewMessages, Ownership, PartitionState, Pop, PopRejection, SkipCounts, SkipRules, StoreRead,
 };
 pub use locality::Locality;
+pub use packed::{pack, unpack};
 pub use payload::{BatchSize, Payload, Redrive};
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
@@ -131,7 +142,8 @@ impl<M: Payload> Dispatcher<M> {
     /// milliseconds.
     pub fn step(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         self.messages.ledger.begin_step(now_ms);
-        self.activity.record_event(now_ms, &event, self.messages.ledger.outstanding());
+        let ledger = &self.messages.ledger;
+        self.activity.record_event(now_ms, &event, ledger.outstanding(), ledger.merge());
         self.handle(now_ms, event, effects);
         self.advance(now_ms, effects);
         let MessageState { ledger, prefetcher, skips, .. } = &mut self.messages;
@@ -140,7 +152,7 @@ impl<M: Payload> Dispatcher<M> {
             skips.record_skipped_copy();
         }
         effects.extend(skips.take_counts().map(Effect::Skipped));
-        self.activity.record_oldest(now_ms, ledger.oldest_unfinished(), ledger.outstanding());
+        self.activity.record_oldest(now_ms, ledger.oldest_unfinished(), ledger.outstanding(), ledger.merge());
     }
 
     /// Records the report of a client's pop server, for [`Dispatcher::diagnose`].
@@ -160,6 +172,31 @@ impl<M: Payload> Dispatcher<M> {
         same_mode
     }
 
+    /// Adds the topic's next partition, which is delivered from its first message.
+    ///
+    /// # Panics
+    /// If the dispatcher has started with one partition. The caller must instead end it with [`Event::Release`], and start a
+    /// new one.
+    pub fn add_partition(&mut self, rules: SkipRules) {
+        let merge = self.messages.ledger.merge_mut();
+        assert!(!merge.is_identity(), "a dispatcher of one partition has no merged IDs");
+        merge.add_partition(MessageId::FIRST, &IntervalSet::new());
+        self.messages.skips.add_partition(rules);
+    }
+
+    /// Returns the first ID within `partition` that is new to the dispatcher. Returns `None` if the dispatcher does not know
+    /// that partition, or has only one.
+    pub fn cursor(&self, partition: Partition) -> Option<MessageId> {
+        let merge = self.messages.ledger.merge();
+        let packed = merge.cursor(pack(partition, MessageId(0))).filter(|_| !merge.is_identity())?;
+        Some(unpack(packed).id)
+    }
+
+    /// Returns the partitions for which an [`Event::Trimmed`] can remove a message that the dispatcher has read.
+    pub fn unfinished_partitions(&self) -> BTreeSet<Partition> {
+        self.messages.ledger.merge().partitions_from(self.messages.ledger.oldest_unfinished())
+    }
+
     /// Sets the estimated commit time, in Unix milliseconds, against which the next steps check TTLs. While it is
     /// `None`, no message expires.
     pub fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
@@ -168,8 +205,8 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns the connected clients and the reason for a stall, at time `now_ms`.
     ///
-    /// `watermark` is the highest ID that the caller knows of, or 0. The dispatcher itself learns of new messages only
-    /// while clients pop. The time that this takes is linear in the number of clients and unacknowledged messages.
+    /// `watermark` is the highest ID that the caller knows of in some partition, or 0. The dispatcher itself learns of new
+    /// messages only while clients pop. The time that this takes is linear in the number of clients and unacknowledged messages.
     pub fn diagnose(&self, now_ms: u64, watermark: MessageId) -> Diagnosis {
         diagnosis::diagnose(&self.messages, &self.waiting, &self.activity, now_ms, watermark)
     }
@@ -191,27 +228,30 @@ impl<M: Payload> Dispatcher<M> {
         .min()
     }
 
-    /// Returns the subscription's position: the highest ID up to which all IDs are acknowledged. This
-    /// includes acknowledgements that are not committed yet.
-    pub fn position(&self) -> MessageId {
-        self.messages.ledger.acks().lowest() - 1
+    /// Returns each partition's position, which is the highest ID up to which all its IDs are acknowledged, and the summary
+    /// of its acknowledgements. Both have the partition's own IDs, and include acknowledgements that are not committed yet.
+    ///
+    /// The time that this takes is linear in the number of partitions and unacknowledged messages.
+    pub fn progress(&self) -> Vec<(MessageId, AckSummary)> {
+        self.messages.ledger.progress()
     }
 
-    /// Returns the lowest ID that still needs a client. In ack mode IMMEDIATE, that can be a reserved message, which the
-    /// position has already passed.
+    /// Returns the first message in delivery order that still needs a client. In ack mode IMMEDIATE, that can be a reserved
+    /// message, which the position has already passed. If the dispatcher knows of none, it is the next one of partition 0.
     pub fn oldest_unfinished(&self) -> MessageId {
-        self.messages.ledger.oldest_unfinished()
+        let (ledger, merge) = (&self.messages.ledger, self.messages.ledger.merge());
+        merge.packed(ledger.oldest_unfinished()).or(merge.cursor(MessageId(0))).unwrap_or_default()
+    }
+
+    /// Returns, for each partition that has one, the lowest of its own IDs that ack mode IMMEDIATE has reserved but not
+    /// delivered.
+    pub fn first_reserved(&self) -> BTreeMap<Partition, MessageId> {
+        self.messages.ledger.first_reserved()
     }
 
     /// Returns whether message `id` is acknowledged, which may not be committed yet.
     pub fn is_acknowledged(&self, id: MessageId) -> bool {
-        self.messages.ledger.acks().is_acknowledged(id)
-    }
-
-    /// Returns the summary of all acknowledgements, whether committed or not. The time that this takes is linear in the
-    /// number of unacknowledged messages.
-    pub fn ack_summary(&self) -> AckSummary {
-        self.messages.ledger.acks().summary()
+        self.messages.ledger.acks().is_acknowledged(self.messages.ledger.merge().merged(id))
     }
 
     /// Returns the IDs of the messages that have used up their delivery attempts, but cannot be pushed to the
@@ -226,7 +266,8 @@ impl<M: Payload> Dispatcher<M> {
 
     /// Returns the error texts to commit with the attempt counts of `ids`.
     pub fn errors_to_commit(&self, ids: impl Iterator<Item = MessageId>) -> StoredErrors {
-        ids.filter_map(|id| self.messages.ledger.error(id).map(|text| (id, &**text))).collect()
+        let ledger = &self.messages.ledger;
+        ids.filter_map(|id| ledger.error(ledger.merge().merged(id)).map(|text| (id, &**text))).collect()
     }
 
     /// Returns the options that the dispatcher enforces.
@@ -245,9 +286,10 @@ impl<M: Payload> Dispatcher<M> {
         self.messages.dead_letters.set_bytes_max(bytes_max);
     }
 
-    /// Returns the value of [`Commit::expired_end`](crate::position::Commit::expired_end) for a commit that starts now.
-    pub fn expired_end(&self) -> MessageId {
-        self.messages.ledger.expired_end()
+    /// Returns, for each partition that has one, the ID after the highest one that this dispatcher has acknowledged as
+    /// expired or lost. Each commit includes them.
+    pub fn expired_ends(&self) -> Vec<PartitionedId> {
+        self.messages.ledger.merge().expired_ends().map(unpack).collect()
     }
 
     /// Returns the number of messages that clients hold and have not acknowledged.
@@ -308,7 +350,7 @@ impl<M: Payload> Dispatcher<M> {
 
     fn handle(&mut self, now_ms: u64, event: Event<M>, effects: &mut Vec<Effect<M>>) {
         let linger_until_ms = self.linger_until_ms.take();
-        let MessageState { ledger, prefetcher, skips, dead_letters, reservations } = &mut self.messages;
+        let MessageState { ledger, prefetcher, skips, dead_letters, .. } = &mut self.messages;
         match event {
             Event::Pop(pop) if self.phase == Phase::Ended => {
                 effects.push(Effect::PopRejected { pop: pop.number, reason: PopRejection::NotDispatcher });
@@ -345,8 +387,11 @@ impl<M: Payload> Dispatcher<M> {
             }
             Event::Cancelled { pops } => self.waiting.cancel(|pop| pops.contains(&pop.number)),
             Event::DeadLettersPushed { moved, failed, retry_ms } => {
-                failed.into_iter().for_each(|id| dead_letters.on_push_failed(id, now_ms + retry_ms, ledger));
-                for id in moved {
+                for packed in failed {
+                    dead_letters.on_push_failed(ledger.merge().merged(packed), now_ms + retry_ms, ledger);
+                }
+                for packed in moved {
+                    let id = ledger.merge().merged(packed);
                     dead_letters.on_pushed(id, now_ms, ledger);
                     prefetcher.remove(id);
                 }
@@ -354,8 +399,14 @@ impl<M: Payload> Dispatcher<M> {
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 prefetcher.on_trimmed(earliest, ledger);
                 let messages = first_id.up_to(MessageId::MAX).zip(messages);
+                // The end of one partition is not the end of the others.
+                let has_more = has_more || !ledger.merge().is_identity();
                 prefetcher.on_read(now_ms, number, messages, has_more, ledger, skips);
-                self.linger(now_ms, linger_until_ms.unwrap_or(now_ms + LINGER_MS));
+                self.linger(now_ms, linger_until_ms);
+            }
+            Event::ReadNew { number, batches, has_more } => {
+                prefetcher.on_new(now_ms, number, batches, has_more, ledger, skips);
+                self.linger(now_ms, linger_until_ms);
             }
             Event::ReadRanges { number, messages, earliest } => {
                 prefetcher.on_trimmed(earliest, ledger);
@@ -367,24 +418,33 @@ impl<M: Payload> Dispatcher<M> {
             Event::ReadFailed { number, retry_ms, corrupt_id } => {
                 prefetcher.on_failed(now_ms, number, retry_ms, corrupt_id);
             }
-            Event::Committed { number } => {
-                let committed = ledger.acks_mut().committed(number, now_ms, effects);
-                reservations.on_commit(ledger.outstanding_mut(), &committed);
-                dead_letters.on_commit(ledger.acks().last_confirmed_commit(), effects);
-            }
+            Event::Committed { number } => self.on_committed(now_ms, number, effects),
             Event::CommitFailed { number, retry_ms } => {
-                ledger.acks_mut().failed(number, now_ms, retry_ms);
-                if dead_letters.uncommitted().next().is_some() {
-                    ledger.acks_mut().request_commit();
-                }
-                if self.phase == Phase::Releasing {
-                    self.end(effects);
-                }
+                self.on_commit_failed(now_ms, number, retry_ms, effects)
             }
             Event::CommitRejected { number } if ledger.acks().is_in_flight(number) => self.end(effects),
             Event::Renew => ledger.acks_mut().request_commit(),
             Event::Release => self.phase = self.phase.max(Phase::Releasing),
             Event::CommitRejected { .. } | Event::Time => {}
+        }
+    }
+
+    fn on_committed(&mut self, now_ms: u64, number: u64, effects: &mut Vec<Effect<M>>) {
+        let MessageState { ledger, dead_letters, reservations, .. } = &mut self.messages;
+        let committed = ledger.acks_mut().committed(number, now_ms, effects);
+        reservations.on_commit(ledger.outstanding_mut(), &committed);
+        dead_letters.on_commit(ledger.acks().last_confirmed_commit(), effects);
+        ledger.forget_finished();
+    }
+
+    fn on_commit_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, effects: &mut Vec<Effect<M>>) {
+        let MessageState { ledger, dead_letters, .. } = &mut self.messages;
+        ledger.acks_mut().failed(number, now_ms, retry_ms);
+        if dead_letters.uncommitted().next().is_some() {
+            ledger.acks_mut().request_commit();
+        }
+        if self.phase == Phase::Releasing {
+            self.end(effects);
         }
     }
 
@@ -452,10 +512,10 @@ impl<M: Payload> Dispatcher<M> {
         let need = missing.map_or_else(|| self.prefetch_need(), ReadNeed::Refetch);
         effects.extend(self.messages.prefetcher.next_read(now_ms, need, &self.messages.ledger));
 
-        let acks = self.messages.ledger.acks_mut();
-        acks.time_out_acks(now_ms, effects);
-        acks.commit_if_due(now_ms, is_releasing, effects);
-        if is_releasing && acks.is_settled() {
+        let ledger = &mut self.messages.ledger;
+        ledger.acks_mut().time_out_acks(now_ms, effects);
+        ledger.commit_if_due(now_ms, is_releasing, effects);
+        if is_releasing && ledger.acks().is_settled() {
             self.end(effects);
         }
     }
@@ -498,8 +558,9 @@ impl<M: Payload> Dispatcher<M> {
     }
 
     /// Holds back the waiting Pops until `until_ms` or the next event, if the read of this step has skipped messages
-    /// and the next read can add to a response that is not full.
-    fn linger(&mut self, now_ms: u64, until_ms: u64) {
+    /// and the next read can add to a response that is not full. With `None`, they were not held back before.
+    fn linger(&mut self, now_ms: u64, until_ms: Option<u64>) {
+        let until_ms = until_ms.unwrap_or(now_ms + LINGER_MS);
         let MessageState { prefetcher, skips, .. } = &self.messages;
         let should_linger = skips.has_skipped()
             && now_ms < until_ms

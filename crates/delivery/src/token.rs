@@ -1,5 +1,7 @@
 //! The signed tokens with which clients settle deliveries and expired ranges. Clients treat them as opaque
 //! bytes, except for the selection that [`ack_token`] describes.
+//!
+//! The message IDs in a token are [packed](PartitionedId::pack), and all belong to one partition.
 
 use std::fmt;
 use std::hash::Hasher as _;
@@ -10,8 +12,7 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher24;
 use thiserror::Error;
 use trunkline_api::ack_token::{self, DELIVERY_FORMAT};
-use trunkline_types::limits::PEER_NUMBER_MAX;
-use trunkline_types::{ConsumerName, FencingToken, Generation, MessageId, TopicId, hash64};
+use trunkline_types::{ConsumerName, FencingToken, Generation, MessageId, PartitionedId, TopicId, hash64};
 
 const EXPIRED_RANGE_FORMAT: u8 = 2;
 /// The maximum length of an encoded ack token, in bytes. A token has a format byte, up to eight varints and a
@@ -46,7 +47,7 @@ pub struct DeliveryToken {
     pub selection: (u16, u16),
 }
 
-/// One delivery attempt of one message, which a [`DeliveryToken`] selects.
+/// One delivery attempt of one message, which a [`DeliveryToken`] selects. `id` is the merged ID.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Delivery {
     pub(crate) id: MessageId,
@@ -272,14 +273,14 @@ impl DeliveryToken {
         self.selection.0 < self.selection.1 && self.selection.1 <= self.count
     }
 
-    /// Returns the delivery of message `id`, which must belong to the run.
+    /// Returns the delivery of the message with the merged ID `id`, which must belong to the run.
     pub(crate) fn delivery(&self, id: MessageId) -> Delivery {
         Delivery { id, fencing_token: self.fencing_token, attempt: self.attempt }
     }
 
-    /// Returns the selected deliveries.
-    pub(crate) fn deliveries(self) -> impl Iterator<Item = Delivery> {
-        self.first_id().up_to(self.ids().end).map(move |id| self.delivery(id))
+    /// Returns each of [`Self::ids`].
+    pub(crate) fn selected(self) -> impl Iterator<Item = MessageId> {
+        self.first_id().up_to(self.ids().end)
     }
 }
 
@@ -336,12 +337,13 @@ impl Token {
                 let token = DeliveryToken { selection: (start, end), ..decode_exact(&signed[1..])? };
                 token.has_valid_selection().then_some(Self::Delivery(token)).ok_or(InvalidToken)
             }
-            Some((&EXPIRED_RANGE_FORMAT, body)) => match decode_exact::<ExpiredRangeToken>(body)? {
-                range_token if range_token.from < range_token.to && range_token.to.0 <= PEER_NUMBER_MAX => {
-                    Ok(Self::ExpiredRange(range_token))
+            Some((&EXPIRED_RANGE_FORMAT, body)) => {
+                let token: ExpiredRangeToken = decode_exact(body)?;
+                match PartitionedId::unpack_range(token.from.0..token.to.0) {
+                    Some((_, ids)) if !ids.is_empty() => Ok(Self::ExpiredRange(token)),
+                    _ => Err(InvalidToken),
                 }
-                _ => Err(InvalidToken),
-            },
+            }
             _ => Err(InvalidToken),
         }
     }
@@ -474,6 +476,11 @@ mod tests {
             signature: 9,
         };
         assert_eq!(range_token.encode(), [2, 7, 0xac, 2, 0, 2, 5, 9]);
+        let in_partition = |partition: u64, id: u64| MessageId((partition << 50) + id);
+        let packed = ExpiredRangeToken { from: in_partition(3, 2), to: in_partition(3, 5), ..range_token };
+        assert_eq!(Token::decode(&packed.encode()), Ok(packed.into()));
+        let across = ExpiredRangeToken { to: in_partition(4, 5), ..packed };
+        assert_eq!(Token::decode(&across.encode()), Err(InvalidToken));
         for unknown in [&[3, 7, 0xac, 2, 0, 2, 5, 1, 9][..], &[2, 7, 0xac, 2, 0, 5, 5, 9]] {
             assert_eq!(Token::decode(unknown), Err(InvalidToken), "{unknown:?}");
         }

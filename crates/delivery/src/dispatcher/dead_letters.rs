@@ -46,7 +46,7 @@ impl<M: Payload> DeadLetters<M> {
         self.bytes_max = bytes_max;
     }
 
-    /// Returns the IDs of the messages that wait for their commit.
+    /// Returns the packed IDs of the messages that wait for their commit.
     pub(super) fn uncommitted(&self) -> impl Iterator<Item = MessageId> {
         self.uncommitted.iter().map(|(_, dead)| dead.id)
     }
@@ -73,6 +73,7 @@ impl<M: Payload> DeadLetters<M> {
         let ttl_expired = !ledger.is_out_of_attempts(id);
         let is_left_out = ledger.outstanding().history(id).is_some_and(|history| history.is_left_out);
         let (counts, commit) = ledger.start_dead_lettering(id, key, now_ms);
+        let id = ledger.merge().packed(id).expect("an unfinished message has a segment");
         self.uncommitted
             .push((commit, ExhaustedMessage { id, counts, ttl_expired, is_left_out, error, message }));
     }

@@ -40,7 +40,7 @@ const PROCESSING_WITH_BACKLOG_MS: u64 = 30_000;
 pub struct Diagnosis {
     /// The connected clients: the last recipient of `oldest` first, and then by outstanding messages, descending.
     pub clients: Vec<ClientStatus>,
-    /// The oldest message that is neither acknowledged nor expired. It may not exist yet.
+    /// The packed ID of the oldest message that is neither acknowledged nor expired. It may not exist yet.
     pub oldest: MessageId,
     /// The attempts of `oldest`, if it has been delivered.
     pub attempts: Option<MessageAttempts>,
@@ -125,7 +125,7 @@ pub enum Stall {
     DeadLetterFailing,
     /// Reads from the stores fail.
     ReadsFailing {
-        /// The message that is corrupt on every replica, if that is the cause.
+        /// The packed ID of the message that is corrupt on every replica, if that is the cause.
         corrupt_id: Option<MessageId>,
     },
     /// Commits to the position group fail.
@@ -138,9 +138,15 @@ pub(super) fn diagnose<M: Payload>(
     waiting: &WaitingPops,
     activity: &Activity,
     now_ms: u64,
-    watermark: MessageId,
+    packed_watermark: MessageId,
 ) -> Diagnosis {
-    let (id, watermark) = (ledger.oldest_unfinished(), watermark.max(activity.watermark()));
+    let (id, merge) = (ledger.oldest_unfinished(), ledger.merge());
+    let unmerged = merge.cursor(packed_watermark).filter(|cursor| *cursor <= packed_watermark);
+    let watermark = match unmerged {
+        _ if merge.is_identity() => packed_watermark.max(activity.watermark()),
+        Some(_) => merge.end(),
+        None => activity.watermark(),
+    };
     let outstanding = ledger.outstanding();
     let inherited = outstanding.initial_history(id, None);
     let history = outstanding.history(id).or_else(|| outstanding.dead_lettering(id)).unwrap_or(&inherited);
@@ -170,7 +176,7 @@ pub(super) fn diagnose<M: Payload>(
         is_held,
         error: ledger.error(id).cloned(),
     });
-    Diagnosis { clients, oldest: id, attempts, stall }
+    Diagnosis { clients, oldest: merge.packed(id).or(unmerged).unwrap_or_default(), attempts, stall }
 }
 
 fn connected_clients(

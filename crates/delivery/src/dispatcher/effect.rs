@@ -1,4 +1,4 @@
-//! The inputs and outputs of a dispatcher.
+//! The inputs and outputs of a dispatcher. Their message IDs are [packed](super::pack), unless stated otherwise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,9 +25,9 @@ pub struct Ownership {
     pub generation: Generation,
     /// The fencing token that this dispatcher acquired.
     pub fencing_token: FencingToken,
-    /// The first message ID to deliver, as set by the subscription's creation or latest seek.
+    /// The first ID to deliver in partition 0, as set by the subscription's creation or latest seek.
     pub start_id: MessageId,
-    /// The IDs whose acknowledgement is committed.
+    /// The IDs in partition 0 whose acknowledgement is committed.
     pub acknowledged: IntervalSet,
     /// The committed counts of failed attempts, by message ID. Their delays are on the clock of the new dispatcher.
     pub counts: BTreeMap<MessageId, AttemptCounts>,
@@ -37,17 +37,31 @@ pub struct Ownership {
     pub dead_lettering: BTreeSet<MessageId>,
     /// The subscription's delivery options.
     pub policy: Policy,
-    /// The facts that decide which messages the subscription skips.
+    /// The facts that decide which messages of partition 0 the subscription skips.
+    pub skip_rules: SkipRules,
+    /// The partitions from 1 on, in order. They must include those of the IDs in `counts`.
+    pub further_partitions: Vec<PartitionState>,
+}
+
+/// The committed state of a subscription in one partition, in that partition's own IDs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PartitionState {
+    /// See [`Ownership::start_id`]. 0 stands for the first message.
+    pub start_id: MessageId,
+    /// See [`Ownership::acknowledged`].
+    pub acknowledged: IntervalSet,
+    /// See [`Ownership::skip_rules`].
     pub skip_rules: SkipRules,
 }
 
-/// The facts about a subscription that decide which messages it skips. They are constant while a dispatcher runs.
+/// The facts that decide which messages of one partition a subscription skips, in that partition's own IDs. They are
+/// constant while a dispatcher runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SkipRules {
     /// The subscription's consumer name, to which redriven messages are addressed.
     pub consumer: String,
     /// The subscription's filters. The caller applies them; see [`Payload::is_filtered`](super::Payload::is_filtered).
-    pub filters: Filters,
+    pub filters: Arc<Filters>,
     /// See [`History::replayed`](crate::position::History::replayed).
     pub replayed: Range<MessageId>,
     /// See [`History::finished`](crate::position::History::finished).
@@ -127,6 +141,19 @@ impl Nack {
     pub fn new(token: impl Into<Token>, delay_ms: Option<u64>) -> Self {
         Self { token: token.into(), delay_ms, error: None }
     }
+}
+
+/// The next messages of one partition, in an [`Event::ReadNew`].
+#[derive(Clone, Debug)]
+pub struct NewMessages<M> {
+    /// The ID of the first message or, if there is none, the ID at which the next read starts.
+    pub first_id: MessageId,
+    /// Messages with consecutive IDs.
+    pub messages: Vec<M>,
+    /// Whether message `first_id` was declared lost. `messages` is then empty, and the next read starts after it.
+    pub is_lost: bool,
+    /// The partition's first ID that retention has not removed.
+    pub earliest: MessageId,
 }
 
 /// An input of [`Dispatcher::step`](super::Dispatcher::step). `M` is the message type.
@@ -235,7 +262,7 @@ pub enum Event<M> {
         messages: Vec<M>,
         /// Whether the store has further messages after these.
         has_more: bool,
-        /// The first ID that retention has not removed.
+        /// The partition's first ID that retention has not removed.
         earliest: MessageId,
     },
     /// An [`Effect::ReadRanges`] has returned messages of more than one range.
@@ -244,15 +271,24 @@ pub enum Event<M> {
         number: u64,
         /// The messages of the requested ranges with their IDs, in order. Only messages at the end may be missing.
         messages: Vec<(MessageId, M)>,
-        /// The first ID that retention has not removed.
+        /// The first ID that retention has not removed from the partition of the first range.
         earliest: MessageId,
     },
-    /// A store reported that retention has removed all IDs below `earliest`.
+    /// An [`Effect::ReadNew`] has succeeded. If there are any `batches`, a waiting [`Effect::ReadNew`] ends too.
+    ReadNew {
+        /// The number of the read.
+        number: u64,
+        /// The messages in the order in which they are to be delivered. They may exceed the limits of the read.
+        batches: Vec<NewMessages<M>>,
+        /// Whether any partition may have further messages.
+        has_more: bool,
+    },
+    /// A store reported that retention has removed all IDs of a partition below `earliest`.
     Trimmed {
         /// The first ID that still exists.
         earliest: MessageId,
     },
-    /// An [`Effect::Read`] has failed.
+    /// A read of any kind has failed.
     ReadFailed {
         /// The number of the read.
         number: u64,
@@ -296,6 +332,8 @@ pub struct DeliveredMessage<M> {
     pub attempt: u32,
     /// The number of times that the message was nacked.
     pub nacks: u32,
+    /// The message's place in the order in which this dispatcher has merged the partitions, or 0 with one partition.
+    pub order: u64,
     /// The message.
     pub message: M,
 }
@@ -364,8 +402,13 @@ pub enum Effect<M> {
     /// result is ignored.
     Read(StoreRead),
     /// Like [`Effect::Read`]. If that read returns all its messages, also read the further ranges of IDs concurrently,
-    /// within the same limit on bytes, and report [`Event::ReadRanges`].
+    /// within the same limit on bytes, and report [`Event::ReadRanges`]. Each range may be in another partition.
     ReadRanges(StoreRead, Vec<Range<MessageId>>),
+    /// Like [`Effect::Read`], for the next messages of any partitions. Occurs only if there are several.
+    ///
+    /// [`StoreRead::from`] is 0. The caller keeps a cursor per partition, which starts at
+    /// [`Dispatcher::cursor`](super::Dispatcher::cursor), and reports [`Event::ReadNew`].
+    ReadNew(StoreRead),
     /// Count the messages that the dispatcher has skipped in this step.
     Skipped(SkipCounts),
     /// Commit the changes to the position group. Several commits can be in flight. They may be applied, and their

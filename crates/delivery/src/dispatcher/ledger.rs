@@ -1,4 +1,5 @@
-//! The state of each message ID of a subscription: acknowledged, outstanding or expired.
+//! The state of each message ID of a subscription: acknowledged, outstanding or expired. The IDs are merged ones, unless a
+//! name or a comment states that they are packed.
 //!
 //! Only the [`Ledger`] can acknowledge an ID, report it as expired, or count a failed attempt, because each of these
 //! changes several of its parts together. The parts have those operations as `pub(super)`. Other modules use the
@@ -32,8 +33,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use trunkline_types::limits::{ACK_DEADLINE_MAX, HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
-use trunkline_types::{FencingToken, MessageId};
+use trunkline_types::limits::{
+    ACK_DEADLINE_MAX, ACKNOWLEDGED_RANGES_MAX, HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX,
+};
+use trunkline_types::{FencingToken, IntervalSet, MessageId, Partition};
 
 pub(super) use ack_tracker::WaitingAck;
 pub(super) use history::{Attempt, DeliveryHistory};
@@ -43,9 +46,10 @@ pub(super) use outstanding::{OrderedAck, Outstanding, TokenValidity};
 pub(super) use receipts::{GRACE_MS, IDLE_PAUSE_MS, PAUSE_MAX_MS};
 
 use super::client::{Client, Key};
-use super::effect::{DeliveryOptions, Ownership, Pop};
+use super::effect::{DeliveryOptions, Effect, Ownership, Pop};
+use super::merge::{Merge, Place};
 use super::policy::{AckMode, Policy};
-use crate::position::{AttemptCounts, RetryDelay};
+use crate::position::{AckSummary, AttemptCounts, RetryDelay, StoredErrors};
 use crate::token::{Delivery, ExpiredRangeToken, TokenSigner};
 use ack_tracker::{AckTracker, ClientAttempts};
 use copies::WaitingCopies;
@@ -65,6 +69,7 @@ const UNREAD_DEADLINE_FACTOR: u64 = 10;
 pub(super) struct Ledger {
     signer: TokenSigner,
     policy: Policy,
+    merge: Merge,
     acks: AckTracker,
     outstanding: Outstanding,
     redelivery: Redelivery,
@@ -75,13 +80,11 @@ pub(super) struct Ledger {
     has_receipts: bool,
     has_ordered_acks: bool,
     expired_ranges: ExpiredRanges,
+    /// The merged IDs of `expired_ranges`.
+    expired: IntervalSet,
     copies: WaitingCopies,
     /// The waiting copies that the current step has acknowledged.
     skipped_copies: Vec<MessageId>,
-    /// The first ID that retention has not removed, as far as the stores have reported.
-    earliest: MessageId,
-    /// The ID after the highest one that this dispatcher has acknowledged as expired or lost, or 0.
-    expired_end: MessageId,
     /// Every lower ID is acknowledged or expired. [`Ledger::lowest`] starts its search here.
     finished_below: MessageId,
     /// [`DeliveryHistory::delay_changes`] for the deliveries that earlier dispatchers have left unacknowledged.
@@ -91,22 +94,30 @@ pub(super) struct Ledger {
 impl Ledger {
     pub(super) fn new(ownership: Ownership) -> Self {
         let Ownership { check, token_key: key, instance, generation, fencing_token, policy, .. } = ownership;
-        let start_id = ownership.start_id.max(MessageId::FIRST);
+        let merge = Merge::new(&ownership);
+        let (start_id, acknowledged) = if merge.is_identity() {
+            (ownership.start_id.max(MessageId::FIRST), ownership.acknowledged)
+        } else {
+            (MessageId::FIRST, IntervalSet::new())
+        };
+        let counts = ownership.counts.into_iter().map(|(id, counts)| (merge.merged(id), counts)).collect();
+        let errors: StoredErrors =
+            ownership.errors.iter().map(|(id, text)| (merge.merged(id), text)).collect();
         Self {
             signer: TokenSigner { key, check, instance, generation, fencing_token },
             policy,
-            acks: AckTracker::new(fencing_token, start_id, ownership.acknowledged),
-            outstanding: Outstanding::new(policy.key_delivery, ownership.counts),
+            merge,
+            acks: AckTracker::new(fencing_token, start_id, acknowledged),
+            outstanding: Outstanding::new(policy.key_delivery, counts),
             redelivery: Redelivery::default(),
             receipts: Receipts::default(),
-            errors: NackErrors::new(&ownership.errors),
+            errors: NackErrors::new(&errors),
             has_receipts: false,
             has_ordered_acks: false,
             expired_ranges: ExpiredRanges::default(),
+            expired: IntervalSet::new(),
             copies: WaitingCopies::default(),
             skipped_copies: Vec::new(),
-            earliest: MessageId(0),
-            expired_end: MessageId(0),
             finished_below: start_id,
             inherited_delay_changes: BTreeMap::new(),
         }
@@ -122,6 +133,14 @@ impl Ledger {
 
     pub(super) fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
+    }
+
+    pub(super) fn merge(&self) -> &Merge {
+        &self.merge
+    }
+
+    pub(super) fn merge_mut(&mut self) -> &mut Merge {
+        &mut self.merge
     }
 
     pub(super) fn acks(&self) -> &AckTracker {
@@ -144,9 +163,9 @@ impl Ledger {
         &self.expired_ranges
     }
 
-    /// Returns the first ID that retention has not removed, as far as the stores have reported.
-    pub(super) fn earliest(&self) -> MessageId {
-        self.earliest
+    /// Returns whether the message is in an expired range that no client has acknowledged.
+    pub(super) fn is_expired(&self, id: MessageId) -> bool {
+        self.expired.contains(id.0)
     }
 
     pub(super) fn is_immediate(&self) -> bool {
@@ -161,14 +180,35 @@ impl Ledger {
 
     /// Returns the lowest ID that is neither acknowledged nor expired.
     fn lowest(&self) -> MessageId {
-        let mut id = self.finished_below;
-        loop {
-            let next = self.acks.first_missing(self.expired_ranges.first_unexpired(id));
-            if next == id {
-                return id;
-            }
-            id = next;
+        self.first_wanted(self.finished_below)
+    }
+
+    /// Returns the first ID at or above `from` that is neither acknowledged nor expired.
+    pub(super) fn first_wanted(&self, from: MessageId) -> MessageId {
+        let mut id = self.acks.first_missing(from);
+        while self.is_expired(id) {
+            id = self.acks.first_missing(MessageId(self.expired.first_missing(id.0)));
         }
+        id
+    }
+
+    /// Returns the parts of `ids` that are neither acknowledged nor expired, in ascending order.
+    pub(super) fn wanted(&self, ids: Range<MessageId>) -> impl Iterator<Item = Range<MessageId>> + '_ {
+        let unexpired = |missing: Range<MessageId>| self.expired.gaps(MessageId::raw_range(&missing));
+        self.acks.missing(ids).flat_map(unexpired).map(MessageId::range)
+    }
+
+    /// Returns the position and the summary of the acknowledgements in each partition, in its own IDs.
+    pub(super) fn progress(&self) -> Vec<(MessageId, AckSummary)> {
+        if self.merge.is_identity() {
+            return vec![(self.acks.lowest() - 1, self.acks.summary())];
+        }
+        self.merge.progress(&self.merge.acknowledged(self.unacknowledged()))
+    }
+
+    /// Returns the merged messages that are not acknowledged. There must be several partitions.
+    fn unacknowledged(&self) -> impl Iterator<Item = Range<MessageId>> + '_ {
+        self.acks.missing(MessageId::FIRST..self.merge.end())
     }
 
     /// Returns the oldest message that still needs a client. In ack mode IMMEDIATE, that can be a reserved message,
@@ -178,10 +218,81 @@ impl Ledger {
         reserved.unwrap_or_else(|| self.lowest())
     }
 
+    /// Returns each partition's first message that is reserved but not delivered, in its own IDs.
+    pub(super) fn first_reserved(&self) -> BTreeMap<Partition, MessageId> {
+        let reserved = self.outstanding.pending().take_while(|_| self.is_immediate());
+        let mut first = BTreeMap::new();
+        for message in reserved.filter_map(|id| self.merge.partitioned(id)) {
+            first.entry(message.partition).or_insert(message.id);
+        }
+        first
+    }
+
     /// Returns the first ID beyond the delivery window. An expired range counts as one unacknowledged message, because
     /// it leaves one gap between the acknowledged IDs.
     pub(super) fn window_end(&self) -> MessageId {
-        self.acks.compacted_end() + self.expired_ranges.surplus() + UNACKNOWLEDGED_MAX
+        let end = self.acks.compacted_end() + self.expired_ranges.surplus() + UNACKNOWLEDGED_MAX;
+        if self.merge.is_full() { end.min(self.merge.end()) } else { end }
+    }
+
+    /// Returns the packed ID up to which the partition of `packed` can be merged within the delivery window, exclusive.
+    fn mergeable_end(&self, packed: MessageId) -> MessageId {
+        let room = self.window_end().saturating_since(self.merge.end());
+        self.merge.cursor(packed).map_or(MessageId(0), |cursor| cursor.saturating_add(room))
+    }
+
+    /// Merges the messages that a verified token selects, as far as the delivery window allows. Another dispatcher may have
+    /// delivered them before this one has read them.
+    pub(super) fn merge_selected(&mut self, packed: Range<MessageId>) {
+        let end = packed.end.min(self.mergeable_end(packed.start));
+        if packed.start < end {
+            self.merge.extend(end);
+        }
+    }
+
+    /// Like [`Merge::locate`], for IDs that have expired. It merges them if they start within the delivery window, and
+    /// returns [`Place::Unmerged`] if they do not. An expired range beyond the window would move the window's end.
+    fn locate_expired(&mut self, packed: Range<MessageId>) -> Place {
+        if self.merge.locate(packed.clone()) == Place::Unmerged
+            && packed.start < self.mergeable_end(packed.start)
+        {
+            self.merge.extend(packed.end);
+        }
+        match self.merge.locate(packed) {
+            Place::Merged(ids) if ids.start >= self.window_end() && !self.is_expired(ids.start) => {
+                Place::Unmerged
+            }
+            place => place,
+        }
+    }
+
+    /// Starts the next commit if it is due. See [`AckTracker::commit_if_due`].
+    pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
+        let index = effects.len();
+        self.acks.commit_if_due(now_ms, at_once, effects);
+        if !self.merge.is_identity()
+            && let Some(Effect::Commit { acknowledged, counts, released, .. }) = effects.get_mut(index)
+        {
+            *acknowledged = self.merge.packed_set(acknowledged);
+            // The changes can be more fragmented than the whole set, because they also fill its earlier gaps.
+            if acknowledged.range_count() > ACKNOWLEDGED_RANGES_MAX {
+                *acknowledged = self.merge.acknowledged(self.unacknowledged());
+            }
+            *released = self.merge.packed_set(released);
+            *counts =
+                counts.iter().filter_map(|(&id, &counts)| Some((self.merge.packed(id)?, counts))).collect();
+        }
+    }
+
+    /// Drops the segments of finished messages, if there are many.
+    pub(super) fn forget_finished(&mut self) {
+        if self.merge.should_sweep() {
+            let unacknowledged = self.unacknowledged().map(|ids| MessageId::raw_range(&ids));
+            // In ack mode IMMEDIATE, a message is acknowledged while it waits for its delivery, or for its expired range.
+            let waiting = self.outstanding.unheld().map(|id| id.0..id.0 + 1).chain(self.expired.iter());
+            let needed: IntervalSet = unacknowledged.chain(waiting).chain(self.acks.referenced()).collect();
+            self.merge.sweep(&needed);
+        }
     }
 
     /// Returns the number of new messages that clients may receive in addition to those that they hold.
@@ -359,7 +470,12 @@ impl Ledger {
         }
         self.outstanding.remove_range(range.clone());
         self.errors.remove(range.clone());
-        self.expired_ranges.acknowledged(&range);
+        if !self.expired.is_empty() {
+            self.expired.remove(MessageId::raw_range(&range));
+            self.merge
+                .packed_ranges(range.clone())
+                .for_each(|packed| self.expired_ranges.acknowledged(&packed));
+        }
         self.acks.acknowledge(range, now_ms);
     }
 
@@ -494,35 +610,82 @@ impl Ledger {
     /// Reports a message that can never be read as expired.
     pub(super) fn expire(&mut self, id: MessageId) {
         self.outstanding.remove(id);
-        self.expired_ranges.add(id..id + 1);
+        self.add_expired(id..id + 1);
     }
 
-    /// Records that retention has removed all IDs below `earliest`. Reports the unacknowledged ones from `first_new` on
-    /// as expired. The dispatcher has not delivered those.
-    pub(super) fn trim(&mut self, earliest: MessageId, first_new: MessageId) {
-        self.earliest = self.earliest.max(earliest);
-        if first_new < self.earliest {
-            self.acks.missing(first_new..self.earliest).for_each(|range| self.expired_ranges.add(range));
+    fn add_expired(&mut self, ids: Range<MessageId>) {
+        self.expired.insert(MessageId::raw_range(&ids));
+        self.merge.packed_ranges(ids).for_each(|packed| self.expired_ranges.add(packed));
+    }
+
+    /// Records that retention has removed the IDs of a partition below the packed ID `earliest`. Reports the unacknowledged
+    /// ones from `first_new` on as expired, which the dispatcher has not delivered. Calls `on_new` with their ranges.
+    ///
+    /// It stops at the end of the delivery window. The read that later reaches those IDs reports the trim again.
+    pub(super) fn trim(
+        &mut self,
+        earliest: MessageId,
+        first_new: MessageId,
+        mut on_new: impl FnMut(Range<MessageId>),
+    ) {
+        while let Some(from) = self.merge.earliest(earliest).filter(|from| *from < earliest) {
+            match self.locate_expired(from..earliest) {
+                Place::Merged(ids) => {
+                    self.merge.trim(from + (ids.end - ids.start), ids.end);
+                    let new = first_new.clamp(ids.start, ids.end)..ids.end;
+                    Vec::from_iter(self.wanted(new.clone()))
+                        .into_iter()
+                        .for_each(|ids| self.add_expired(ids));
+                    on_new(new);
+                }
+                Place::Finished(count) => self.merge.trim(from + count, MessageId(0)),
+                Place::Unmerged => return,
+            }
         }
+    }
+
+    /// Returns the trimmed messages in the partition of `packed` that are pending. See [`Outstanding::pending_within`].
+    pub(super) fn trimmed_pending(&self, packed: MessageId) -> Vec<MessageId> {
+        let Some(lowest) = self.outstanding.pending().next() else { return Vec::new() };
+        let trimmed = self.merge.trimmed(packed).take_while(|ids| ids.start < ids.end && lowest < ids.end);
+        trimmed.flat_map(|ids| self.outstanding.pending_within(ids)).collect()
     }
 
     /// Returns the tokens of the expired ranges that no client holds, and assigns them to `client`.
     pub(super) fn deliver_expired_ranges(&mut self, client: &Client, now_ms: u64) -> Vec<ExpiredRangeToken> {
         let ranges = self.expired_ranges.take(client, now_ms + self.policy.ack_deadline_ms);
         if self.is_immediate() {
-            ranges.iter().for_each(|range| self.acknowledge_expired(range.clone(), now_ms));
+            ranges.iter().for_each(|packed| _ = self.acknowledge_expired(packed.clone(), now_ms, |_| {}));
         }
         ranges.into_iter().map(|range| self.signer.expired_range(range)).collect()
     }
 
-    /// Acknowledges a range that was reported as expired.
-    pub(super) fn acknowledge_expired(&mut self, range: Range<MessageId>, now_ms: u64) {
-        self.expired_end = self.expired_end.max(range.end);
-        self.acknowledge_range(range, now_ms);
-    }
-
-    pub(super) fn expired_end(&self) -> MessageId {
-        self.expired_end
+    /// Acknowledges a range that any dispatcher has reported as expired, and calls `on_acknowledged` with its merged IDs.
+    /// Returns `false` if it has stopped at the end of the delivery window, which only another dispatcher's range can reach.
+    pub(super) fn acknowledge_expired(
+        &mut self,
+        packed: Range<MessageId>,
+        now_ms: u64,
+        mut on_acknowledged: impl FnMut(Range<MessageId>),
+    ) -> bool {
+        let mut end = packed.start;
+        while end < packed.end {
+            match self.locate_expired(end..packed.end) {
+                Place::Merged(ids) => {
+                    end += ids.end - ids.start;
+                    self.acknowledge_range(ids.clone(), now_ms);
+                    on_acknowledged(ids);
+                }
+                Place::Finished(count) => end += count,
+                Place::Unmerged => break,
+            }
+        }
+        if packed.start < end {
+            self.merge.record_expired_end(end);
+            // The report of a range ends only with the acknowledgement of all its segments at once.
+            self.expired_ranges.acknowledged(&(packed.start..end));
+        }
+        end == packed.end
     }
 
     /// Makes an expired range that a client has returned available again.

@@ -20,11 +20,12 @@ pub(super) struct MessageState<M> {
 
 impl<M: Payload> MessageState<M> {
     pub(super) fn new(mut ownership: Ownership) -> Self {
-        let skips = Skips::new(
-            std::mem::take(&mut ownership.skip_rules),
-            std::mem::take(&mut ownership.dead_lettering),
-        );
+        let further = ownership.further_partitions.iter_mut().map(|partition| &mut partition.skip_rules);
+        let rules = std::iter::once(&mut ownership.skip_rules).chain(further).map(std::mem::take).collect();
+        let dead_lettering = std::mem::take(&mut ownership.dead_lettering);
         let ledger = Ledger::new(ownership);
+        let skips =
+            Skips::new(rules, dead_lettering.into_iter().map(|id| ledger.merge().merged(id)).collect());
         let prefetcher = Prefetcher::new(ledger.acks().lowest());
         Self {
             ledger,

@@ -74,7 +74,7 @@ pub struct BatchSize {
     pub bytes: u64,
 }
 
-/// The recipient and the origin of a redriven message.
+/// The recipient and the origin of a redriven message. The IDs are those within the partition of the copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Redrive<'a> {
     /// The name of the only consumer that may receive the message.

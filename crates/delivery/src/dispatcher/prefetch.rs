@@ -1,6 +1,7 @@
 //! Reads messages from the stores, and keeps them in memory until they are acknowledged or evicted.
 //!
-//! `buffer` holds the messages, and `reads` tracks the reads in flight.
+//! `buffer` holds the messages, and `reads` tracks the reads in flight. Both have merged IDs, and this module translates
+//! those of reads. With several partitions, a read either names messages that are already merged, or asks for new ones.
 
 mod buffer;
 mod reads;
@@ -11,7 +12,7 @@ use trunkline_types::{IntervalSet, MessageId};
 
 pub(super) use reads::{ReadNeed, ReadScheduler};
 
-use super::effect::{Effect, StoreRead};
+use super::effect::{Effect, NewMessages, StoreRead};
 use super::ledger::Ledger;
 use super::payload::Payload;
 use super::skips::Skips;
@@ -23,12 +24,14 @@ use reads::{InFlightRead, plan_ranges};
 pub(super) struct Prefetcher<M> {
     buffer: PrefetchBuffer<M>,
     reads: ReadScheduler,
+    /// Whether the latest long poll is an [`Effect::ReadNew`].
+    polls_new: bool,
 }
 
 impl<M: Payload> Prefetcher<M> {
     /// Creates a prefetcher whose first read starts at `from`.
     pub(super) fn new(from: MessageId) -> Self {
-        Self { buffer: PrefetchBuffer::new(from), reads: ReadScheduler::default() }
+        Self { buffer: PrefetchBuffer::new(from), reads: ReadScheduler::default(), polls_new: false }
     }
 
     pub(super) fn buffer(&self) -> &PrefetchBuffer<M> {
@@ -39,9 +42,9 @@ impl<M: Payload> Prefetcher<M> {
         &self.reads
     }
 
-    /// Returns the first unacknowledged ID that has been neither delivered nor set aside.
+    /// Returns the first ID that is neither acknowledged nor expired, and has been neither delivered nor set aside.
     pub(super) fn first_new(&self, ledger: &Ledger) -> MessageId {
-        ledger.acks().first_missing(self.buffer.next())
+        ledger.first_wanted(self.buffer.next())
     }
 
     /// See [`PrefetchBuffer::advance`].
@@ -73,7 +76,7 @@ impl<M: Payload> Prefetcher<M> {
     /// Returns the new messages that are worth reading now. `check_at_ms` is when a waiting Pop needs the confirmation
     /// that there are none.
     pub(super) fn need(&self, ledger: &Ledger, is_pop_waiting: bool, check_at_ms: Option<u64>) -> ReadNeed {
-        let from = ledger.acks().first_missing(self.buffer.ahead());
+        let from = ledger.first_wanted(self.buffer.ahead());
         // At the end of the topic, prefetch only while a Pop is waiting. The next Pop starts its own read.
         let is_useful = self.reads.has_more() || is_pop_waiting;
         if !is_useful || from >= ledger.window_end() || !self.buffer.should_prefetch() {
@@ -84,19 +87,67 @@ impl<M: Payload> Prefetcher<M> {
 
     /// Returns the read to start now, if any. It covers only the messages that are needed, which may be far apart.
     pub(super) fn next_read(&mut self, now_ms: u64, need: ReadNeed, ledger: &Ledger) -> Option<Effect<M>> {
-        let is_refetch = matches!(need, ReadNeed::Refetch(_));
+        let (merge, is_refetch) = (ledger.merge(), matches!(need, ReadNeed::Refetch(_)));
+        // A token can merge messages, which a wait for new ones would never return.
+        if self.polls_new && matches!(need, ReadNeed::Prefetch { from, .. } if from < merge.end()) {
+            self.reads.cancel_long_poll();
+        }
         let read = self.reads.next_read(now_ms, need)?;
+        let is_new = read.from >= merge.end();
+        if read.wait {
+            self.polls_new = is_new;
+        }
+        if is_new {
+            let messages_max = read.messages_max.min(ledger.window_end() - read.from);
+            return Some(Effect::ReadNew(StoreRead { from: MessageId(0), messages_max, ..read }));
+        }
+        let packed = |ids: Range<MessageId>| merge.packed_ranges(ids);
         let mut ranges = if is_refetch {
-            plan_ranges(ledger.outstanding().needed_from(read.from).map(|id| id..id + 1), read.messages_max)
+            let needed = ledger.outstanding().needed_from(read.from).map(|id| id..id + 1);
+            plan_ranges(needed.flat_map(packed), read.messages_max)
         } else {
-            plan_ranges(ledger.acks().missing(read.from..ledger.window_end()), read.messages_max)
+            plan_ranges(ledger.wanted(read.from..ledger.window_end()).flat_map(packed), read.messages_max)
         };
         let first = ranges.remove(0);
-        let read = StoreRead { messages_max: first.end - first.start, ..read };
+        let read = StoreRead { from: first.start, messages_max: first.end - first.start, ..read };
         Some(if ranges.is_empty() { Effect::Read(read) } else { Effect::ReadRanges(read, ranges) })
     }
 
-    /// Caches the messages that read `number` has returned, and acknowledges those that the subscription skips.
+    /// Merges the messages of an [`Effect::ReadNew`], and then handles them like those of any other read.
+    ///
+    /// They are merged even if the read was superseded, and so is every ID before them. Messages that are merged and not
+    /// cached are read again, so nothing that the caller's cursors have passed is skipped.
+    pub(super) fn on_new(
+        &mut self,
+        now_ms: u64,
+        number: u64,
+        batches: Vec<NewMessages<M>>,
+        has_more: bool,
+        ledger: &mut Ledger,
+        skips: &mut Skips,
+    ) {
+        for &NewMessages { first_id, ref messages, is_lost, earliest } in &batches {
+            self.on_trimmed(earliest, ledger);
+            ledger.merge_mut().extend(first_id + messages.len() as u64 + u64::from(is_lost));
+            let id = ledger.merge().merged(first_id);
+            if is_lost
+                && (self.buffer.next()..ledger.merge().end()).contains(&id)
+                && ledger.first_wanted(id) == id
+            {
+                self.expire(id, ledger);
+            }
+        }
+        let ends_long_poll = self.polls_new && !batches.is_empty();
+        let messages =
+            batches.into_iter().flat_map(|new| new.first_id.up_to(MessageId::MAX).zip(new.messages));
+        self.on_read(now_ms, number, messages, has_more, ledger, skips);
+        if ends_long_poll {
+            self.reads.cancel_long_poll();
+        }
+    }
+
+    /// Caches the messages that read `number` has returned with their packed IDs, and acknowledges those that the
+    /// subscription skips.
     pub(super) fn on_read(
         &mut self,
         now_ms: u64,
@@ -110,16 +161,17 @@ impl<M: Payload> Prefetcher<M> {
         if is_refetch {
             return self.on_refetch(now_ms, request.from, messages, ledger);
         }
-        let (mut count, mut skipped) = (0, IntervalSet::new());
+        let (mut count, mut skipped) = (0_u64, IntervalSet::new());
         let window_end = ledger.window_end();
-        for (id, message) in messages {
+        for (packed, message) in messages {
+            let id = ledger.merge().merged(packed);
             count += 1;
             // A read can exceed its request, because it ends with a whole batch.
             if id >= window_end {
                 has_more = true;
                 break;
             }
-            let expected = ledger.acks().first_missing(self.buffer.ahead());
+            let expected = ledger.first_wanted(self.buffer.ahead());
             if id > expected {
                 break;
             } else if id == expected && skips.check_new(id, &message, now_ms, ledger) {
@@ -130,12 +182,20 @@ impl<M: Payload> Prefetcher<M> {
             }
         }
         self.buffer.detach_sparse();
-        if skipped.is_empty() {
-            return self.reads.prefetched(number, count == 0, has_more);
+        let (next, merge) = (ledger.first_wanted(self.buffer.ahead()), ledger.merge());
+        if !merge.is_identity() && next < merge.end() {
+            // A merged message exists, even if the store has not returned it.
+            has_more = true;
+            if next == request.from {
+                self.reads.retry_later(now_ms);
+            }
         }
-        self.reads.prefetched(number, skipped.len() == count && !has_more, has_more);
-        self.reads.skipped(number);
-        skipped.iter().for_each(|range| ledger.acknowledge_range(MessageId::range(range), now_ms));
+        let is_empty = (skipped.len() == count && !has_more) || (count == 0 && merge.is_identity());
+        self.reads.prefetched(number, is_empty, has_more);
+        if !skipped.is_empty() {
+            self.reads.skipped(number);
+            skipped.iter().for_each(|range| ledger.acknowledge_range(MessageId::range(range), now_ms));
+        }
     }
 
     fn on_refetch(
@@ -145,10 +205,11 @@ impl<M: Payload> Prefetcher<M> {
         messages: impl Iterator<Item = (MessageId, M)>,
         ledger: &Ledger,
     ) {
+        let messages = messages.map(|(packed, message)| (ledger.merge().merged(packed), message));
         for (id, message) in messages.filter(|(id, _)| ledger.outstanding().contains(*id)) {
             self.buffer.add_refetched(from, id, message);
         }
-        let is_needed = ledger.outstanding().contains(from) && from >= ledger.earliest();
+        let is_needed = ledger.outstanding().contains(from) && !ledger.merge().is_trimmed(from);
         if is_needed && self.buffer.get(from).is_none() {
             self.reads.retry_later(now_ms);
         }
@@ -172,10 +233,11 @@ impl<M: Payload> Prefetcher<M> {
 
     /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
     /// been delivered.
-    pub(super) fn on_lost(&mut self, now_ms: u64, number: u64, id: MessageId, ledger: &mut Ledger) {
+    pub(super) fn on_lost(&mut self, now_ms: u64, number: u64, packed: MessageId, ledger: &mut Ledger) {
         if !self.reads.found_lost(number) {
             return;
         }
+        let id = ledger.merge().merged(packed);
         if ledger.outstanding().contains(id) {
             self.expire(id, ledger);
         } else if id == self.buffer.next() {
@@ -187,16 +249,15 @@ impl<M: Payload> Prefetcher<M> {
         }
     }
 
-    /// Handles the removal of all IDs below `earliest`. Those that no client holds are reported as expired.
+    /// Handles the removal of a partition's IDs below the packed ID `earliest`. Those that no client holds are reported as
+    /// expired.
     pub(super) fn on_trimmed(&mut self, earliest: MessageId, ledger: &mut Ledger) {
-        ledger.trim(earliest, self.buffer.next());
+        ledger.trim(earliest, self.buffer.next(), |ids| self.buffer.remove_range(ids));
         // These may never be offered to a client again, for example if their key shard has no client.
-        for id in ledger.outstanding().pending_below(ledger.earliest()) {
+        for id in ledger.trimmed_pending(earliest) {
             self.expire(id, ledger);
         }
-        if self.buffer.next() < ledger.earliest() {
-            self.buffer.expire(ledger.earliest());
-        }
+        self.buffer.advance(self.first_new(ledger));
     }
 
     /// Drops a message that can never be read again, and reports it as expired.

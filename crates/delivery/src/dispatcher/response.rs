@@ -8,6 +8,7 @@ use trunkline_types::MessageId;
 use super::dead_letters::POSTPONE_MS;
 use super::effect::{DeliveredMessage, Effect, Pop};
 use super::ledger::{Attempt, KeyOwner};
+use super::merge::Merge;
 use super::messages::MessageState;
 use super::payload::{BatchSize, Payload};
 use super::waiting::Blocked;
@@ -30,7 +31,7 @@ pub(super) struct Response<'a, M> {
     pop: &'a Pop,
     now_ms: u64,
     owner: KeyOwner,
-    /// Until [`Response::sign`], each token is unsigned, and has the ID of its own message.
+    /// Until [`Response::sign`], each token is unsigned, and has the merged ID of its own message.
     deliveries: Vec<DeliveredMessage<M>>,
     bytes: u64,
     /// The limits of the Pop, lowered to the room that its client has left.
@@ -58,14 +59,20 @@ impl<'a, M: Payload> Response<'a, M> {
         match stopped {
             Err(blocked) if response.deliveries.is_empty() && expired.is_empty() => Err(blocked),
             _ => {
-                let deliveries = response.sign(state.ledger.signer().key);
+                let deliveries = response.sign(state.ledger.signer().key, state.ledger.merge());
                 Ok(Effect::Deliver { pop: pop.number, deliveries, expired })
             }
         }
     }
 
     /// Returns the deliveries, with one signature for each run of consecutive IDs that have the same attempt number.
-    fn sign(mut self, key: TokenKey) -> Vec<DeliveredMessage<M>> {
+    fn sign(mut self, key: TokenKey, merge: &Merge) -> Vec<DeliveredMessage<M>> {
+        if !merge.is_identity() {
+            for DeliveredMessage { token, order, .. } in &mut self.deliveries {
+                *order = token.id.0;
+                token.id = merge.packed(token.id).expect("an unfinished message has a segment");
+            }
+        }
         let runs = self.deliveries.chunk_by_mut(|one, next| {
             (one.token.id + 1, one.token.attempt) == (next.token.id, next.token.attempt)
         });
@@ -181,7 +188,7 @@ impl<'a, M: Payload> Response<'a, M> {
     /// Returns message `id` if it may be delivered and fits in the response. Every delivery passes this check.
     fn check<'m>(&self, id: MessageId, state: &'m MessageState<M>) -> Result<&'m M, Obstacle<M>> {
         let MessageState { ledger, prefetcher, skips, .. } = state;
-        if id < ledger.earliest() {
+        if ledger.merge().is_trimmed(id) {
             return Err(Obstacle::Expired);
         }
         if self.deliveries.len() as u64 >= self.messages_max {
@@ -236,6 +243,7 @@ impl<'a, M: Payload> Response<'a, M> {
             token,
             attempt: attempt.reported,
             nacks: attempt.nacks,
+            order: 0,
             message,
         });
         state.ledger.acks_mut().record_delivery();

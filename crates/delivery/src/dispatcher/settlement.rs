@@ -2,7 +2,7 @@
 //!
 //! A token of this dispatcher is valid unless the message has since been delivered to another client. A token
 //! of another dispatcher is valid unless this dispatcher has delivered the message. A token that selects several
-//! messages is applied to each of them.
+//! messages is applied to each of them. Their merged IDs need not be consecutive.
 
 use std::ops::Range;
 
@@ -36,7 +36,7 @@ enum TokenCheck {
     Invalid,
 }
 
-/// Applies the tokens of one request. A method for a single token returns, as its error, the first message ID for which
+/// Applies the tokens of one request. A method for a single token returns, as its error, the first packed ID for which
 /// the token is invalid.
 pub(super) struct Settlement<'a, M> {
     ledger: &'a mut Ledger,
@@ -80,7 +80,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
             self.prefetcher.remove(id);
         }
         for range in self.ledger.expired_ranges().held_by(client) {
-            self.ledger.acknowledge_expired(range, self.now_ms);
+            self.ledger.acknowledge_expired(range, self.now_ms, |_| {});
         }
     }
 
@@ -178,7 +178,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
     /// Restarts the ack deadlines and the processing times of the client that holds the message of `token`, if there is one.
     pub(super) fn restart_deadlines(&mut self, token: &Token) {
         let Token::Delivery(token) = token else { return };
-        let (delivery, start_ms) = (token.delivery(token.first_id()), self.now_ms + THROTTLE_GRACE_MS);
+        let (delivery, start_ms) = (self.delivery(token, token.first_id()), self.now_ms + THROTTLE_GRACE_MS);
         let history = self.ledger.outstanding().history(delivery.id);
         let is_due = history.is_some_and(|history| history.delivered_at_ms + RESTART_INTERVAL_MS <= start_ms);
         if is_due
@@ -192,7 +192,9 @@ impl<'a, M: Payload> Settlement<'a, M> {
 
     /// Undoes the deliveries of a response that could not be sent.
     pub(super) fn undo(&mut self, deliveries: &[DeliveryToken], expired: &[ExpiredRangeToken]) {
-        for delivery in deliveries.iter().flat_map(|token| token.deliveries()) {
+        for (token, packed) in deliveries.iter().flat_map(|token| token.selected().map(move |id| (token, id)))
+        {
+            let delivery = self.delivery(token, packed);
             if self.is_own(delivery) {
                 let message = self.prefetcher.buffer().get(delivery.id);
                 let key = message.and_then(|message| self.ledger.policy().key_of(message));
@@ -202,6 +204,11 @@ impl<'a, M: Payload> Settlement<'a, M> {
         expired.iter().for_each(|token| self.ledger.return_expired_range(token));
     }
 
+    /// Returns the delivery of the message with the ID `packed` in the run of `token`.
+    fn delivery(&self, token: &DeliveryToken, packed: MessageId) -> Delivery {
+        token.delivery(self.ledger.merge().merged(packed))
+    }
+
     /// Verifies `token`, and calls `apply` for all its deliveries, even if some fail.
     fn for_each_delivery(
         &mut self,
@@ -209,21 +216,23 @@ impl<'a, M: Payload> Settlement<'a, M> {
         mut apply: impl FnMut(&mut Self, Delivery) -> Result<(), MessageId>,
     ) -> Result<(), MessageId> {
         self.verify(token)?;
+        self.ledger.merge_selected(token.ids());
         let mut result = Ok(());
-        for delivery in token.deliveries() {
-            result = result.and(apply(self, delivery));
+        for packed in token.selected() {
+            let delivery = self.delivery(token, packed);
+            result = result.and(apply(self, delivery).map_err(|_| packed));
         }
         result
     }
 
-    /// Acknowledges the messages of `tokens`, or defers that. Returns their IDs, of which an expired range has only its first,
-    /// and the invalid tokens.
+    /// Acknowledges the messages of `tokens`, or defers that. Returns their merged IDs, of which an expired range has only the
+    /// first of each segment, and the invalid tokens.
     fn ack_tokens(&mut self, tokens: &[Token]) -> (Vec<MessageId>, Option<ExpiredTokens>) {
         let (mut ids, mut results) = (Vec::with_capacity(tokens.len()), Vec::with_capacity(tokens.len()));
         for adjacent in tokens.chunk_by(are_adjacent) {
             let first = match &adjacent[0] {
                 Token::ExpiredRange(token) => {
-                    results.push(self.ack_expired(token).map(|()| ids.push(token.from)));
+                    results.push(self.ack_expired(token, &mut ids));
                     continue;
                 }
                 Token::Delivery(token) => token,
@@ -245,22 +254,24 @@ impl<'a, M: Payload> Settlement<'a, M> {
         (ids, invalid_tokens(results.into_iter()))
     }
 
-    /// Acknowledges the messages `ids` in the run of the verified `token`, and adds them to `accepted`. Returns those for
-    /// which the token is invalid, in ascending order.
+    /// Acknowledges the messages with the packed `ids` in the run of the verified `token`, and adds their merged IDs to
+    /// `accepted`. Returns the packed IDs for which the token is invalid, in ascending order.
     fn ack_range(
         &mut self,
         token: &DeliveryToken,
         ids: Range<MessageId>,
         accepted: &mut Vec<MessageId>,
     ) -> Vec<MessageId> {
-        let (mut id, mut invalid) = (ids.start, Vec::new());
-        while id < ids.end {
+        self.ledger.merge_selected(ids.clone());
+        let (mut packed, mut invalid) = (ids.start, Vec::new());
+        while packed < ids.end {
+            let Range { start: id, end: limit } = self.ledger.merge().merged_run(packed..ids.end);
             let delivery = token.delivery(id);
             self.ledger.record_receipt(delivery, self.now_ms);
-            if let Some(end) = self.ledger.acknowledge_held_run(delivery, ids.end, self.now_ms) {
+            if let Some(end) = self.ledger.acknowledge_held_run(delivery, limit, self.now_ms) {
                 self.prefetcher.remove_range(id..end);
                 accepted.extend(id.up_to(end));
-                id = end;
+                packed += end - id;
                 continue;
             }
             let is_accepted = match self.check_token(delivery) {
@@ -271,21 +282,26 @@ impl<'a, M: Payload> Settlement<'a, M> {
             if is_accepted {
                 accepted.push(id);
             } else {
-                invalid.push(id);
+                invalid.push(packed);
             }
-            id += 1;
+            packed += 1;
         }
         invalid
     }
 
-    fn ack_expired(&mut self, token: &ExpiredRangeToken) -> Result<(), MessageId> {
+    fn ack_expired(
+        &mut self,
+        token: &ExpiredRangeToken,
+        accepted: &mut Vec<MessageId>,
+    ) -> Result<(), MessageId> {
         self.verify_range(token)?;
-        // An earlier dispatcher may have reported a range beyond this one's window.
-        if token.from >= self.ledger.window_end() && !self.ledger.expired_ranges().contains(token.from) {
-            return Err(token.from);
-        }
-        self.ledger.acknowledge_expired(token.range(), self.now_ms);
-        Ok(())
+        let on_acknowledged = |ids: Range<MessageId>| {
+            accepted.push(ids.start);
+            // This dispatcher may have read the messages from a store that has not removed them yet.
+            self.prefetcher.remove_range(ids);
+        };
+        let is_complete = self.ledger.acknowledge_expired(token.range(), self.now_ms, on_acknowledged);
+        if is_complete { Ok(()) } else { Err(token.from) }
     }
 
     /// Applies or defers a valid ack, and applies the deferred ones that have waited for it. Returns `false` if it is void.
@@ -365,7 +381,7 @@ impl<'a, M: Payload> Settlement<'a, M> {
         }
         // Acknowledgements that an earlier dispatcher did not commit may have moved its window further. An ack
         // beyond this window, or within an expired range, would add a gap that the window does not count.
-        let is_near = id < ledger.window_end() && !ledger.expired_ranges().contains(id);
+        let is_near = id < ledger.window_end() && !ledger.is_expired(id);
         let may_be_dead_letter =
             ledger.is_out_of_attempts(id) || self.skips.is_dead_lettered_for_ttl(id, ledger);
         if is_near && !may_be_dead_letter && !ledger.outstanding().was_delivered(id) {

@@ -17,10 +17,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trunkline_types::MessageId;
+use trunkline_types::{MessageId, PartitionedId};
 
 use super::effect::{SkipCounts, SkipRules};
 use super::ledger::Ledger;
+use super::packed::pack;
 use super::payload::{Payload, Redrive};
 
 /// The minimum interval between two checks of the TTLs of all pending messages.
@@ -29,7 +30,8 @@ const SWEEP_INTERVAL_MS: u64 = 1_000;
 /// The TTLs of a subscription's messages, and the counts of the skipped ones.
 #[derive(Debug, Default)]
 pub(super) struct Skips {
-    rules: SkipRules,
+    /// By partition.
+    rules: Vec<SkipRules>,
     /// The messages that the current step has skipped.
     counts: SkipCounts,
     /// The estimated commit time, in Unix milliseconds.
@@ -45,8 +47,12 @@ pub(super) struct Skips {
 }
 
 impl Skips {
-    pub(super) fn new(rules: SkipRules, dead_lettering: BTreeSet<MessageId>) -> Self {
+    pub(super) fn new(rules: Vec<SkipRules>, dead_lettering: BTreeSet<MessageId>) -> Self {
         Self { rules, dead_lettering, ..Self::default() }
+    }
+
+    pub(super) fn add_partition(&mut self, rules: SkipRules) {
+        self.rules.push(rules);
     }
 
     pub(super) fn set_commit_time(&mut self, commit_time_ms: Option<u64>) {
@@ -75,7 +81,7 @@ impl Skips {
         ledger: &mut Ledger,
     ) -> bool {
         let count = match (message.redrive(), message.expire_time_ms()) {
-            (Some(copy), _) if copy.consumer != self.rules.consumer => &mut self.counts.redriven,
+            (Some(copy), _) if copy.consumer != self.rules[0].consumer => &mut self.counts.redriven,
             (Some(copy), _) if self.check_copy(id, copy, message, ledger) => {
                 // A later copy in the same read must find this one acknowledged.
                 ledger.acknowledge_range(id..id + 1, now_ms);
@@ -105,14 +111,20 @@ impl Skips {
         message: &impl Payload,
         ledger: &mut Ledger,
     ) -> bool {
-        let (SkipRules { filters, replayed, .. }, previous) = (&self.rules, copy.previous_id);
-        if !replayed.contains(&id) || !(replayed.start..id).contains(&previous) {
+        let Some(PartitionedId { partition, id: own_id }) = ledger.merge().partitioned(id) else {
+            return false;
+        };
+        let (SkipRules { filters, replayed, .. }, previous) =
+            (&self.rules[partition.index()], copy.previous_id);
+        if !replayed.contains(&own_id) || !(replayed.start..own_id).contains(&previous) {
             return false;
         }
-        if ledger.acks().was_finished_here(previous) {
+        let packed = pack(partition, previous);
+        let merged = ledger.merge().merged(packed);
+        if ledger.acks().was_finished_here(merged) {
             return true;
         }
-        if previous < ledger.earliest() {
+        if Some(packed) < ledger.merge().earliest(packed) {
             return false;
         }
         // A copy has the attributes of its original. An earlier copy is exempt from the filter.
@@ -129,12 +141,12 @@ impl Skips {
             // At-most-once delivery prefers a loss to a repeat, and has no acknowledgement to wait for.
             return (is_selected || was_delivered) && !end_ms.is_some_and(|end_ms| self.has_passed(end_ms));
         }
-        if !was_delivered && !ledger.acks().is_acknowledged(previous) {
-            ledger.add_waiting_copy(id, previous);
+        if !was_delivered && !ledger.acks().is_acknowledged(merged) {
+            ledger.add_waiting_copy(id, merged);
             return false;
         }
         // An earlier dispatcher may have skipped a message with a TTL, whatever this one's estimate of the time is.
-        (is_selected || was_delivered) && end_ms.is_none() && previous >= ledger.expired_end()
+        (is_selected || was_delivered) && end_ms.is_none() && packed >= ledger.merge().expired_end(packed)
     }
 
     /// Counts a copy that was acknowledged together with the message that it replaces.
@@ -144,7 +156,9 @@ impl Skips {
 
     /// Returns whether message `id` is dead-lettered when its TTL passes, instead of being skipped.
     pub(super) fn dead_letters_for_ttl(&self, id: MessageId, ledger: &Ledger) -> bool {
-        ledger.policy().dead_letters_ttl_expired && !self.rules.finished.contains(id.0)
+        let was_finished =
+            |source: PartitionedId| self.rules[source.partition.index()].finished.contains(source.id.0);
+        ledger.policy().dead_letters_ttl_expired && !ledger.merge().partitioned(id).is_some_and(was_finished)
     }
 
     pub(super) fn is_past_ttl(&self, id: MessageId, message: &impl Payload, ledger: &Ledger) -> bool {
@@ -182,9 +196,9 @@ impl Skips {
             return;
         }
         self.sweep_at_ms = now_ms + SWEEP_INTERVAL_MS;
-        self.ends_ms.retain(|&id, _| id >= ledger.earliest() && !ledger.acks().is_acknowledged(id));
+        self.ends_ms.retain(|&id, _| !ledger.merge().is_trimmed(id) && !ledger.acks().is_acknowledged(id));
         self.dead_lettering.retain(|&id| !ledger.acks().is_acknowledged(id));
-        for id in ledger.outstanding().pending_below(MessageId::MAX) {
+        for id in ledger.outstanding().pending_within(MessageId(0)..MessageId::MAX) {
             if !self.ends_ms.get(&id).is_some_and(|&end_ms| self.fails_only_by_ttl(id, end_ms, ledger)) {
                 continue;
             }

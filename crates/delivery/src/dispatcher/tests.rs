@@ -11,6 +11,7 @@ mod expired_ranges;
 mod keys;
 mod modes;
 mod next_pop;
+mod partitions;
 mod pipelining;
 mod reading;
 mod receipts;
@@ -57,6 +58,13 @@ impl Payload for Message {
     /// The messages form batches of four.
     fn starts_batch(&self) -> Option<BatchSize> {
         (self.0 % 4 == 1).then_some(BatchSize { messages: 4, bytes: 400 })
+    }
+}
+
+impl Dispatcher<Message> {
+    /// Returns the position in partition 0.
+    fn position(&self) -> MessageId {
+        self.progress()[0].0
     }
 }
 
@@ -111,6 +119,7 @@ fn ownership(token: u64, acknowledged: &[std::ops::Range<u64>]) -> Ownership {
         dead_lettering: BTreeSet::new(),
         policy: Policy::default(),
         skip_rules: SkipRules { consumer: "c".to_owned(), ..SkipRules::default() },
+        further_partitions: Vec::new(),
     }
 }
 

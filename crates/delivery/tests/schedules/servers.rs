@@ -43,6 +43,7 @@ impl World {
                 ..Policy::default()
             },
             skip_rules: Default::default(),
+            further_partitions: Vec::new(),
         });
         self.servers[server] =
             Server { dispatcher: Some(dispatcher), subscription: Some(*subscription), ..Server::default() };
@@ -114,6 +115,7 @@ impl World {
             }
             Effect::Ended => *state = Server::default(),
             Effect::Acked { .. } | Effect::AckRejected { .. } | Effect::Skipped(_) => {}
+            Effect::ReadNew(_) => panic!("the topic has one partition"),
             Effect::DeadLetter(dead) => panic!("there is no dead letter topic for {dead:?}"),
         }
     }

@@ -7,6 +7,7 @@ use super::clients::{ClientReport, ClientTable};
 use crate::dispatcher::client::Client;
 use crate::dispatcher::effect::Event;
 use crate::dispatcher::ledger::Outstanding;
+use crate::dispatcher::merge::Merge;
 use crate::token::Token;
 
 /// The oldest message that is neither acknowledged nor expired. It may not exist yet.
@@ -65,7 +66,13 @@ impl Activity {
     }
 
     /// Records an event before the dispatcher handles it.
-    pub(crate) fn record_event<M>(&mut self, now_ms: u64, event: &Event<M>, outstanding: &Outstanding) {
+    pub(crate) fn record_event<M>(
+        &mut self,
+        now_ms: u64,
+        event: &Event<M>,
+        outstanding: &Outstanding,
+        merge: &Merge,
+    ) {
         let mut record_call = |sender: Option<&Client>, settles| {
             if let Some(client) = sender {
                 self.clients.record_call(now_ms, client, settles);
@@ -75,13 +82,13 @@ impl Activity {
             Event::Ack { tokens, .. }
             | Event::AckUnconfirmed { tokens }
             | Event::ReleaseDeliveries { tokens, .. } => {
-                record_call(tokens.iter().find_map(|token| recipient(token, outstanding)), true);
+                record_call(tokens.iter().find_map(|token| recipient(token, outstanding, merge)), true);
             }
             Event::Nack { tokens, .. } => {
-                record_call(tokens.iter().find_map(|nack| recipient(&nack.token, outstanding)), true);
+                record_call(tokens.iter().find_map(|nack| recipient(&nack.token, outstanding, merge)), true);
             }
             Event::Extend { tokens, .. } => {
-                record_call(tokens.iter().find_map(|(token, _)| recipient(token, outstanding)), false);
+                record_call(tokens.iter().find_map(|(token, _)| recipient(token, outstanding, merge)), false);
             }
             Event::Pop(pop) => {
                 let settles = !pop.acked_tokens.is_empty()
@@ -99,7 +106,9 @@ impl Activity {
                 (self.failures.read, self.failures.corrupt_id) = (false, None);
                 self.watermark = messages.last().map_or(self.watermark, |(id, _)| self.watermark.max(*id));
             }
-            Event::Lost { .. } => (self.failures.read, self.failures.corrupt_id) = (false, None),
+            Event::Lost { .. } | Event::ReadNew { .. } => {
+                (self.failures.read, self.failures.corrupt_id) = (false, None);
+            }
             Event::ReadFailed { corrupt_id, .. } => {
                 (self.failures.read, self.failures.corrupt_id) = (true, *corrupt_id);
             }
@@ -111,7 +120,17 @@ impl Activity {
     }
 
     /// Records the oldest unacknowledged message after the dispatcher has handled an event.
-    pub(crate) fn record_oldest(&mut self, now_ms: u64, id: MessageId, outstanding: &Outstanding) {
+    pub(crate) fn record_oldest(
+        &mut self,
+        now_ms: u64,
+        id: MessageId,
+        outstanding: &Outstanding,
+        merge: &Merge,
+    ) {
+        if !merge.is_identity() {
+            // The IDs of reads are packed, but every merged message exists.
+            self.watermark = merge.end() - 1;
+        }
         let exists = id <= self.watermark;
         let attempt = outstanding.history(id).map_or(0, |history| history.attempt);
         if (id, exists) != (self.oldest.id, self.oldest.exists) {
@@ -127,7 +146,11 @@ impl Activity {
 
 /// Returns the client that received `token`, unless its message is acknowledged or has gone to another client. Acks
 /// do not name their sender.
-fn recipient<'a>(token: &Token, outstanding: &'a Outstanding) -> Option<&'a Client> {
+fn recipient<'a>(token: &Token, outstanding: &'a Outstanding, merge: &Merge) -> Option<&'a Client> {
     let Token::Delivery(token) = token else { return None };
-    outstanding.history(token.first_id()).filter(|history| token.attempt >= history.since)?.last.as_ref()
+    outstanding
+        .history(merge.merged(token.first_id()))
+        .filter(|history| token.attempt >= history.since)?
+        .last
+        .as_ref()
 }

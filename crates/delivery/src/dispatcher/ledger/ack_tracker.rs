@@ -312,7 +312,7 @@ impl AckTracker {
     }
 
     /// Starts the next commit if it is due. With `at_once`, it does not wait for the commit interval.
-    pub(crate) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
+    pub(super) fn commit_if_due<M>(&mut self, now_ms: u64, at_once: bool, effects: &mut Vec<Effect<M>>) {
         if self.wake_at(at_once).is_none_or(|at_ms| at_ms > now_ms) {
             return;
         }
@@ -427,6 +427,13 @@ impl AckTracker {
             self.acks = commit.acks;
             self.uncommitted_since_ms = now_ms;
         }
+    }
+
+    /// Returns the IDs that a later commit may name, and those for which a repeated ack depends on its attempt.
+    pub(super) fn referenced(&self) -> impl Iterator<Item = Range<u64>> + '_ {
+        let in_flight = self.in_flight.iter().flat_map(|commit| commit.acknowledged.iter());
+        let contested = self.acked_by.keys().map(|id| id.0..id.0 + 1);
+        self.uncommitted.iter().chain(in_flight).chain(self.released.iter()).chain(contested)
     }
 
     /// Returns the number of the last confirmed commit. All changes up to that commit are committed.

@@ -1,4 +1,6 @@
 //! Ranges of IDs that will never be delivered. Each range is reported to clients until one acknowledges it.
+//!
+//! The IDs are packed, not merged, so that the consecutive IDs of a partition form one range.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -39,10 +41,6 @@ impl ExpiredRanges {
     /// Returns the number of expired IDs, not counting the first of each range.
     pub(super) fn surplus(&self) -> u64 {
         self.count - self.all.range_count() as u64
-    }
-
-    pub(crate) fn contains(&self, id: MessageId) -> bool {
-        self.all.contains(id.0)
     }
 
     /// Returns the unreported ranges, and assigns them to `client` until `due_ms`.
@@ -97,11 +95,6 @@ impl ExpiredRanges {
         self.reported.values().map(|reported| reported.due_ms).min()
     }
 
-    /// Returns the first ID at or above `from` that is not in an expired range.
-    pub(super) fn first_unexpired(&self, from: MessageId) -> MessageId {
-        MessageId(self.all.first_missing(from.0))
-    }
-
     pub(super) fn are_outstanding(&self) -> bool {
         !self.reported.is_empty()
     }
@@ -135,10 +128,6 @@ mod tests {
         assert_eq!(expired.take(&client("a"), 100), [ids(1..5)]);
         assert_eq!(expired.take(&client("b"), 100), []);
         expired.add(ids(7..9));
-        assert_eq!(
-            (expired.first_unexpired(MessageId(1)).0, expired.first_unexpired(MessageId(7)).0),
-            (5, 9)
-        );
         assert_eq!(expired.take(&client("b"), 200), [ids(7..9)]);
         expired.expire(100);
         assert_eq!((expired.take(&client("b"), 300), expired.next_due()), (vec![ids(1..5)], Some(200)));

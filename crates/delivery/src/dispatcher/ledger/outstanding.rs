@@ -167,11 +167,15 @@ impl Outstanding {
         self.pending.keys().copied()
     }
 
-    /// Returns the pending IDs below `end`, except waiting copies and reservations whose commit is in flight.
-    pub(crate) fn pending_below(&self, end: MessageId) -> Vec<MessageId> {
-        let committed =
-            self.pending.range(..end).filter(|(_, pending)| pending.not_before_ms != UNTIL_RESUMED);
+    /// Returns the pending IDs in `ids`, except waiting copies and reservations whose commit is in flight.
+    pub(crate) fn pending_within(&self, ids: Range<MessageId>) -> Vec<MessageId> {
+        let committed = self.pending.range(ids).filter(|(_, pending)| pending.not_before_ms != UNTIL_RESUMED);
         committed.map(|(&id, _)| id).collect()
+    }
+
+    /// Returns the IDs that are pending or being dead-lettered.
+    pub(super) fn unheld(&self) -> impl Iterator<Item = MessageId> + '_ {
+        self.pending().chain(self.dead_lettering.keys().copied())
     }
 
     pub(crate) fn pending_len(&self) -> usize {

@@ -22,7 +22,7 @@ pub(crate) struct PrefetchBuffer<M> {
     ahead_bytes: u64,
     /// The first ID that has been neither delivered nor skipped.
     next: MessageId,
-    /// The end of the prefetched IDs, exclusive. Every unacknowledged message in `next..ahead` is cached.
+    /// The end of the prefetched IDs, exclusive. Every message in `next..ahead` is cached, acknowledged or expired.
     ahead: MessageId,
     /// All messages below this ID are [detached](Payload::detach).
     detached_below: MessageId,
@@ -130,12 +130,6 @@ impl<M: Payload> PrefetchBuffer<M> {
         self.ahead_bytes -= passed.map(|(_, message)| cost(message)).sum::<u64>();
         self.next = self.next.max(next);
         self.skip_ahead(self.next);
-    }
-
-    /// Drops the prefetched messages below `earliest`, which have expired.
-    pub(super) fn expire(&mut self, earliest: MessageId) {
-        self.remove_range(self.next..earliest.max(self.next));
-        self.advance(earliest);
     }
 
     pub(super) fn remove(&mut self, id: MessageId) {

@@ -24,14 +24,16 @@ const RANGES_MAX: usize = 256;
 /// Two ranges are read as one if at most this many IDs lie between them, which is cheaper than another request.
 const BRIDGED_IDS_MAX: u64 = 3;
 
-/// Returns the ranges that one read of up to `messages_max` messages should cover. `wanted` is in ascending order.
+/// Returns the ranges that one read of up to `messages_max` messages should cover. The ranges of `wanted` that belong
+/// to one partition are in ascending order.
 pub(super) fn plan_ranges(
     wanted: impl Iterator<Item = Range<MessageId>>,
     messages_max: u64,
 ) -> Vec<Range<MessageId>> {
     let (mut ranges, mut room) = (Vec::<Range<MessageId>>::new(), messages_max);
     for ids in wanted {
-        let before = ranges.pop_if(|last| ids.start - last.end <= BRIDGED_IDS_MAX.min(room - 1));
+        let before =
+            ranges.pop_if(|last| (last.end..=last.end + BRIDGED_IDS_MAX.min(room - 1)).contains(&ids.start));
         if ranges.len() == RANGES_MAX {
             break;
         }
@@ -122,6 +124,11 @@ impl ReadScheduler {
     pub(super) fn stop(&mut self) {
         (self.long_poll, self.immediate) = (None, None);
         self.has_more = false;
+    }
+
+    /// Ignores the result of the long poll, so that another one can start.
+    pub(super) fn cancel_long_poll(&mut self) {
+        self.long_poll = None;
     }
 
     /// Returns when the next read may be due.
@@ -238,5 +245,6 @@ mod tests {
         };
         assert_eq!(plan(&[1..2, 5..6, 10..11, 20..999], 10), [1..6, 10..11, 20..24]);
         assert_eq!(plan(&[1..2, 5..9], 3), [1..2, 5..7]);
+        assert_eq!(plan(&[90..91, 5..9], 9), [90..91, 5..9], "the second range is in a lower partition");
     }
 }

@@ -41,7 +41,7 @@ fn replay_delivers_the_earliest_message_that_it_can() {
     ] {
         let mut ownership = Ownership { start_id: MessageId(replayed.start), ..ownership(1, &[]) };
         ownership.skip_rules.replayed = MessageId::range(replayed.clone());
-        ownership.skip_rules.filters = FilterHistory::default().parse(filter).unwrap();
+        ownership.skip_rules.filters = FilterHistory::default().parse(filter).unwrap().into();
         let mut harness = Harness::with(ownership, 4);
         let copy = |id| Redrive { original_id: MessageId(1), previous_id: MessageId(id), ..redriven_to("c") };
         harness.redrives =

@@ -53,7 +53,10 @@ fn stuck_messages_do_not_stop_the_others() {
         sizes.push(format!("{:?}", harness.dispatcher).len());
     }
     assert!(sizes[1] <= sizes[0] + 100 && sizes[1] < 10_000, "{sizes:?}");
-    assert_eq!(harness.dispatcher.ack_summary(), AckSummary { end: MessageId(2_000_002), unacknowledged: 4 });
+    assert_eq!(
+        harness.dispatcher.progress()[0].1,
+        AckSummary { end: MessageId(2_000_002), unacknowledged: 4 }
+    );
     assert_eq!(harness.dispatcher.position(), MessageId(0));
     harness.advance(DELAY_MS);
     harness.commit_all();
