@@ -8,7 +8,7 @@ use std::time::Duration;
 use thiserror::Error;
 use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
-use trunkline_delivery::dispatcher::{AckRejection, PopRejection};
+use trunkline_delivery::dispatcher::{AckRejection, PopRejection, unpack};
 use trunkline_delivery::filter::FilterError;
 use trunkline_types::limits::EARLIER_FILTERS_MAX;
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
@@ -138,7 +138,8 @@ pub(crate) enum PopError {
     /// The call may have been executed.
     #[error("the subscription's dispatcher did not respond within the deadline")]
     DispatcherTimedOut,
-    #[error("message {0} has no intact copy on any replica")]
+    /// Holds the ID, which may be packed.
+    #[error("message {} has no intact copy on any replica", unpack(*.0))]
     Corrupt(MessageId),
 
     #[error("the client has disconnected")]

@@ -14,7 +14,7 @@ use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
 use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, TopicId, TopicName};
 
 use crate::calls::access::AccessControl;
 use crate::calls::validate::{self, ReadStart};
@@ -31,11 +31,11 @@ const RECORD_OVERHEAD_BYTES: u64 = 128;
 
 /// The limits of one response.
 #[derive(Clone, Copy)]
-struct ResponseLimits {
-    messages_max: u64,
-    bytes_max: u64,
+pub(crate) struct ResponseLimits {
+    pub(crate) messages_max: u64,
+    pub(crate) bytes_max: u64,
     /// The most messages that one entry may stand for. Only the first entry may exceed `messages_max`.
-    batch_messages_max: u64,
+    pub(crate) batch_messages_max: u64,
 }
 
 /// Handler of the Read call.
@@ -80,6 +80,27 @@ impl ReadHandler {
         self.read_with(request, principal, false, deadline).await
     }
 
+    /// Returns the ID of the topic `name`. Fails if a reader expects another one. With 0, it expects none.
+    pub(crate) async fn find_topic(
+        &self,
+        name: &TopicName,
+        expected: u64,
+        deadline: Instant,
+    ) -> Result<TopicId, PopError> {
+        let mut topic = self.topics.resolve(name, deadline).await?;
+        if topic.is_some_and(|topic| expected > topic.0) {
+            // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
+            topic = self.topics.confirm(name, deadline).await?;
+        }
+        match topic {
+            None => Err(PopError::NoTopic(name.clone())),
+            Some(topic) if expected > 0 && expected != topic.0 => {
+                Err(PopError::TopicRecreated(name.clone(), TopicId(expected)))
+            }
+            Some(topic) => Ok(topic),
+        }
+    }
+
     /// With `allows_overrun`, a whole batch at the start of the response may exceed `max_messages`.
     async fn read_with(
         &self,
@@ -111,17 +132,7 @@ impl ReadHandler {
         // After the wait, a store must still return the bounds of the topic.
         let until = (Instant::now() + wait).min(respond_by(deadline));
         loop {
-            let mut topic = self.topics.resolve(&name, deadline).await?;
-            if topic.is_some_and(|topic| request.topic_id > topic.0) {
-                // IDs grow, so the reader may know of a re-creation that has not reached this datacenter yet.
-                topic = self.topics.confirm(&name, deadline).await?;
-            }
-            let Some(topic) = topic else {
-                return Err(PopError::NoTopic(name));
-            };
-            if request.topic_id > 0 && request.topic_id != topic.0 {
-                return Err(PopError::TopicRecreated(name, TopicId(request.topic_id)));
-            }
+            let topic = self.find_topic(&name, request.topic_id, deadline).await?;
             let from = match begin {
                 ReadStart::Id(id) => id,
                 ReadStart::Time(at_ms) => self.starts.at_time(topic, at_ms, deadline).await?,
@@ -166,7 +177,10 @@ impl ReadHandler {
 
 /// Returns the entries for the first message and as many more as fit, and the number of these messages. They end before a
 /// batch that the next response could contain whole.
-fn entries(mut messages: &[CachedMessage], limits: ResponseLimits) -> (Vec<v1::ReceivedMessage>, u64) {
+pub(crate) fn entries(
+    mut messages: &[CachedMessage],
+    limits: ResponseLimits,
+) -> (Vec<v1::ReceivedMessage>, u64) {
     let ResponseLimits { messages_max, bytes_max, batch_messages_max } = limits;
     let (mut entries, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
     while let Some(first) = messages.first() {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::v1::StallReason;
 use trunkline_api::{Code, retry};
 use trunkline_cluster::datacenter::{is_in_service, wait_for_service};
+use trunkline_delivery::dispatcher::unpack;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::{Backoff, Peer, TrafficClass, trace};
 use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
@@ -37,6 +38,7 @@ use crate::worker::Worker;
 use crate::worker::commands::WorkerHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::diagnosis::{DescribeQuery, Described};
+use crate::worker::growth::KnownPartitions;
 use crate::worker::registry::{ClaimError, Lookup};
 use crate::worker::reply::Reply;
 
@@ -157,7 +159,7 @@ impl DispatchRouter {
         until: Instant,
     ) -> Described {
         if let Lookup::Dispatched(handle) = self.context.registry.find(key) {
-            let Some(status) = handle.describe(query).await else { return Described::Unknown };
+            let Some(status) = handle.describe(query.clone()).await else { return Described::Unknown };
             // An idle dispatcher does not notice that it has been replaced.
             if (status.instance, status.fencing_token) >= (stored.instance, stored.fencing_token) {
                 return Described::Running(Box::new(status));
@@ -201,8 +203,10 @@ impl DispatchRouter {
         let Ok(Lookup::Dispatched(handle)) = ConsumerName::new(consumer).map(find) else {
             return StallReason::NoConsumer.into();
         };
-        let status =
-            handle.describe(DescribeQuery { watermark: MessageId(watermark), with_clients: false }).await;
+        let watermark = unpack(MessageId(watermark));
+        let mut watermarks = vec![MessageId(0); watermark.partition.index()];
+        watermarks.push(watermark.id);
+        let status = handle.describe(DescribeQuery { watermarks, with_clients: false }).await;
         let stall = status.and_then(|status| status.diagnosis?.stall);
         stall.map_or(StallReason::Unspecified.into(), |stall| stall.reason)
     }
@@ -334,6 +338,10 @@ impl DispatchRouter {
             Err(ClaimError::Taken) => return Ok(None),
             Err(ClaimError::Full) => return Err(PopError::TooManySubscriptions),
         };
+        let Some(partitions) = KnownPartitions::find(&self.context.topics, topic, key.topic, until).await?
+        else {
+            return Err(PopError::NotSubscribed(topic.clone(), key.consumer.clone()));
+        };
         let last_change = self.context.positions.required_index(key);
         match self.context.positions.acquire(key, token_seen, until).await {
             Ok(AcquireResult::Acquired(subscription)) => {
@@ -346,8 +354,8 @@ impl DispatchRouter {
                     topic.clone(),
                     principal,
                     &subscription,
-                    handle.clone(),
-                    inbox,
+                    partitions,
+                    (handle.clone(), inbox),
                 )?;
                 let registration = claim.register(handle.clone());
                 // A change that was reported during the acquisition found no worker to notify.

@@ -9,6 +9,7 @@ mod batches;
 mod filtering;
 mod lag;
 pub(crate) mod memory;
+pub(crate) mod partitions;
 pub(crate) mod payloads;
 mod ranges;
 mod read_link;
@@ -23,12 +24,12 @@ use tokio::time::Instant;
 use tracing::warn;
 use trunkline_api::{Code, Status, retry};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
-use trunkline_delivery::dispatcher::Payload as _;
+use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
 use trunkline_delivery::position::Filters;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::trace;
 use trunkline_types::limits::READ_MESSAGES_MAX;
-use trunkline_types::{MessageId, TopicId};
+use trunkline_types::{MessageId, Partition, PartitionedId, TopicId};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
@@ -54,6 +55,7 @@ const VOTER_TIMEOUT: Duration = Duration::from_millis(200);
 /// The parameters of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRange<'a> {
+    /// The topic ID of the partition.
     pub(crate) topic: TopicId,
     /// The principal toward whose share of the reads in flight this one counts. With `None`, it counts toward the topic's.
     pub(crate) principal: Option<PrincipalTag>,
@@ -72,6 +74,8 @@ pub(crate) struct ReadRange<'a> {
 /// The result of a read: zero or more consecutive messages, and the topic's bounds.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
+    /// The partition to which all IDs refer. [`StoreClient::bounds`] does not set it.
+    pub(crate) partition: Partition,
     /// The ID of the first message.
     pub(crate) first_id: MessageId,
     pub(crate) messages: Vec<CachedMessage>,
@@ -95,7 +99,7 @@ pub(crate) struct ReadBatch {
 
 impl ReadBatch {
     /// Returns the number of messages that were read, including those that the filter has left out.
-    fn read_count(&self) -> u64 {
+    pub(crate) fn read_count(&self) -> u64 {
         self.messages.len() as u64 + self.filtered
     }
 
@@ -121,8 +125,11 @@ impl ReadBatch {
         let messages_max =
             if count <= range.messages_max + range.overrun_max { count } else { range.messages_max };
         let is_complete = selected.selected().flatten().all(|offset| {
-            let message =
-                CachedMessage::new(batch.clone(), offset, self.first_id.saturating_add(self.read_count()));
+            let id = PartitionedId {
+                partition: self.partition,
+                id: self.first_id.saturating_add(self.read_count()),
+            };
+            let message = CachedMessage::new(batch.clone(), offset, id);
             self.read_count() < messages_max && self.add_message(message, range)
         });
         CachedMessage::detach_if_few(&mut self.messages[start..]);
@@ -151,11 +158,12 @@ impl ReadBatch {
 }
 
 /// The reason that no store could serve a read.
-#[derive(Debug, Error)]
+#[derive(Clone, Debug, Error)]
 pub(crate) enum ReadError {
     #[error("the topic is deleted")]
     Deleted,
-    #[error("message {0} is corrupt on every replica")]
+    /// Holds the packed ID.
+    #[error("message {} is corrupt on every replica", unpack(*.0))]
     Corrupt(MessageId),
     /// No store served the read. Holds the last error, if there was one.
     #[error("no store could be read")]
@@ -217,7 +225,8 @@ impl StoreClient {
                 Ok(ReadOutcome::UnknownTopic) => {
                     // If no local store knows the topic yet, it was just created and counts as empty.
                     if !candidates[index + 1..].iter().any(|other| other.is_local && !other.is_fallback) {
-                        empty_batch.get_or_insert(ReadBatch { first_id: range.from, ..ReadBatch::default() });
+                        let (partition, first_id) = (range.topic.partition(), range.from);
+                        empty_batch.get_or_insert(ReadBatch { partition, first_id, ..ReadBatch::default() });
                     }
                 }
                 Ok(ReadOutcome::Deleted) => return Err(ReadError::Deleted),
@@ -235,7 +244,9 @@ impl StoreClient {
             None if corrupt_count == 0 => {
                 self.read_from_other_stores(range, until).await.ok_or(ReadError::Unreachable(last_error))
             }
-            _ if corrupt_count == replica_count => Err(ReadError::Corrupt(range.from)),
+            _ if corrupt_count == replica_count => {
+                Err(ReadError::Corrupt(pack(range.topic.partition(), range.from)))
+            }
             _ => Err(ReadError::Unreachable(last_error)),
         }
     }
@@ -541,6 +552,7 @@ impl StoreClient {
             return ReadOutcome::UnknownTopic;
         }
         let mut read = ReadBatch {
+            partition: range.topic.partition(),
             first_id: MessageId(response.first_id),
             watermark: MessageId(response.watermark),
             earliest: MessageId(response.earliest),

@@ -15,6 +15,7 @@ mod filters;
 mod forwarding;
 mod idle;
 mod lag;
+mod merging;
 mod modes;
 mod popping;
 mod positions;

@@ -8,6 +8,7 @@
 //!
 //! - `callers`: the calls that wait for a reply.
 //! - `reads`, `commits` and `dead_lettering`: the effects in flight at other services.
+//! - `growth`: whether partitions were added to the topic.
 //! - `ownership_tracker`: whether the worker still owns the subscription.
 //! - `renewal`: the commits that keep a subscription from being deleted as idle.
 //! - `webhook`: the task that sends the messages to a URL.
@@ -17,6 +18,7 @@
 //! Calls find a worker in the `registry`, send it `commands`, and receive a `reply`. `invalidation` notifies it of
 //! metadata changes.
 
+pub(crate) mod acquired;
 mod callers;
 pub(crate) mod commands;
 mod commits;
@@ -26,8 +28,10 @@ mod deletion_check;
 pub(crate) mod diagnosis;
 mod eviction;
 mod expiry;
+pub(crate) mod growth;
 mod in_flight;
 pub(crate) mod invalidation;
+mod new_reads;
 mod ownership_tracker;
 mod reads;
 pub(crate) mod registry;
@@ -45,17 +49,18 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{
-    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, StoreRead,
+    Client, DeliveredMessage, DeliveryOptions, Dispatcher, Effect, Event, Locality, Pop, SkipRules,
+    StoreRead, pack,
 };
 use trunkline_delivery::token::{ExpiredRangeToken, PrincipalTag, Token};
 use trunkline_rpc::trace;
-use trunkline_types::{MessageId, TopicName};
-use trunkline_wire::internal::{AckSummary, DispatchStatus, StoredSubscription};
+use trunkline_types::{MessageId, Partition, PartitionCount, TopicName};
+use trunkline_wire::internal::{AckSummary, DispatchProgress, DispatchStatus, StoredSubscription};
 
 use crate::calls::decoded::{AckCall, AckOp, PopCall, StreamEnd};
 use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
-use crate::positions::ownership::{ownership, policy};
+use crate::positions::ownership::policy;
 use crate::positions::{CommitData, CommitResult, OwnerEpoch, SubscriptionKey};
 use crate::stores::memory::CachedMessage;
 use callers::PendingCalls;
@@ -65,6 +70,7 @@ use context::{Dispatched, WorkerContext};
 use dead_lettering::DeadLetters;
 use diagnosis::{DescribeQuery, Wording, decode_pause};
 use eviction::Eviction;
+use growth::{GrowthCheck, KnownPartitions};
 use ownership_tracker::OwnershipTracker;
 use reads::{Reads, TopicDeleted};
 use registry::Registration;
@@ -92,6 +98,9 @@ pub(crate) struct Worker {
     locality: Locality,
     callers: PendingCalls,
     reads: Reads,
+    growth: GrowthCheck,
+    /// The rules for partitions that are added. `None` with one partition, because that dispatcher cannot add any.
+    added_rules: Option<Box<SkipRules>>,
     commits: Commits,
     dead_letters: DeadLetters,
     ownership: OwnershipTracker,
@@ -110,20 +119,26 @@ impl Worker {
         topic: TopicName,
         principal: Option<PrincipalTag>,
         acquired: &StoredSubscription,
-        handle: WorkerHandle,
-        inbox: Inbox,
+        partitions: KnownPartitions,
+        (handle, inbox): (WorkerHandle, Inbox),
     ) -> Result<Self, PopError> {
         let principal = context.webhooks.access.owner(&acquired.webhook_owner).principal_tag().or(principal);
         let &StoredSubscription { instance, generation, fencing_token: token, .. } = acquired;
         let subscription =
             Dispatched { context, key, topic, principal, epoch: OwnerEpoch { instance, generation, token } };
         let Dispatched { context, key, topic, .. } = &subscription;
-        let ownership = ownership(key, acquired, subscription.now_ms(), subscription.commit_time_ms())?;
+        let (ownership, added_rules) = acquired::ownership(&subscription, acquired, partitions.count)?;
+        let further = ownership.further_partitions.iter().map(|partition| &partition.skip_rules);
+        let rules = std::iter::once(&ownership.skip_rules).chain(further);
+        let filters = Vec::from_iter(rules.map(|rules| rules.filters.clone()));
+        let (callers, dispatcher) = (PendingCalls::new(ownership.token_key), Dispatcher::new(ownership));
         Ok(Self {
             inbox,
-            callers: PendingCalls::new(ownership.token_key),
-            reads: Reads::new(&ownership.skip_rules.filters),
-            dispatcher: Dispatcher::new(ownership),
+            callers,
+            growth: GrowthCheck::new(partitions),
+            added_rules: (filters.len() > 1).then(|| Box::new(added_rules)),
+            reads: Reads::new(&subscription, &dispatcher, filters),
+            dispatcher,
             effects: Vec::new(),
             commit_time_ms: None,
             locality: Locality::default(),
@@ -150,10 +165,10 @@ impl Worker {
                 () = &mut stopped => break,
                 () = self.inbox.stale.notified() => self.revalidate().await,
                 result = self.reads.next(&self.subscription) => match result {
-                    Ok(Some(event)) => self.step(event),
-                    Ok(None) => {}
+                    Ok(events) => events.into_iter().for_each(|event| self.step(event)),
                     Err(TopicDeleted) => self.ownership.on_topic_deleted(&self.subscription),
                 },
+                count = self.growth.count(&self.subscription) => self.add_partitions(count),
                 Some(commit) = self.commits.next(&self.subscription) => self.on_commit(commit),
                 current = self.ownership.checked() => {
                     if let Some(change) = current {
@@ -164,6 +179,7 @@ impl Worker {
                 command = self.inbox.commands.recv() => match command {
                     Some(command) => {
                         if matches!(*command, Command::Pop { .. }) {
+                            self.check_growth().await;
                             self.drop_expired().await;
                         }
                         self.handle_command(*command);
@@ -186,10 +202,26 @@ impl Worker {
 
     /// Removes messages that have expired in memory since the last read, before a Pop can receive them.
     async fn drop_expired(&mut self) {
-        if (self.dispatcher.has_prefetched() || self.dispatcher.has_pending())
-            && let Some(earliest) = self.reads.refresh_expiry(&self.subscription).await
-        {
-            self.step(Event::Trimmed { earliest });
+        let has_messages = self.dispatcher.has_prefetched()
+            || self.dispatcher.has_pending()
+            || self.reads.queued_bytes() > 0;
+        if has_messages && self.reads.check_expiry(&self.subscription, &self.dispatcher) {
+            let trims = self.reads.await_expiry().await;
+            trims.into_iter().for_each(|event| self.step(event));
+        }
+    }
+
+    async fn check_growth(&mut self) {
+        let count = self.growth.refresh(&self.subscription).await;
+        self.add_partitions(count);
+    }
+
+    /// Delivers all `count` partitions from now on, or releases the subscription to a dispatcher that can.
+    fn add_partitions(&mut self, count: Option<PartitionCount>) {
+        for _ in self.reads.partition_count()..count.map_or(0, |count| count.get() as usize) {
+            let Some(rules) = self.added_rules.as_deref() else { return self.step(Event::Release) };
+            self.dispatcher.add_partition(rules.clone());
+            self.reads.add_partition(MessageId::FIRST, rules.filters.clone());
         }
     }
 
@@ -223,7 +255,14 @@ impl Worker {
         }
     }
 
-    fn describe(&self, DescribeQuery { watermark, with_clients }: DescribeQuery) -> DispatchStatus {
+    fn describe(&self, DescribeQuery { watermarks, with_clients }: DescribeQuery) -> DispatchStatus {
+        // One partition with messages that are new to the dispatcher shows that it is not caught up.
+        let is_new = |&(partition, id): &(Partition, MessageId)| {
+            self.dispatcher.cursor(partition).is_none_or(|cursor| cursor <= id)
+        };
+        let mut watermarks =
+            PartitionCount::MAX.partitions().take(self.reads.partition_count()).zip(watermarks);
+        let watermark = watermarks.find(is_new).map_or(MessageId(0), |(partition, id)| pack(partition, id));
         let diagnosis = self.dispatcher.diagnose(self.subscription.now_ms(), watermark);
         let mut status = v1::SubscriptionStatus {
             redeliveries: self.counts.redeliveries.get(),
@@ -234,16 +273,21 @@ impl Worker {
             ..self.wording().status(&diagnosis, with_clients)
         };
         status.stall = self.webhook.explain(status.stall.take());
-        let summary = self.dispatcher.ack_summary();
+        let reserved = self.dispatcher.first_reserved();
+        let progress = PartitionCount::MAX.partitions().zip(self.dispatcher.progress());
+        let partitions = progress.map(|(partition, (position, summary))| DispatchProgress {
+            position: position.0,
+            ack_summary: Some(AckSummary { end: summary.end.0, unacknowledged: summary.unacknowledged }),
+            first_reserved: reserved.get(&partition).map_or(0, |id| id.0),
+        });
         DispatchStatus {
-            position: self.dispatcher.position().0,
+            partitions: partitions.collect(),
             oldest_unfinished: self.dispatcher.oldest_unfinished().0,
             outstanding: self.dispatcher.outstanding() as u64,
             instance: self.subscription.epoch.instance,
             generation: self.subscription.epoch.generation,
             fencing_token: self.subscription.epoch.token,
             diagnosis: Some(status),
-            ack_summary: Some(AckSummary { end: summary.end.0, unacknowledged: summary.unacknowledged }),
         }
     }
 
@@ -383,12 +427,13 @@ impl Worker {
             }
             Effect::Read(request) => self.start_read(request, Vec::new()),
             Effect::ReadRanges(request, further) => self.start_read(request, further),
+            Effect::ReadNew(request) => self.reads.start_new(request, self.eviction.is_memory_full()),
             Effect::Commit { number, acknowledged, counts, released } => {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
                 let errors = self.dispatcher.errors_to_commit(counts.keys().copied());
-                let expired_end = self.dispatcher.expired_end();
+                let expired_ends = self.dispatcher.expired_ends();
                 self.commits.start(
                     &self.subscription,
                     number,
@@ -397,7 +442,7 @@ impl Worker {
                         counts,
                         errors,
                         released,
-                        expired_end,
+                        expired_ends,
                         dead_letter_keys,
                         holds_messages,
                     },
@@ -433,7 +478,7 @@ impl Worker {
             return Some(Event::Undelivered { deliveries, expired });
         }
         if !deliveries.is_empty() || self.dispatcher.has_pending() {
-            self.reads.check_expiry(&self.subscription);
+            self.reads.check_expiry(&self.subscription, &self.dispatcher);
         }
         let redeliveries = deliveries.iter().filter(|delivered| delivered.attempt > 1).count();
         self.subscription.context.metrics.deliveries.inc_by(deliveries.len() as u64);
@@ -444,10 +489,11 @@ impl Worker {
 
     /// Applies a change that the feed has reported. The worker delivers nothing in the meantime.
     async fn revalidate(&mut self) {
-        let Dispatched { context, key, epoch, .. } = &self.subscription;
-        if context.topics.client().is_known_deleted(key.topic) {
+        if self.subscription.context.topics.client().is_known_deleted(self.subscription.key.topic) {
             return self.ownership.on_topic_deleted(&self.subscription);
         }
+        self.check_growth().await;
+        let Dispatched { context, key, epoch, .. } = &self.subscription;
         let (instance, found) =
             (epoch.instance, context.positions.find(key, Instant::now() + REVALIDATE_TIMEOUT).await);
         match found {
@@ -486,7 +532,7 @@ impl Worker {
         let expiry_at = self.reads.expiry_due().filter(|_| self.may_wait_for_expired());
         let renewal_at = self.renewal.due().filter(|_| self.is_in_use());
         let renewal_at = renewal_at.map(|at| at.max(Instant::now() + HOUSEKEEPING_INTERVAL));
-        [dispatcher_at, expiry_at, renewal_at, self.ownership.check_due()]
+        [dispatcher_at, expiry_at, renewal_at, self.ownership.check_due(), self.reads.eviction_due()]
             .into_iter()
             .flatten()
             .fold(idle_at, Instant::min)
@@ -522,14 +568,15 @@ impl Worker {
             self.reads.check_deletion(&self.subscription, last_call);
         }
         if self.may_wait_for_expired() {
-            self.reads.check_expiry(&self.subscription);
+            self.reads.check_expiry(&self.subscription, &self.dispatcher);
         }
         if self.stall_warning.is_due(last_call) {
             let diagnosis = self.dispatcher.diagnose(self.subscription.now_ms(), MessageId(0));
             let stall = self.webhook.explain(self.wording().stall(&diagnosis));
             self.stall_warning.report(&self.subscription.topic, &self.subscription.key.consumer, stall);
         }
-        self.eviction.run(&mut self.dispatcher);
+        self.reads.evict(self.dispatcher.has_waiting(), || self.eviction.is_memory_full());
+        self.eviction.run(&mut self.dispatcher, self.reads.queued_bytes());
         let is_unused = last_call.elapsed() >= self.subscription.context.idle_timeout;
         if is_unused && self.dispatcher.is_idle() && !self.ownership.has_ended() {
             self.step(Event::Release);

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use trunkline_api::v1;
+use trunkline_delivery::dispatcher::unpack;
 use trunkline_delivery::token::Token;
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, MessageTracer, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Traces};
@@ -86,7 +87,7 @@ impl SettleSpans {
 
     fn add(&mut self, tracer: &MessageTracer<'_>, operation: Operation, token: &Token) {
         if let Token::Delivery(delivery) = token
-            && let Some(span) = tracer.start(operation, Some(delivery.first_id().0), None)
+            && let Some(span) = tracer.start(operation, Some(unpack(delivery.first_id()).id.0), None)
         {
             self.spans.push((self.tokens, span));
         }

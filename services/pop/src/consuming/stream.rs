@@ -4,12 +4,13 @@
 //! The dispatcher, local or remote, treats the stream as one more client, so the stream survives a change of
 //! dispatcher. A stream without a consumer name reads the topic directly.
 //!
-//! - `source`: fetches the messages.
+//! - `source`: fetches the messages, with `partitions` for a stream that reads all partitions without a subscription.
 //! - `credit`: flow control.
 //! - `acks`: applies operations on deliveries.
 
 mod acks;
 mod credit;
+mod partitions;
 mod source;
 
 use std::sync::Arc;
@@ -323,7 +324,9 @@ impl<'a> ConsumeStream<'a> {
                 next,
             }) => {
                 self.source.advance(next);
-                if let MessageSource::Topic { name, .. } = &self.source {
+                if let MessageSource::Topic { name, .. } | MessageSource::Partitions { name, .. } =
+                    &self.source
+                {
                     let messages = deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
                     record_reads(&self.handler.ctx.traces, self.caller, name.as_str(), messages);
                 }

@@ -3,7 +3,7 @@
 use thiserror::Error;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_delivery::dispatcher::ExpiredTokens;
+use trunkline_delivery::dispatcher::{ExpiredTokens, unpack};
 
 /// The `ErrorInfo` metadata key of `DELIVERY_EXPIRED` that lists the indexes of the expired tokens.
 const EXPIRED: &str = "expired";
@@ -21,7 +21,7 @@ pub(crate) enum DeliveryError {
          The other tokens were accepted",
         count = .0.indexes.len(),
         first = .0.indexes[0],
-        id = .0.id
+        id = unpack(.0.id)
     )]
     TokensExpired(ExpiredTokens),
     /// Like [`Self::TokensExpired`], for one token of a Consume stream.

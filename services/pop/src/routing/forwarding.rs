@@ -250,12 +250,13 @@ pub(crate) async fn describe_remote(
     ctx: &NodeContext,
     to: &Dispatcher,
     target: DispatchTarget,
-    DescribeQuery { watermark, with_clients }: DescribeQuery,
+    DescribeQuery { watermarks, with_clients }: DescribeQuery,
     until: Instant,
 ) -> Described {
     use describe_dispatch_response::Outcome;
     let (envelope, target) = (Some(ctx.envelope()), Some(target));
-    let request = DescribeDispatchRequest { envelope, target, watermark: watermark.0, with_clients };
+    let watermarks = watermarks.into_iter().map(|watermark| watermark.0).collect();
+    let request = DescribeDispatchRequest { envelope, target, watermarks, with_clients };
     let peer = LivenessWatch::peer(to);
     let response = ctx.network.call(&peer, DESCRIBE_DISPATCH, &request, trace::call_options(until)).await;
     match response.map(|response| response.outcome) {

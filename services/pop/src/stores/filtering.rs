@@ -22,6 +22,7 @@ pub(super) fn excludes(filters: &Filters, message: &CachedMessage) -> bool {
 #[cfg(test)]
 mod tests {
     use trunkline_api::v1::Provenance;
+    use trunkline_delivery::dispatcher::unpack;
     use trunkline_delivery::position::FilterHistory;
     use trunkline_types::MessageId;
     use trunkline_wire::convert::StoredMessage;
@@ -49,7 +50,7 @@ mod tests {
             (restored(true), false),
         ] {
             let batch = SharedBatch::copy_of(&[StoredMessage { properties, ..StoredMessage::default() }]);
-            let message = CachedMessage::new(batch, 0, MessageId(1));
+            let message = CachedMessage::new(batch, 0, unpack(MessageId(1)));
             assert_eq!(excludes(&filters, &message), expected, "{message:?}");
         }
     }

@@ -8,7 +8,7 @@ use trunkline_cluster::access::PerPrincipal;
 use trunkline_delivery::dispatcher::{BatchSize, Key, Payload, Redrive};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_types::limits::{PAYLOAD_CHUNK_BYTES, UPLOAD_CHUNKS_AHEAD};
-use trunkline_types::{MessageId, hash64};
+use trunkline_types::{MessageId, Partition, PartitionedId, hash64};
 use trunkline_wire::convert::{StoredMessage, timestamp};
 use trunkline_wire::internal::{ChunkedPayload, RecordProperties};
 
@@ -22,6 +22,7 @@ const UNCOUNTED_BYTES_MAX: u64 = 16 << 10;
 pub(crate) struct CachedMessage {
     batch: Arc<SharedBatch>,
     offset: u32,
+    partition: Partition,
     id: MessageId,
     /// Whether this stands for a message that the filter excludes. It then has an empty record, and no ID.
     is_filtered: bool,
@@ -81,8 +82,12 @@ impl Payload for CachedMessage {
 }
 
 impl CachedMessage {
-    pub(super) fn new(batch: Arc<SharedBatch>, offset: u32, id: MessageId) -> Self {
-        Self { batch, offset, id, is_filtered: false }
+    pub(super) fn new(
+        batch: Arc<SharedBatch>,
+        offset: u32,
+        PartitionedId { partition, id }: PartitionedId,
+    ) -> Self {
+        Self { batch, offset, partition, id, is_filtered: false }
     }
 
     /// Returns an entry for each message of a read that starts at `first_id`: `messages`, and a placeholder for each of
@@ -93,7 +98,7 @@ impl CachedMessage {
         }
         let ids = first_id.up_to(first_id + messages.len() as u64 + filtered);
         let batch = SharedBatch::copy_of(&[StoredMessage::default()]);
-        let placeholder = Self { batch, offset: 0, id: MessageId(0), is_filtered: true };
+        let placeholder = Self { is_filtered: true, ..Self::new(batch, 0, PartitionedId::default()) };
         let mut messages = messages.into_iter().peekable();
         ids.map(|id| messages.next_if(|next| next.id == id).unwrap_or_else(|| placeholder.clone())).collect()
     }
@@ -147,7 +152,11 @@ impl CachedMessage {
     /// Decodes the message as consumers receive it.
     pub(crate) fn received(&self) -> v1::ReceivedMessage {
         let message = Some(self.batch.opened().records().message(self.offset));
-        v1::ReceivedMessage { message, ..without_content(self.id, self.properties()) }
+        v1::ReceivedMessage { message, ..self.without_content() }
+    }
+
+    fn without_content(&self) -> v1::ReceivedMessage {
+        v1::ReceivedMessage { partition: self.partition.get(), ..without_content(self.id, self.properties()) }
     }
 
     /// Returns one entry for the batch with which `messages` start, and its number of messages. Returns `None` unless they
@@ -165,7 +174,7 @@ impl CachedMessage {
         });
         is_whole.then(|| {
             let records = first.batch.encoded().clone();
-            (v1::ReceivedMessage { records, ..without_content(first.id, first.properties()) }, count as usize)
+            (v1::ReceivedMessage { records, ..first.without_content() }, count as usize)
         })
     }
 }
@@ -270,7 +279,9 @@ mod tests {
         };
         let batch = SharedBatch::copy_of(&Vec::from_iter((0..100).map(stored)));
         for (first, references) in [(40, 60), (90, 0)] {
-            let message = |offset: u32| CachedMessage::new(batch.clone(), offset, MessageId(offset.into()));
+            let id =
+                |offset: u32| PartitionedId { partition: Partition::FIRST, id: MessageId(offset.into()) };
+            let message = |offset: u32| CachedMessage::new(batch.clone(), offset, id(offset));
             let mut messages = Vec::from_iter((first..100_u32).map(message));
             let before = Vec::from_iter(messages.iter().map(CachedMessage::received));
             CachedMessage::detach_if_few(&mut messages);

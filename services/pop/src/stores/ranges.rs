@@ -3,10 +3,13 @@
 //! Each range is an ordinary read. Concurrent reads share the frames of the stream to their store.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use trunkline_types::MessageId;
+use trunkline_delivery::dispatcher::{pack, unpack};
+use trunkline_delivery::position::Filters;
+use trunkline_types::{MessageId, PartitionedId};
 
 use super::{ReadBatch, ReadError, ReadRange, StoreClient};
 
@@ -14,7 +17,9 @@ use super::{ReadBatch, ReadError, ReadRange, StoreClient};
 const CONCURRENCY_MAX: usize = 64;
 
 impl StoreClient {
-    /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`].
+    /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`]. `first.from` and
+    /// `further` are packed IDs, which select partitions of `first.topic`. `filters` has an entry for each partition, and
+    /// replaces `first.filter`.
     ///
     /// Stops at about `first.bytes_max` bytes in total, or after a range that is incomplete. An error in a further range
     /// only ends the result, because the caller's next read starts there and reports it.
@@ -22,10 +27,12 @@ impl StoreClient {
         &self,
         first: ReadRange<'_>,
         mut further: &[Range<MessageId>],
+        filters: &[Arc<Filters>],
     ) -> Result<ReadBatch, ReadError> {
         // An overrun could reach into the next range.
         let first =
             ReadRange { overrun_max: if further.is_empty() { first.overrun_max } else { 0 }, ..first };
+        let first = self.in_partition(first, filters);
         let mut batch = self.read(first).await?;
         if further.is_empty() || batch.first_id != first.from || batch.read_count() != first.messages_max {
             return Ok(batch);
@@ -44,10 +51,12 @@ impl StoreClient {
             }
             let reads = round.iter().map(|ids| {
                 let (from, messages_max) = (ids.start, ids.end - ids.start);
-                self.read(ReadRange { from, messages_max, bytes_max, wait: Duration::ZERO, ..first })
+                let range = ReadRange { from, messages_max, bytes_max, wait: Duration::ZERO, ..first };
+                self.read(self.in_partition(range, filters))
             });
             for (ids, result) in round.iter().zip(join_all(reads).await) {
-                let Some(read) = result.ok().filter(|read| read.first_id == ids.start) else {
+                let Some(read) = result.ok().filter(|read| pack(read.partition, read.first_id) == ids.start)
+                else {
                     return Ok(batch);
                 };
                 let is_complete = read.read_count() == ids.end - ids.start;
@@ -60,5 +69,13 @@ impl StoreClient {
             }
             further = rest;
         }
+    }
+
+    /// Converts a range whose `from` is a packed ID to one within that ID's partition.
+    fn in_partition<'a>(&self, range: ReadRange<'a>, filters: &'a [Arc<Filters>]) -> ReadRange<'a> {
+        let PartitionedId { partition, id: from } = unpack(range.from);
+        let topic = self.peers.ctx().map().partition_layout().partition_id(range.topic, partition);
+        let filter = Some(&*filters[partition.index()]).filter(|filter| !filter.is_empty());
+        ReadRange { topic, from, filter, ..range }
     }
 }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use trunkline_api::Message as _;
 use trunkline_delivery::token;
 use trunkline_types::limits::{
-    EXPIRED_RANGES_MAX, POP_MESSAGES_MAX, RECORD_HEADERS_MAX, RESPONSE_CONTENT_BYTES_MAX, TOKENS_MAX,
+    EXPIRED_RANGES_MAX, PARTITIONS_MAX, POP_MESSAGES_MAX, RECORD_HEADERS_MAX, RESPONSE_CONTENT_BYTES_MAX,
+    TOKENS_MAX,
 };
 
 use super::*;
@@ -30,13 +31,18 @@ fn framing_fits_beside_the_content() {
         provenance: Some(Box::default()),
         expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
         records: Bytes::new(),
+        partition: PARTITIONS_MAX,
     };
     let token = Bytes::from(vec![0; token::BYTES_MAX]);
     let (attempt, nacks) = (u32::MAX, u32::MAX);
-    let delivery = v1::Delivery { message: Some(received), attempt, token: token.clone(), nacks };
+    let delivery =
+        v1::Delivery { message: Some(received), attempt, token: token.clone(), nacks, order: u64::MAX };
     let single_delivery = v1::ConsumeResponse { deliveries: vec![delivery], ..Default::default() };
     let rest = v1::ConsumeResponse {
-        expired: vec![v1::ExpiredRange { from: u64::MAX, to: u64::MAX, token }; EXPIRED_RANGES_MAX],
+        expired: vec![
+            v1::ExpiredRange { from: u64::MAX, to: u64::MAX, token, partition: PARTITIONS_MAX };
+            EXPIRED_RANGES_MAX
+        ],
         topic_id: u64::MAX,
         ack_deadline: Some(prost_types::Duration { seconds: 600, nanos: 999_000_000 }),
         ..Default::default()

@@ -344,6 +344,17 @@ async fn slow_endpoint_does_not_delay_another_principal() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn message_of_an_added_partition_has_that_partition_in_its_id() {
+    let cluster = subscribed(hook(), defaults()).await;
+    sleep(SECOND).await;
+    cluster.topics.grow("t", 3);
+    let large = vec![7; 3 * CHUNK_BYTES];
+    cluster.topics.partition(2).push_large("t", &large);
+    let call = eventually(TIMEOUT, "the request", async || cluster.endpoints.calls().pop()).await;
+    assert_eq!((call.headers["trunkline-message-id"].as_str(), &call.body), ("2:1", &large));
+}
+
+#[tokio::test(start_paused = true)]
 async fn large_payload_is_sent_whole_although_a_store_fails() {
     let cluster = subscribed(hook(), defaults()).await;
     let large: Vec<u8> = (0..12 * CHUNK_BYTES + 3).map(|at| u8::try_from(at % 251).expect("small")).collect();

@@ -17,7 +17,7 @@ use trunkline_api::webhook::WebhookUrl;
 use trunkline_ports::webhooks::{Headers, HttpConnection, HttpRequest, HttpResponse, WebhookPorts};
 use trunkline_rpc::{Caller, Reservation};
 use trunkline_types::limits::PAYLOAD_CHUNK_BYTES;
-use trunkline_types::{TopicName, hash64};
+use trunkline_types::{PartitionedId, TopicName, hash64};
 use trunkline_wire::internal::MessageAddress;
 
 use super::request::{self, Chunks};
@@ -294,7 +294,7 @@ impl Endpoint {
             ("user-agent".to_owned(), "trunkline".to_owned()),
         ]);
         let payload = match received.large {
-            Some(_) => self.download(received.message_id, faults.clone()),
+            Some(_) => self.download(received.partitioned_id(), faults.clone()),
             None => request::once(
                 received.message.as_ref().map(|message| message.payload.clone()).unwrap_or_default(),
             ),
@@ -302,8 +302,10 @@ impl Endpoint {
         Ok(request::build(self.url.target.clone(), own, framing, received, payload))
     }
 
-    fn download(&self, message_id: u64, faults: Arc<ServerFaults>) -> Chunks {
-        let location = MessageAddress { topic_id: self.key.topic.0, message_id };
+    fn download(&self, PartitionedId { partition, id }: PartitionedId, faults: Arc<ServerFaults>) -> Chunks {
+        let topic =
+            self.webhooks.peers.ctx().map().partition_layout().partition_id(self.key.topic, partition);
+        let location = MessageAddress { topic_id: topic.0, message_id: id.0 };
         let download = Download::new(self.webhooks.peers.clone(), location);
         let chunks = stream::try_unfold((download, faults), |(mut download, faults)| async move {
             let next = faults.wait_for(download.next()).await;

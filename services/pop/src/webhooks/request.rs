@@ -28,7 +28,7 @@ pub(super) fn raw_framing(
     let mut headers = vec![
         ("trunkline-topic", topic.to_owned()),
         ("trunkline-consumer", consumer.to_owned()),
-        ("trunkline-message-id", received.message_id.to_string()),
+        ("trunkline-message-id", received.partitioned_id().to_string()),
         ("trunkline-attempt", attempt.to_string()),
     ];
     headers.extend(received.push_time.map(|time| ("trunkline-push-time", time.to_string())));

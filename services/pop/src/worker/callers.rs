@@ -9,7 +9,7 @@ use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 use trunkline_api::{ack_token, v1};
-use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions};
+use trunkline_delivery::dispatcher::{DeliveredMessage, DeliveryOptions, unpack};
 use trunkline_delivery::token::{DeliveryToken, ExpiredRangeToken, PrincipalTag, Token, TokenKey};
 
 use super::reply::Reply;
@@ -101,7 +101,8 @@ impl PendingCalls {
         };
         let encode_range = |&range: &ExpiredRangeToken| {
             let token = self.token_key.sign_range_for(range, principal).encode().into();
-            v1::ExpiredRange { from: range.from.0, to: range.to.0, token }
+            let (from, to) = (unpack(range.from), unpack(range.to));
+            v1::ExpiredRange { from: from.id.0, to: to.id.0, token, partition: from.partition.get() }
         };
         let response = v1::PopResponse {
             deliveries: encode_deliveries(deliveries, options.accepts_batches, bind),
@@ -159,8 +160,14 @@ fn encode_deliveries(
             let start = tokens.len();
             ack_token::write(&signed, first.token.selection.0..run[count - 1].token.selection.1, &mut tokens);
             token_lengths.push(tokens.len() - start);
-            let (attempt, nacks) = (first.attempt, first.nacks);
-            entries.push(v1::Delivery { message: Some(received), attempt, token: Bytes::new(), nacks });
+            let (attempt, nacks, order) = (first.attempt, first.nacks, first.order);
+            entries.push(v1::Delivery {
+                message: Some(received),
+                attempt,
+                token: Bytes::new(),
+                nacks,
+                order,
+            });
             run = &run[count..];
         }
     }

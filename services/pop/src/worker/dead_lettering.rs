@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 use trunkline_api::Code;
 use trunkline_api::status::reason;
-use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage};
+use trunkline_delivery::dispatcher::{Dispatcher, Event, ExhaustedMessage, unpack};
 use trunkline_delivery::position::DeadLetterDedupKeys;
 use trunkline_rpc::Caller;
 use trunkline_types::TopicName;
@@ -165,7 +165,7 @@ impl DeadLetters {
             context.metrics.record_dead_letters("moved", moved.len());
         }
         let mut retry_ms = 0;
-        if let Some(id) = failed.first() {
+        if let Some(id) = failed.first().copied().map(unpack) {
             self.last_error = error.to_status().message().to_owned();
             let is_blocked =
                 error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);

@@ -8,21 +8,21 @@ use std::time::Duration;
 use trunkline_api::v1::{self, ClientState, StallReason};
 use trunkline_delivery::dispatcher::{
     Client, ClientOrigin, ClientReport, ClientStatus, Diagnosis, KeyShard, MessageAttempts, Pause,
-    STALL_AFTER_MS, Stall, StreamCredit,
+    STALL_AFTER_MS, Stall, StreamCredit, unpack,
 };
 use trunkline_rpc::Caller;
 use trunkline_types::limits::{HELD_MESSAGES_MAX, UNACKNOWLEDGED_MAX};
-use trunkline_types::{ConsumerName, MessageId, TopicName};
+use trunkline_types::{ConsumerName, MessageId, PartitionedId, TopicName};
 use trunkline_wire::internal::{self, DispatchStatus, PausedStream};
 
 /// The maximum number of clients in a response.
 const CLIENTS_LISTED_MAX: usize = 100;
 
 /// The parameters of a request for a dispatcher's status.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct DescribeQuery {
-    /// The highest message ID that the caller knows of.
-    pub(crate) watermark: MessageId,
+    /// By partition, the highest message ID that the caller knows of. It may lack partitions.
+    pub(crate) watermarks: Vec<MessageId>,
     pub(crate) with_clients: bool,
 }
 
@@ -93,7 +93,7 @@ impl Wording<'_> {
 
     /// Returns the reason, the cause and the next step, or `None` if the subscription is not stalled.
     pub(crate) fn stall(&self, diagnosis: &Diagnosis) -> Option<v1::Stall> {
-        let (Self { topic, consumer, dead_letter_error, .. }, id) = (self, diagnosis.oldest);
+        let (Self { topic, consumer, dead_letter_error, .. }, id) = (self, unpack(diagnosis.oldest));
         let inspect = format!("Inspect message {id} with `trunkline oldest {topic} {consumer}`");
         Some(match diagnosis.stall.as_ref()? {
             Stall::NoConsumer => no_consumer(diagnosis.attempts.as_ref().map(|attempts| (id, attempts))),
@@ -146,11 +146,11 @@ impl Wording<'_> {
             ),
             Stall::ReadsFailing { corrupt_id: Some(corrupt) } => stall(
                 StallReason::ReadsFailing,
-                format!("Message {corrupt} is corrupt on every replica."),
+                format!("Message {} is corrupt on every replica.", unpack(*corrupt)),
                 format!(
                     "Restore a replica, or give the message up with `trunkline topics update {topic} \
                      --declare-lost-below {}`.",
-                    *corrupt + 1
+                    unpack(*corrupt + 1)
                 ),
             ),
             Stall::ReadsFailing { corrupt_id: None } => stall(
@@ -167,7 +167,7 @@ impl Wording<'_> {
     }
 
     fn poison(&self, diagnosis: &Diagnosis, others: u64, inspect: &str) -> v1::Stall {
-        let (Self { topic, consumer, .. }, id) = (self, diagnosis.oldest);
+        let (Self { topic, consumer, .. }, id) = (self, unpack(diagnosis.oldest));
         let (deliveries, nacks) = diagnosis.attempts.as_ref().map_or((0, 0), |of| (of.deliveries, of.nacks));
         let nacks = count(nacks.into(), "nack");
         let mut cause = format!(
@@ -197,7 +197,7 @@ fn stall(reason: StallReason, cause: impl Into<String>, advice: impl Into<String
 }
 
 /// `oldest` is the oldest unacknowledged message, if it has been delivered.
-fn no_consumer(oldest: Option<(MessageId, &MessageAttempts)>) -> v1::Stall {
+fn no_consumer(oldest: Option<(PartitionedId, &MessageAttempts)>) -> v1::Stall {
     let cause = match oldest.and_then(|(id, attempts)| Some((id, attempts.client.as_ref()?))) {
         Some((id, last)) => {
             format!(

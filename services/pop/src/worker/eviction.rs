@@ -47,12 +47,13 @@ impl Eviction {
     }
 
     /// Evicts the cached messages if they are of no use or the memory is full, and records the size of the rest.
-    pub(super) fn run(&mut self, dispatcher: &mut Dispatcher<CachedMessage>) {
+    /// `queued_bytes` is the size of the messages that have been read for the dispatcher, and that it does not have yet.
+    pub(super) fn run(&mut self, dispatcher: &mut Dispatcher<CachedMessage>, queued_bytes: u64) {
         let is_cache_useless =
             self.last_call.elapsed() >= EVICT_AFTER || (self.is_rarely_called && !dispatcher.has_waiting());
         if dispatcher.cached_bytes() > 0 && (is_cache_useless || self.is_memory_full()) {
             dispatcher.evict();
         }
-        self.reservation.set(dispatcher.cached_bytes());
+        self.reservation.set(dispatcher.cached_bytes() + queued_bytes);
     }
 }

@@ -13,9 +13,10 @@ use crate::worker::registry::{Lookup, WorkerRegistry};
 pub(crate) fn watch(ctx: &NodeContext, workers: &Arc<WorkerRegistry>) -> (Watcher, Watcher) {
     let (map, dispatched) = (ctx.map(), workers.clone());
     let topics = Watcher::start(ctx, (0..map.ordering_groups).map(GroupId::ordering), move |stale| {
-        // A missed deletion needs no notification: new calls look the name up again, and workers poll for deletions.
+        // A missed change needs no notification: new calls look the name up again, workers poll for deletions, and each Pop
+        // checks for added partitions.
         if let Invalidated::One(change) = stale
-            && change.topic_deleted
+            && (change.topic_deleted || change.partitions > 1)
         {
             dispatched.invalidate(|key| key.topic.0 == change.topic_id);
         }

@@ -1,7 +1,7 @@
 //! Executes a dispatcher's reads at the stores.
 //!
 //! A read also shows which messages have expired, and that the topic still exists. While there are no reads, `expiry`
-//! and `deletion_check` request these facts.
+//! and `deletion_check` request these facts. With several partitions, `new_reads` executes the reads of new messages.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,16 +9,17 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::debug;
-use trunkline_delivery::dispatcher::{Event, StoreRead};
+use trunkline_delivery::dispatcher::{Dispatcher, Event, StoreRead, pack};
 use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
-use trunkline_types::MessageId;
 use trunkline_types::limits::POP_MESSAGES_MAX;
+use trunkline_types::{MessageId, PartitionCount};
 
 use super::context::Dispatched;
 use super::deletion_check::DeletionCheck;
 use super::expiry::ExpiryCheck;
 use super::in_flight::{InFlight, RetryDelay};
+use super::new_reads::{Answer, NewReads};
 use crate::stores::memory::CachedMessage;
 use crate::stores::{ReadBatch, ReadError, ReadRange};
 
@@ -40,22 +41,52 @@ pub(super) struct Reads {
     /// The long poll for new messages.
     long_poll: InFlight<ReadResult>,
     retry: RetryDelay,
-    /// The subscription's filters, unless they select all messages. A change needs a new dispatcher.
-    filter: Option<Arc<Filters>>,
+    /// The subscription's filters, by partition. A change needs a new dispatcher.
+    filters: Arc<Vec<Arc<Filters>>>,
+    /// `None` with one partition.
+    new_reads: Option<Box<NewReads>>,
     expiry: ExpiryCheck,
     deletion: DeletionCheck,
 }
 
 impl Reads {
-    pub(super) fn new(filters: &Filters) -> Self {
-        Self {
+    /// `filters` has an entry for each partition of `dispatcher`.
+    pub(super) fn new(
+        of: &Dispatched,
+        dispatcher: &Dispatcher<CachedMessage>,
+        filters: Vec<Arc<Filters>>,
+    ) -> Self {
+        let mut reads = Self {
             immediate: InFlight::idle(),
             long_poll: InFlight::idle(),
             retry: RetryDelay::new(),
-            filter: (!filters.is_empty()).then(|| Arc::new(filters.clone())),
+            filters: Arc::new(Vec::with_capacity(filters.len())),
+            new_reads: (filters.len() > 1).then(|| Box::new(NewReads::new(of))),
             expiry: ExpiryCheck::new(),
             deletion: DeletionCheck::new(),
+        };
+        for (partition, filters) in PartitionCount::MAX.partitions().zip(filters) {
+            reads.add_partition(dispatcher.cursor(partition).unwrap_or_default(), filters);
         }
+        reads
+    }
+
+    pub(super) fn partition_count(&self) -> usize {
+        self.filters.len()
+    }
+
+    /// Adds the next partition, whose new messages start at the ID `from`.
+    pub(super) fn add_partition(&mut self, from: MessageId, filters: Arc<Filters>) {
+        if let Some(new_reads) = &mut self.new_reads {
+            new_reads.add_partition(from, filters.clone());
+        }
+        Arc::make_mut(&mut self.filters).push(filters);
+    }
+
+    /// Starts a read of new messages from several partitions, and cancels the previous read of the same kind.
+    pub(super) fn start_new(&mut self, request: StoreRead, is_memory_full: bool) {
+        *self.slot(request.wait) = InFlight::idle();
+        self.new_reads.as_mut().expect("there are several partitions").start(request, is_memory_full);
     }
 
     /// Starts a read, and cancels the previous one of the same kind. `further` has the ranges to read after `request`.
@@ -66,7 +97,10 @@ impl Reads {
         further: Vec<Range<MessageId>>,
         is_memory_full: bool,
     ) {
-        let (stores, filter) = (of.context.stores.clone(), self.filter.clone());
+        if let Some(new_reads) = &mut self.new_reads {
+            new_reads.cancel(request.wait);
+        }
+        let (stores, filters) = (of.context.stores.clone(), self.filters.clone());
         let bytes_max = if is_memory_full { READ_BYTES_WHEN_FULL } else { u64::MAX };
         let range = ReadRange {
             topic: of.key.topic,
@@ -79,28 +113,55 @@ impl Reads {
             wait: if request.wait { LONG_POLL_WAIT } else { Duration::ZERO },
             filter: None,
         };
-        let slot = if request.wait { &mut self.long_poll } else { &mut self.immediate };
-        slot.start(trace::scope(trace::current(), async move {
-            (
-                request.number,
-                stores.read_ranges(ReadRange { filter: filter.as_deref(), ..range }, &further).await,
-            )
+        self.slot(request.wait).start(trace::scope(trace::current(), async move {
+            (request.number, stores.read_ranges(range, &further, &filters).await)
         }));
     }
 
-    /// Returns when the next request for the topic's earliest ID may start, or `None` while one is in flight.
+    fn slot(&mut self, wait: bool) -> &mut InFlight<ReadResult> {
+        if wait { &mut self.long_poll } else { &mut self.immediate }
+    }
+
+    /// Returns the memory in bytes of the messages that have been read, and that the dispatcher has not taken yet.
+    pub(super) fn queued_bytes(&self) -> u64 {
+        self.new_reads.as_ref().map_or(0, |new_reads| new_reads.queued_bytes())
+    }
+
+    /// Returns when [`Self::evict`] must be called next.
+    pub(super) fn eviction_due(&self) -> Option<Instant> {
+        self.new_reads.as_ref()?.stop_at()
+    }
+
+    /// See [`NewReads::evict`].
+    pub(super) fn evict(&mut self, is_pop_waiting: bool, is_memory_full: impl FnOnce() -> bool) {
+        if let Some(new_reads) = &mut self.new_reads {
+            new_reads.evict(is_pop_waiting, is_memory_full());
+        }
+    }
+
+    /// Returns when the next request for the earliest IDs may start, or `None` while one is in flight.
     pub(super) fn expiry_due(&self) -> Option<Instant> {
         self.expiry.due()
     }
 
-    /// Requests the topic's earliest ID if that is due.
-    pub(super) fn check_expiry(&mut self, of: &Dispatched) {
-        self.expiry.start_if_due(&of.context.stores, of.key.topic);
+    /// Requests the earliest IDs of the partitions that have messages in memory, if that is due. Returns whether it was.
+    pub(super) fn check_expiry(&mut self, of: &Dispatched, dispatcher: &Dispatcher<CachedMessage>) -> bool {
+        if self.expiry.due().is_none_or(|due| due > Instant::now()) {
+            return false;
+        }
+        if let Some(new_reads) = &self.new_reads {
+            let mut partitions = dispatcher.unfinished_partitions();
+            partitions.extend(new_reads.queued_partitions());
+            self.expiry.start_for(of, partitions);
+        } else {
+            self.expiry.start(of);
+        }
+        true
     }
 
-    /// See [`ExpiryCheck::refresh`].
-    pub(super) async fn refresh_expiry(&mut self, of: &Dispatched) -> Option<MessageId> {
-        self.expiry.refresh(&of.context.stores, of.key.topic).await
+    /// Waits briefly for the request of [`Self::check_expiry`], and returns the events that report its result.
+    pub(super) async fn await_expiry(&mut self) -> Vec<Event<CachedMessage>> {
+        to_trims(self.expiry.earliest_soon().await)
     }
 
     /// Checks whether the topic is deleted, if that is due and no read is in flight.
@@ -110,49 +171,69 @@ impl Reads {
         }
     }
 
-    /// Waits until a request completes, and returns the event that reports its result, if it needs one. Cancel safe.
-    pub(super) async fn next(
-        &mut self,
-        of: &Dispatched,
-    ) -> Result<Option<Event<CachedMessage>>, TopicDeleted> {
+    /// Waits until a request completes, and returns the events that report its result. Cancel safe.
+    pub(super) async fn next(&mut self, of: &Dispatched) -> Result<Vec<Event<CachedMessage>>, TopicDeleted> {
         let (number, result) = tokio::select! {
             biased;
-            done = self.immediate.finished() => done,
-            done = self.long_poll.finished() => done,
-            earliest = self.expiry.earliest() => return Ok(Some(Event::Trimmed { earliest })),
-            is_deleted = self.deletion.is_deleted() => return if is_deleted { Err(TopicDeleted) } else { Ok(None) },
+            (number, result) = self.immediate.finished() => (number, result.map(|batch| to_events(number, batch))),
+            (number, result) = self.long_poll.finished() => (number, result.map(|batch| to_events(number, batch))),
+            answer = next_answer(self.new_reads.as_deref_mut()) => match answer {
+                Some((number, result)) => (number, result.map(|event| vec![event])),
+                None => return Ok(Vec::new()),
+            },
+            earliest = self.expiry.earliest() => return Ok(to_trims(earliest)),
+            is_deleted = self.deletion.is_deleted() => return if is_deleted { Err(TopicDeleted) } else { Ok(Vec::new()) },
         };
         match result {
-            Ok(batch) => {
+            Ok(events) => {
                 self.retry.reset();
-                self.expiry.postpone();
+                // A read shows nothing about the other partitions.
+                if self.new_reads.is_none() {
+                    self.expiry.postpone();
+                }
                 self.deletion.postpone();
-                Ok(Some(to_event(number, batch)))
+                Ok(events)
             }
             Err(ReadError::Deleted) => Err(TopicDeleted),
             Err(error) => {
                 debug!(topic = %of.key.topic, %error, "read failed, retrying");
                 let corrupt_id = if let ReadError::Corrupt(id) = error { Some(id) } else { None };
                 let retry_ms = self.retry.next_ms(&of.context.ctx.process);
-                Ok(Some(Event::ReadFailed { number, retry_ms, corrupt_id }))
+                Ok(vec![Event::ReadFailed { number, retry_ms, corrupt_id }])
             }
         }
     }
 }
 
-fn to_event(number: u64, mut batch: ReadBatch) -> Event<CachedMessage> {
-    let (further, first_id, earliest) = (std::mem::take(&mut batch.further), batch.first_id, batch.earliest);
+/// Like [`NewReads::next`]. Stays pending with one partition.
+async fn next_answer(new_reads: Option<&mut NewReads>) -> Option<Answer> {
+    match new_reads {
+        Some(new_reads) => new_reads.next().await,
+        None => std::future::pending().await,
+    }
+}
+
+fn to_trims(earliest: Vec<MessageId>) -> Vec<Event<CachedMessage>> {
+    earliest.into_iter().map(|earliest| Event::Trimmed { earliest }).collect()
+}
+
+fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {
+    let further = std::mem::take(&mut batch.further);
+    let (first_id, earliest) = (pack(batch.partition, batch.first_id), pack(batch.partition, batch.earliest));
     if !further.is_empty() {
-        let with_ids = |ReadBatch { first_id, messages, filtered, .. }| {
-            first_id.up_to(MessageId::MAX).zip(CachedMessage::of_read(first_id, messages, filtered))
+        let with_ids = |ReadBatch { partition, first_id, messages, filtered, .. }| {
+            pack(partition, first_id)
+                .up_to(MessageId::MAX)
+                .zip(CachedMessage::of_read(first_id, messages, filtered))
         };
         let messages = std::iter::once(batch).chain(further).flat_map(with_ids).collect();
-        return Event::ReadRanges { number, messages, earliest };
+        return vec![Event::ReadRanges { number, messages, earliest }];
     }
     if batch.lost {
-        return Event::Lost { number, id: first_id };
+        // The lost message may follow an expired range.
+        return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id }];
     }
-    let messages = CachedMessage::of_read(first_id, batch.messages, batch.filtered);
-    let has_more = first_id + (messages.len() as u64) <= batch.watermark;
-    Event::Read { number, first_id, messages, has_more, earliest }
+    let has_more = batch.first_id + batch.read_count() <= batch.watermark;
+    let messages = CachedMessage::of_read(batch.first_id, batch.messages, batch.filtered);
+    vec![Event::Read { number, first_id, messages, has_more, earliest }]
 }

@@ -20,9 +20,9 @@ use trunkline_delivery::token::Token;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::spans::{DELIVERY_ATTEMPT, ERROR_TYPE, Operation, PendingSpan};
 use trunkline_rpc::{Caller, Reservation};
-use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{ACK_DEADLINE_DEFAULT, WEBHOOK_CONCURRENCY_MAX};
+use trunkline_types::{PartitionedId, TopicName};
 use trunkline_wire::internal::StoredSubscription;
 
 use super::commands::WorkerHandle;
@@ -158,7 +158,7 @@ struct Progress {
     last_failure: Option<Failure>,
     waits_for: Option<Limit>,
     /// The number of uncounted timeouts, by message ID and attempt.
-    uncounted: BTreeMap<(u64, u32), u32>,
+    uncounted: BTreeMap<(PartitionedId, u32), u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -178,7 +178,7 @@ impl Progress {
     }
 
     /// Records a [`Failure::Delayed`], and returns whether it is exempt from counting as attempt number `attempt`.
-    fn excuse_timeout(&mut self, message_id: u64, attempt: u32) -> bool {
+    fn excuse_timeout(&mut self, message_id: PartitionedId, attempt: u32) -> bool {
         let count = self.uncounted.remove(&(message_id, attempt)).unwrap_or(0);
         if count >= UNCOUNTED_TIMEOUTS_MAX {
             return false;
@@ -329,7 +329,8 @@ impl Sender {
         for range in response.expired {
             let messages = range.to - range.from;
             tracing::warn!(
-                topic = %self.topic, consumer = %self.key.consumer, first = range.from, messages,
+                topic = %self.topic, consumer = %self.key.consumer, partition = range.partition,
+                first = range.from, messages,
                 "retention removed messages before a webhook accepted them"
             );
             self.context.webhooks.metrics.expired_messages.inc_by(messages);
@@ -360,7 +361,7 @@ impl Sender {
         }
         lock(&self.progress).record(&result);
         let is_excused = result == Err(Failure::Delayed)
-            && lock(&self.progress).excuse_timeout(received.message_id, attempt);
+            && lock(&self.progress).excuse_timeout(received.partitioned_id(), attempt);
         let op = match result {
             Ok(()) => AckOp::AckUnconfirmed(vec![token]),
             Err(Failure::Unreadable) => {

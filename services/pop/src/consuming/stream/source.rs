@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 use trunkline_api::v1;
 use trunkline_delivery::dispatcher::{ClientOrigin, ClientReport, StreamCredit};
@@ -13,6 +14,7 @@ use trunkline_types::limits::CLIENT_ID_BYTES_MAX;
 use trunkline_types::{MessageId, TopicName};
 use trunkline_wire::internal::PausedStream;
 
+use super::partitions::AllPartitions;
 use crate::calls::decoded::{AckOp, StreamEnd};
 use crate::calls::validate;
 use crate::consuming::{DeliveryHandler, Subscriber, is_full};
@@ -41,23 +43,26 @@ pub(super) enum MessageSource {
         accept_batches: bool,
         close_guard: CloseGuard,
     },
-    /// Reads a topic without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
+    /// Reads one partition without a subscription. `id` is the topic ID, or 0 until it is known. `from` is the next
     /// message ID, or 0 for the earliest retained message.
     Topic {
         reader: Arc<ReadHandler>,
         principal: Option<PrincipalTag>,
         name: TopicName,
         id: u64,
+        partition: Option<u32>,
         from: MessageId,
         accept_batches: bool,
     },
+    /// Reads all partitions without a subscription. The read in flight holds the lock.
+    Partitions { name: TopicName, positions: Arc<Mutex<AllPartitions>> },
 }
 
 /// The result of one pop or read.
 #[derive(Default)]
 pub(super) struct SourceBatch {
     pub(super) response: v1::PopResponse,
-    /// For a read, the topic ID and the next message ID. `None` for a pop.
+    /// For a read, the topic ID and the next message ID, which is 0 for all partitions. `None` for a pop.
     pub(super) next: Option<(u64, MessageId)>,
 }
 
@@ -79,17 +84,30 @@ impl MessageSource {
             }
             let from = validate::message_id("start.from", start.from)?;
             let (reader, principal) = (reader.clone(), caller.principal_tag());
+            if !start.from_ids.is_empty() {
+                if start.from > 0 || start.partition.is_some() {
+                    return Err(invalid("start.from_ids", "cannot be set together with from or partition"));
+                }
+                let positions = AllPartitions::new(reader, principal, topic.clone(), start)?;
+                return Ok(Self::Partitions { name: topic, positions: Arc::new(Mutex::new(positions)) });
+            }
             return Ok(Self::Topic {
                 reader,
                 principal,
                 name: topic,
                 id: start.topic_id,
+                partition: start.partition,
                 from,
                 accept_batches,
             });
         }
-        if start.from > 0 || start.topic_id > 0 {
-            let field = if start.from > 0 { "start.from" } else { "start.topic_id" };
+        let read_fields = [
+            ("start.from", start.from > 0),
+            ("start.topic_id", start.topic_id > 0),
+            ("start.partition", start.partition.is_some()),
+            ("start.from_ids", !start.from_ids.is_empty()),
+        ];
+        if let Some((field, _)) = read_fields.into_iter().find(|(_, is_set)| *is_set) {
             return Err(invalid(field, "has no meaning with a consumer, which has a position"));
         }
         let consumer = validate::consumer(&start.consumer).map_err(prefix_with_start)?;
@@ -112,7 +130,7 @@ impl MessageSource {
     pub(super) fn subscription(&self) -> Option<&Arc<Subscriber>> {
         match self {
             Self::Subscription { subscriber, .. } => Some(subscriber),
-            Self::Topic { .. } => None,
+            Self::Topic { .. } | Self::Partitions { .. } => None,
         }
     }
 
@@ -130,8 +148,14 @@ impl MessageSource {
         }
     }
 
-    /// Reports to the dispatcher, in the background, that the stream is open but does not pop.
+    /// Handles a stream that is open but does not pop: reports that to the dispatcher in the background, or frees the
+    /// messages that were read ahead.
     pub(super) fn report_pause(&self, state: v1::ClientState, credit: StreamCredit) {
+        if let Self::Partitions { positions, .. } = self
+            && let Ok(mut positions) = positions.try_lock()
+        {
+            positions.pause();
+        }
         let Self::Subscription { subscriber, origin, key_shard, close_guard, .. } = self else { return };
         let op = AckOp::PauseStream(Box::new(PausedStream {
             name: close_guard.name.to_string(),
@@ -153,6 +177,7 @@ impl MessageSource {
         match self {
             Self::Subscription { round, .. } => *round += 1,
             Self::Topic { id, from, .. } => (*id, *from) = next.unwrap_or((*id, *from)),
+            Self::Partitions { .. } => {}
         }
     }
 
@@ -195,7 +220,7 @@ impl MessageSource {
                     Ok(SourceBatch { response, next: None })
                 })
             }
-            Self::Topic { reader, principal, name, id, from, accept_batches } => {
+            Self::Topic { reader, principal, name, id, partition, from, accept_batches } => {
                 let request = v1::ReadRequest {
                     topic: name.as_str().to_owned(),
                     topic_id: *id,
@@ -205,9 +230,20 @@ impl MessageSource {
                     wait,
                     from_time: None,
                     accept_batches: *accept_batches,
+                    partition: *partition,
                 };
                 let (reader, principal) = (reader.clone(), *principal);
                 Box::pin(async move { read(&reader, &request, principal, meter.as_deref()).await })
+            }
+            Self::Partitions { positions, .. } => {
+                let positions = positions.clone();
+                Box::pin(async move {
+                    let (mut positions, deadline) = (positions.lock().await, Instant::now() + CALL_TIMEOUT);
+                    let (topic, response) = positions
+                        .read(max_messages.into(), max_bytes, WAIT, deadline, meter.as_deref())
+                        .await?;
+                    Ok(SourceBatch { response, next: Some((topic.0, MessageId(0))) })
+                })
             }
         }
     }

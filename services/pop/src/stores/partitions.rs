@@ -1,0 +1,414 @@
+//! Reads the next messages of whichever partitions of a topic have any.
+//!
+//! Each partition has a cursor, and at most one read in flight or one result in a shared queue. It is read again when the
+//! caller has taken that result, so busy partitions take turns.
+//!
+//! - Partitions with a backlog are read a few at a time, while the queue has room.
+//! - A partition without one has a long poll that is rarely renewed, so it costs nothing while it is idle.
+//! - A partition whose reads fail backs off alone.
+//! - A *check* compares all cursors with the stores in a few batched calls. It starts the reader, and it confirms that there
+//!   is no new message.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::{AbortHandle, Abortable, BoxFuture, abortable};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use tracing::debug;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_delivery::dispatcher::Payload as _;
+use trunkline_delivery::position::Filters;
+use trunkline_delivery::token::PrincipalTag;
+use trunkline_rpc::Backoff;
+use trunkline_types::limits::{
+    POP_MESSAGES_MAX, READ_AHEAD_BYTES_MAX, READ_AHEAD_MESSAGES_MAX, READ_RESPONSE_BYTES_MAX,
+};
+use trunkline_types::{MessageId, Partition, PartitionCount, TopicId};
+use trunkline_wire::internal::{TopicDescription, TopicQuery};
+
+use super::memory::CachedMessage;
+use super::{ReadBatch, ReadError, ReadRange, StoreClient};
+
+/// How long one long poll waits at a store. A check detects one that misses a message.
+const LONG_POLL_WAIT: Duration = Duration::from_secs(600);
+/// The size limit of a read that does not wait for room in the queue, and the lowest limit of the queue.
+const SMALL_READ_BYTES: u64 = 64 << 10;
+/// The message limit of a read. A dispatcher prefetches only if it has room for this many.
+const MESSAGES_PER_READ_MAX: u64 = READ_AHEAD_MESSAGES_MAX / 2;
+const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+
+type ReadFuture = Abortable<BoxFuture<'static, (Partition, Result<ReadBatch, ReadError>)>>;
+
+/// The step that one partition is at.
+enum State {
+    /// The reader is stopped, or its first check is in flight.
+    Unknown,
+    /// It has messages, and waits for room in the queue.
+    Backlog,
+    /// A read for which the queue has reserved room is in flight.
+    Reading,
+    /// A small read is in flight, because it is unknown whether there are messages.
+    Probing,
+    /// It had no further message, and a long poll is in flight.
+    Polling(AbortHandle),
+    /// The last read has failed, and a retry is scheduled or in flight.
+    Failing(ReadError),
+    /// A result is in the queue.
+    Queued,
+}
+
+struct Cursor {
+    /// The topic ID of the partition.
+    topic: TopicId,
+    /// The first ID that the caller has not taken.
+    next: MessageId,
+    filters: Option<Arc<Filters>>,
+    state: State,
+    backoff: Backoff,
+}
+
+/// The result of a read that has found messages, or expired or lost IDs.
+pub(crate) struct Queued {
+    /// The ID at which the read has started.
+    pub(crate) from: MessageId,
+    pub(crate) batch: ReadBatch,
+    /// The memory that the messages use.
+    pub(crate) bytes: u64,
+}
+
+impl Queued {
+    /// Returns the ID at which the next read starts.
+    pub(crate) fn end(&self) -> MessageId {
+        match self.batch.read_count() {
+            0 => self.batch.first_retained(self.from),
+            count => self.batch.first_id + count,
+        }
+    }
+}
+
+/// Reads all partitions of one topic. See the [module documentation](self).
+///
+/// It makes progress only in [`Self::advance`]. Dropping it cancels its reads.
+pub(crate) struct PartitionReader {
+    stores: Arc<StoreClient>,
+    topics: Arc<TopicResolver>,
+    topic: TopicId,
+    principal: Option<PrincipalTag>,
+    /// By partition.
+    cursors: Vec<Cursor>,
+    is_running: bool,
+    check: Option<BoxFuture<'static, Vec<Option<TopicDescription>>>>,
+    reads: FuturesUnordered<ReadFuture>,
+    /// The partitions in [`State::Backlog`], in the order of their turns.
+    backlog: VecDeque<Partition>,
+    /// The number of partitions in [`State::Reading`].
+    reading: u64,
+    queue: VecDeque<Queued>,
+    queued_bytes: u64,
+    /// The size at which the queue accepts no further result.
+    bytes_max: u64,
+}
+
+impl PartitionReader {
+    /// Creates a stopped reader without partitions. Its reads count toward the share of `principal`.
+    pub(crate) fn new(
+        stores: Arc<StoreClient>,
+        topics: Arc<TopicResolver>,
+        topic: TopicId,
+        principal: Option<PrincipalTag>,
+    ) -> Self {
+        Self {
+            stores,
+            topics,
+            topic,
+            principal,
+            cursors: Vec::new(),
+            is_running: false,
+            check: None,
+            reads: FuturesUnordered::new(),
+            backlog: VecDeque::new(),
+            reading: 0,
+            queue: VecDeque::new(),
+            queued_bytes: 0,
+            bytes_max: READ_AHEAD_BYTES_MAX,
+        }
+    }
+
+    /// Returns the topic's own ID.
+    pub(crate) fn topic(&self) -> TopicId {
+        self.topic
+    }
+
+    /// Adds the topic's next partition, which is read from the ID `from` on. Messages that `filters` exclude are only counted.
+    pub(crate) fn add_partition(&mut self, from: MessageId, filters: Option<Arc<Filters>>) {
+        let partition = PartitionCount::MAX.partitions().nth(self.cursors.len()).expect("within the limit");
+        self.cursors.push(Cursor {
+            topic: self.topics.client().layout().partition_id(self.topic, partition),
+            next: from.max(MessageId::FIRST),
+            filters: filters.filter(|filters| !filters.is_empty()),
+            state: State::Unknown,
+            backoff: RETRY,
+        });
+        if self.is_running {
+            self.enter(partition, State::Probing);
+        }
+    }
+
+    pub(crate) fn partition_count(&self) -> usize {
+        self.cursors.len()
+    }
+
+    /// Starts reading, unless the reader is running.
+    pub(crate) fn start(&mut self) {
+        if !self.is_running {
+            self.check();
+        }
+    }
+
+    /// Starts a check, and with it the reader. Once [`Self::is_settled`], every message that was readable before this call
+    /// has been taken, or its partition has a result in the queue or a [failure](Self::failure).
+    pub(crate) fn check(&mut self) {
+        let query = |cursor: &Cursor| TopicQuery { topic_id: cursor.topic.0, message_id: 0 };
+        let (topics, queries) = (self.topics.clone(), Vec::from_iter(self.cursors.iter().map(query)));
+        let deadline = self.stores.failure_deadline();
+        self.check = Some(async move { topics.client().describe(&queries, deadline).await }.boxed());
+        self.is_running = true;
+    }
+
+    /// Cancels all reads and drops the queue. The cursors stay.
+    pub(crate) fn stop(&mut self) {
+        self.cursors.iter_mut().for_each(|cursor| cursor.state = State::Unknown);
+        (self.reads, self.backlog, self.queue) = (FuturesUnordered::new(), VecDeque::new(), VecDeque::new());
+        (self.is_running, self.check, self.reading, self.queued_bytes) = (false, None, 0, 0);
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// Returns whether the stores have yet to respond to a check.
+    pub(crate) fn is_checking(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// Returns whether the last check and the reads that it has caused are complete.
+    pub(crate) fn is_settled(&self) -> bool {
+        let is_reading =
+            |cursor: &Cursor| matches!(cursor.state, State::Backlog | State::Reading | State::Probing);
+        !self.is_checking() && !self.cursors.iter().any(is_reading)
+    }
+
+    /// Returns whether the reader is running and any partition may have messages that have not been taken.
+    pub(crate) fn has_more(&self) -> bool {
+        self.is_running && self.cursors.iter().any(|cursor| !matches!(cursor.state, State::Polling(_)))
+    }
+
+    /// Returns the error of a partition that cannot be read.
+    pub(crate) fn failure(&self) -> Option<ReadError> {
+        self.cursors.iter().find_map(|cursor| match &cursor.state {
+            State::Failing(error) => Some(error.clone()),
+            _ => None,
+        })
+    }
+
+    /// Returns the results that wait for the caller, oldest first.
+    pub(crate) fn queue(&self) -> &VecDeque<Queued> {
+        &self.queue
+    }
+
+    /// Returns the memory in bytes that the queue uses.
+    pub(crate) fn queued_bytes(&self) -> u64 {
+        self.queued_bytes
+    }
+
+    /// Sets the size at which the queue accepts no further result, within 64 KiB and [`READ_AHEAD_BYTES_MAX`]. Results
+    /// beyond it are dropped, and read again later.
+    pub(crate) fn limit_bytes(&mut self, bytes_max: u64) {
+        self.bytes_max = bytes_max.clamp(SMALL_READ_BYTES, READ_AHEAD_BYTES_MAX);
+        while let Some(last) = self.queue.pop_back_if(|last| self.queued_bytes - last.bytes >= self.bytes_max)
+        {
+            self.queued_bytes -= last.bytes;
+            self.enter(last.batch.partition, State::Backlog);
+        }
+        self.read_backlog();
+    }
+
+    /// Takes the oldest result if it meets `condition`, and moves its partition's cursor past it.
+    pub(crate) fn take_if(&mut self, condition: impl FnOnce(&Queued) -> bool) -> Option<Queued> {
+        let taken = self.queue.pop_front_if(|first| condition(first))?;
+        let (partition, end) = (taken.batch.partition, taken.end());
+        self.queued_bytes -= taken.bytes;
+        self.cursors[partition.index()].next = end;
+        if end <= taken.batch.watermark {
+            self.enter(partition, State::Backlog);
+        } else {
+            self.poll(partition);
+        }
+        self.read_backlog();
+        Some(taken)
+    }
+
+    /// Takes the first `count` messages of the oldest result, and the expired IDs before them. The reader must have no
+    /// filters.
+    pub(crate) fn take_messages(&mut self, count: usize) {
+        let Some(first) = self.queue.front_mut().filter(|first| count < first.batch.messages.len()) else {
+            self.take_if(|_| true);
+            return;
+        };
+        let bytes = memory_bytes(&first.batch.messages[..count]);
+        first.batch.messages.drain(..count);
+        first.batch.first_id += count as u64;
+        (first.from, first.bytes) = (first.batch.first_id, first.bytes - bytes);
+        self.cursors[first.batch.partition.index()].next = first.from;
+        self.queued_bytes -= bytes;
+    }
+
+    /// Waits until a check or a read has completed. Stays pending while the reader is stopped. Cancel safe.
+    ///
+    /// # Errors
+    /// Only [`ReadError::Deleted`].
+    pub(crate) async fn advance(&mut self) -> Result<(), ReadError> {
+        poll_fn(|context| self.poll_advance(context)).await
+    }
+
+    fn poll_advance(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ReadError>> {
+        let mut has_advanced = false;
+        if let Some(Poll::Ready(found)) = self.check.as_mut().map(|check| check.poll_unpin(context)) {
+            (self.check, has_advanced) = (None, true);
+            self.on_checked(found)?;
+        }
+        while let Poll::Ready(Some(finished)) = self.reads.poll_next_unpin(context) {
+            // An error is a long poll that a check has replaced.
+            if let Ok((partition, result)) = finished {
+                has_advanced = true;
+                self.on_read(partition, result)?;
+            }
+        }
+        if has_advanced { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn on_checked(&mut self, found: Vec<Option<TopicDescription>>) -> Result<(), ReadError> {
+        for (partition, found) in PartitionCount::MAX.partitions().zip(found) {
+            if found.is_some_and(|found| found.topic_deleted) {
+                return Err(ReadError::Deleted);
+            }
+            let Cursor { next, state, .. } = &self.cursors[partition.index()];
+            let (next, is_unknown) = (next.0, matches!(state, State::Unknown));
+            if !is_unknown && !matches!(state, State::Polling(_)) {
+                continue;
+            }
+            match found.filter(|found| !found.unknown_topic) {
+                Some(found) if next <= found.watermark => self.enter(partition, State::Backlog),
+                Some(found) if found.indexed < next && is_unknown => self.poll(partition),
+                Some(found) if found.indexed < next => {}
+                // A read also tries the stores of other datacenters.
+                _ => self.enter(partition, State::Probing),
+            }
+        }
+        self.read_backlog();
+        Ok(())
+    }
+
+    fn on_read(
+        &mut self,
+        partition: Partition,
+        result: Result<ReadBatch, ReadError>,
+    ) -> Result<(), ReadError> {
+        let cursor = &mut self.cursors[partition.index()];
+        let from = cursor.next;
+        self.reading -= u64::from(matches!(cursor.state, State::Reading));
+        // A successful retry does not show that a long poll is possible.
+        if result.is_ok() && !matches!(cursor.state, State::Failing(_)) {
+            cursor.backoff.reset();
+        }
+        match result {
+            Err(ReadError::Deleted) => return Err(ReadError::Deleted),
+            Err(error) => {
+                debug!(topic = %cursor.topic, %error, "read failed, retrying");
+                self.enter(partition, State::Failing(error));
+            }
+            Ok(batch) if batch.is_empty(from) => self.poll(partition),
+            Ok(_) if self.queued_bytes >= self.bytes_max => self.enter(partition, State::Backlog),
+            Ok(batch) => {
+                let bytes = memory_bytes(&batch.messages);
+                self.queued_bytes += bytes;
+                self.queue.push_back(Queued { from, batch, bytes });
+                self.enter(partition, State::Queued);
+            }
+        }
+        self.read_backlog();
+        Ok(())
+    }
+
+    /// Starts as many reads of partitions with a backlog as the queue has room for.
+    fn read_backlog(&mut self) {
+        while self.queued_bytes + self.reading * READ_RESPONSE_BYTES_MAX < self.bytes_max
+            && let Some(partition) = self.backlog.pop_front()
+        {
+            self.reading += 1;
+            self.enter(partition, State::Reading);
+        }
+    }
+
+    fn poll(&mut self, partition: Partition) {
+        let handle = self.read(partition, Duration::ZERO, LONG_POLL_WAIT, self.bytes_max);
+        self.enter(partition, State::Polling(handle));
+    }
+
+    /// Changes the state of a partition, starts the read that the new state needs, and cancels its previous long poll.
+    fn enter(&mut self, partition: Partition, state: State) {
+        match state {
+            State::Backlog => self.backlog.push_back(partition),
+            State::Reading => _ = self.read(partition, Duration::ZERO, Duration::ZERO, self.bytes_max),
+            State::Probing => _ = self.read(partition, Duration::ZERO, Duration::ZERO, SMALL_READ_BYTES),
+            State::Failing(_) => {
+                let delay = self.cursors[partition.index()].backoff.next(&self.stores.peers.ctx().process);
+                self.read(partition, delay, Duration::ZERO, SMALL_READ_BYTES);
+            }
+            State::Unknown | State::Polling(_) | State::Queued => {}
+        }
+        if let State::Polling(previous) = std::mem::replace(&mut self.cursors[partition.index()].state, state)
+        {
+            previous.abort();
+        }
+    }
+
+    /// Reads from the partition's cursor after `delay`, and waits up to `wait` for a first message.
+    fn read(&self, partition: Partition, delay: Duration, wait: Duration, bytes_max: u64) -> AbortHandle {
+        let cursor = &self.cursors[partition.index()];
+        let (topic, from, filters) = (cursor.topic, cursor.next, cursor.filters.clone());
+        let (stores, principal) = (self.stores.clone(), self.principal);
+        let read = async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            let range = ReadRange {
+                topic,
+                principal,
+                from,
+                messages_max: MESSAGES_PER_READ_MAX,
+                // A client can receive a batch of this size whole.
+                overrun_max: POP_MESSAGES_MAX as u64,
+                bytes_max,
+                wait,
+                filter: filters.as_deref(),
+            };
+            (partition, stores.read(range).await)
+        };
+        let (read, handle) = abortable(read.boxed());
+        self.reads.push(read);
+        handle
+    }
+}
+
+/// Returns the approximate memory in bytes that `messages` use.
+fn memory_bytes(messages: &[CachedMessage]) -> u64 {
+    messages
+        .iter()
+        .map(|message| message.bytes() + message.overhead() + size_of::<CachedMessage>() as u64)
+        .sum()
+}
