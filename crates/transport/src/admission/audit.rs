@@ -474,7 +474,8 @@ mod tests {
             }
             let denials =
                 [UNAUTHENTICATED, PERMISSION_DENIED].map(|labels| log.0.calls.get_or_create(&labels).get());
-            assert_eq!(denials != [0, 0], error.code() == Code::Unauthenticated, "{error}");
+            let is_denied = error.code() == Code::Unauthenticated || error.message() == "no keys";
+            assert_eq!(denials != [0, 0], is_denied, "{error}");
             assert_eq!(!log.suppressed().is_empty(), is_limited, "{error}");
         }
     }

@@ -59,7 +59,7 @@ async fn filter_is_validated() {
     assert_eq!((error.code(), error.message()), (Code::InvalidArgument, expected));
 
     cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
-    let error = cluster.subscribe_with("nyc", "t", "c", with_filter("")).await.unwrap_err();
+    let error = cluster.subscribe_with("nyc", "t", "c", with_filter("attributes:b")).await.unwrap_err();
     assert!(error.code() == Code::FailedPrecondition && error.message().contains(FILTER), "{error}");
 }
 
