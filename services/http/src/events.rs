@@ -63,8 +63,9 @@ pub(crate) async fn serve(request: Request, native: Native) -> Outcome {
 
     let (sender, mut receiver) = native.open(pop_service::CONSUME).await?;
     let _ = sender.send(encode(ConsumeRequest { start: Some(start), ..ConsumeRequest::default() })).await;
-    // The second request is accepted only after the server has taken the first, and has thus admitted the stream.
-    if sender.send(credit(CREDIT_MESSAGES, CREDIT_BYTES)).await.is_err() {
+    let _ = sender.send(credit(0, CREDIT_BYTES)).await;
+    // The third request is accepted only after the server has taken the second, and has thus admitted the stream.
+    if sender.send(credit(CREDIT_MESSAGES, 0)).await.is_err() {
         expect_next(&mut receiver).await?;
     }
     let events = iter([to_bytes(first)]).chain(unfold(Some(Events { sender, receiver }), next_part));

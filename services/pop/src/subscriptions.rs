@@ -17,7 +17,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::status::reason;
 use trunkline_api::subscription_options::StoredOptions;
-use trunkline_api::{status, v1};
+use trunkline_api::{Code, status, v1};
 use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
 use trunkline_delivery::position::History;
 use trunkline_ports::NodeContext;
@@ -116,8 +116,10 @@ impl SubscriptionHandler {
         deadline: Instant,
     ) -> Result<v1::SubscribeResponse, PopError> {
         match self.find_or_create(caller, name, consumer, requested, require_topic, deadline).await {
-            // The position group compares all options, and not only the stated ones.
-            Err(error) if error.is_rpc_with(reason::OPTIONS_DIFFER) => {}
+            // The position group compares all options, and not only the stated ones. With another code, the reason
+            // means that a subscription to another topic has the name.
+            Err(error)
+                if error.is_rpc_with(reason::OPTIONS_DIFFER) && error.code() == Code::FailedPrecondition => {}
             result => return result,
         }
         let topic = self.topics.find(name, deadline).await?.ok_or(PopError::Contended)?;

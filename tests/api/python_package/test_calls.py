@@ -109,7 +109,7 @@ def test_large_payloads(package, topic):
 def test_credit_is_bounded_and_returned(package, nyc, topic, limit):
     nyc.subscribe()
     nyc.push(*[{"payload": bytes(1000), "key": "é", "attributes": {"a": "é"}}] * 50)
-    with package.consume(topic, "c", **limit) as messages:
+    with package.consume(topic, "c", one_per_key=False, **limit) as messages:
         for message in islice(messages, 40):
             message.ack()
         wait_until(lambda: nyc.position() == 40 and outstanding(nyc) == 3)

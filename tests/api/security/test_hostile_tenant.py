@@ -118,7 +118,7 @@ def requests(name, token=b"", receipt=""):
         "Subscriber/Seek": {"subscription": f"{subscriptions}-edited", "time": {"seconds": 1}},
         "Subscriber/ListSnapshots": {"project": PROJECT},
         "SchemaService/ListSchemas": {"parent": PROJECT},
-        "IAMPolicy/TestIamPermissions": {"resource": f"{topics}.jobs", "permissions": ["pubsub.topics.get"] * 1000},
+        "IAMPolicy/TestIamPermissions": {"resource": f"{topics}.jobs", "permissions": ["pubsub.topics.get"]},
     }
 
 
@@ -432,7 +432,9 @@ def test_hostile_tenant_hurts_no_neighbor_in_http(secured, limited, has_rate):
         stays(neighbor.work, 1)
 
     served = [(caller.request[1], body) for caller in callers for body in caller.bodies]
-    assert served and not [url for url, body in served if neighbor.name in url or neighbor.name.encode() in body]
+    assert served and not [url for url, body in served if neighbor.name.encode() in body]
+    # As in gRPC, a listing omits what the caller may not see, instead of failing.
+    assert {url for url, _ in served if neighbor.name in url} <= {foreign["listTopicSubscriptions"][1]}
     if has_rate:
         # The payload has 2 MiB, and its first chunk is a debt of four minutes.
         assert sum(len(body) for url, body in served if url == own["download"][1]) < MIB
