@@ -184,6 +184,8 @@ impl Subscriptions {
         let (topic, consumer) = (current.topic.clone(), current.consumer.clone());
         let webhook = current.options.as_ref().and_then(|options| options.webhook.as_ref());
         let concurrency_max = webhook.map_or(0, |webhook| webhook.concurrency_max);
+        let dead_letter = current.options.as_ref().and_then(|options| options.dead_letter.as_ref());
+        let ttl_expired = dead_letter.is_some_and(|policy| policy.ttl_expired);
         let mut merged = self.to_resource(current);
         // As at Google, the filter is immutable, because the request cannot state from which message a new one applies.
         if mask.iter().any(|path| path == "filter") && new.filter != merged.filter {
@@ -199,7 +201,9 @@ impl Subscriptions {
             paths.push("labels".to_owned());
         }
         let mut options = self.to_options(&merged)?;
-        // This API has no field for the concurrency.
+        // This API has no fields for these options.
+        options.dead_letter =
+            options.dead_letter.take().map(|policy| v1::DeadLetterPolicy { ttl_expired, ..policy });
         options.webhook = options.webhook.take().map(|webhook| v1::Webhook { concurrency_max, ..webhook });
         let (options, update_mask) = (Some(options), Some(prost_types::FieldMask { paths }));
         let update =

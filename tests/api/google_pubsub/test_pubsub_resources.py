@@ -114,6 +114,16 @@ def test_restore_keeps_a_subscription_unless_its_name_is_taken(dev):
     assert pubsub.subscriber.get_subscription(subscription=subscription) == before and data(pubsub.pull(subscription)) == [b"m"]
 
 
+def test_update_keeps_dead_letters_of_expired_messages(pubsub, nyc):
+    name = pubsub.subscription(pubsub.topic(nyc.topic))
+    native = nyc.using(consumer="@" + name.rsplit("/", 1)[1])
+    native.UpdateSubscription(options={"dead_letter": {"topic": unique("dead"), "ttl_expired": True}}, update_mask={"paths": ["dead_letter"]})
+    changes = {"name": name, "dead_letter_policy": {"max_delivery_attempts": 9}}
+    pubsub.subscriber.update_subscription({"subscription": changes, "update_mask": {"paths": ["dead_letter_policy.max_delivery_attempts"]}})
+    policy = native.GetSubscription().subscription.options.dead_letter
+    assert (policy.attempts, policy.ttl_expired) == (9, True)
+
+
 def test_subscription_fields_round_trip(pubsub):
     topic = pubsub.topic()
     defaults = pubsub.subscriber.create_subscription(name=pubsub.subscription_path(), topic=topic)
