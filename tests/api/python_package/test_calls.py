@@ -105,6 +105,38 @@ def test_large_payloads(package, topic):
     assert [(message.key, message.payload == payload) for message, payload in zip(received, sent)] == [("k", True)] * 3
 
 
+def test_pop_skips_a_message_whose_delivery_ends_during_the_download(package, topic, monkeypatch):
+    package.subscribe(topic, "c")
+    package.push_batch(topic, [bytes(MIB + 1), b"next"], ack_level="ordered")
+    download = package._downloader.payload
+
+    async def download_and_seek(topic, received, *delivery):
+        payload = await download(topic, received, *delivery)
+        if received.message_id == 1:
+            package.seek(topic, "c", 2)
+        return payload
+
+    monkeypatch.setattr(package._downloader, "payload", download_and_seek)
+    assert package.pop(topic, "c").id == 2
+
+
+def test_pop_releases_a_message_whose_ttl_ends_during_the_download(package, topic, monkeypatch):
+    package.subscribe(topic, "c")
+    package.push(topic, bytes(MIB + 1), ack_level="ordered")
+    ttls = [600, 0]
+    monkeypatch.setattr("trunkline._popping.ttl_left", lambda *_: ttls.pop())
+    assert (package.pop(topic, "c").attempt, ttls) == (1, [])
+
+
+def test_failed_nack_does_not_replace_the_exception_of_the_block(package, topic):
+    package.subscribe(topic, "c")
+    package.push(topic, b"x")
+    with pytest.raises(KeyError), package.pop(topic, "c"):
+        package.delete_topic(topic)
+        package.subscribe(topic, "c")
+        raise KeyError
+
+
 @pytest.mark.parametrize("limit", [{"max_messages": 3}, {"max_bytes": 3 * 1005}])
 def test_credit_is_bounded_and_returned(package, nyc, topic, limit):
     nyc.subscribe()
@@ -228,6 +260,10 @@ def test_errors_name_the_invalid_argument(package, topic, tmp_path):
     for error, name, call in [
         (TypeError, "attributes", lambda: package.push(topic, b"", attributes={"a": 1})),
         (ValueError, "start", lambda: package.subscribe(topic, "c", start="first")),
+        (TypeError, "key", lambda: package.push(topic, b"", key=0)),
+        (ValueError, "producer_id", lambda: package.push(topic, b"", producer_id=0)),
+        (ValueError, "max_attempts", lambda: package.subscribe(topic, "c", dead_letter_topic="failed", max_attempts=0)),
+        (ValueError, "dead_letter_topic", lambda: package.subscribe(topic, "c", max_attempts=3)),
         (TypeError, "retry_delay", lambda: package.subscribe(topic, "c", retry_delay=5)),
         (ValueError, "ack_mode", lambda: package.subscribe(topic, "c", ack_mode="on next pop")),
         (TypeError, "ack_dedline", lambda: package.subscribe(topic, "c", ack_dedline=5)),

@@ -27,6 +27,12 @@ PROCESSING_SHARE = 1 / 10
 FINISHED_MAX = 10_000
 
 
+def ttl_left(received: Any, terms: Any) -> float:
+    """Returns the seconds from the delivery of a ReceivedMessage to the end of its TTL."""
+    has_ttl = received.HasField("expire_time") and terms.HasField("time")
+    return (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
+
+
 @dataclass(eq=False)
 class Held:
     """A delivery that the consumer has received."""
@@ -104,8 +110,6 @@ class Buffer:
             received = delivery.message
             message = received.message
             texts = (message.key, *message.attributes, *message.attributes.values())
-            has_ttl = received.HasField("expire_time") and terms.HasField("time")
-            ttl = (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
             held = Held(
                 delivery,
                 received.message_id,
@@ -116,7 +120,7 @@ class Buffer:
                 size=len(message.payload) + sum(len(text.encode()) for text in texts),
                 unconfirmed_at=math.inf if terms.acknowledged else now + self.ack_deadline * DEADLINE_SHARE,
                 stale_at=math.inf if terms.acknowledged else stale_at,
-                expires_at=now + ttl,
+                expires_at=now + ttl_left(received, terms),
                 received_at=now,
             )
             used += held.size

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _tracing
 from ._connection import log
+from ._errors import TrunklineError
 from ._proto import Seconds, to_seconds
 from ._waiting import blocking
 
@@ -128,7 +129,14 @@ class AsyncMessage(Delivered):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._block.__exit__(kind, error, traceback)
-        await (AsyncMessage.ack(self) if error is None else AsyncMessage.nack(self, error=error))
+        if error is None:
+            await AsyncMessage.ack(self)
+            return
+        try:
+            await AsyncMessage.nack(self, error=error)
+        except TrunklineError as failure:
+            # Raising it would replace the block's exception, which may be a cancellation.
+            log.warning("cannot nack message %d of %s: %s", self.id, self._delivery.topic, failure)
 
 
 class Message(Delivered):

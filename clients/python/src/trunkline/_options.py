@@ -112,10 +112,15 @@ def encode_options(kind: type, options: Mapping[str, Any]) -> Any:
                 value = {"min": first, "max": longest}
             case "retry_delay", _ if value is not None:
                 raise TypeError(f"retry_delay must be a pair of durations, (first, longest), not {value!r}")
+            case "max_attempts", 0:
+                # The server would take it for the default.
+                raise ValueError("max_attempts must be at least 1; for no limit, set no dead_letter_topic")
             case "webhook", str():
                 value = {"url": value}
         policy, _, field = path_of(name).rpartition(".")
         set_field(getattr(message, policy) if policy else message, field, value, name)
+    if kind is SubscriptionOptions and message.HasField("dead_letter") and not message.dead_letter.topic:
+        raise ValueError("dead_letter_topic must name a topic, also to use max_attempts or dead_letter_ttl_expired")
     return message
 
 

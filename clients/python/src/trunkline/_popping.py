@@ -14,6 +14,7 @@ from typing import Any
 import grpc
 
 from . import _tracing
+from ._buffer import ttl_left
 from ._connection import Connection
 from ._download import Downloader
 from ._errors import TrunklineError
@@ -128,26 +129,20 @@ class Popper:
                 for expired in response.expired:
                     report_expired(topic, ids_of(expired), on_expired)
                     await subscriber.call("Ack", expired.token)
-                if response.deliveries:
-                    break
-                if not response.expired and time.monotonic() >= deadline:
+                for delivery in response.deliveries:
+                    span.set_message_id(delivery.message.message_id)
+                    span.link(delivery.message.message.attributes)
+                    on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
+                    settler = Delivery(subscriber, delivery.token, on_settled)
+                    client.deliveries.add(settler)
+                    if (payload := await _valid_payload(subscriber, response, settler)) is not None:
+                        if ack:
+                            await settler.settle("Ack")
+                        fields = fields_of(delivery.message, payload)
+                        return message_class(**fields, attempt=delivery.attempt, _delivery=settler)
+                if not (response.deliveries or response.expired) and time.monotonic() >= deadline:
                     return None
                 reservation.close()
-            delivery = response.deliveries[0]
-            span.set_message_id(delivery.message.message_id)
-            span.link(delivery.message.message.attributes)
-            on_settled = reservation.pop_all().close if mode == "on-next-pop" else lambda: None
-            settler = Delivery(subscriber, delivery.token, on_settled)
-            client.deliveries.add(settler)
-            try:
-                payload = await subscriber.payload(delivery)
-            except BaseException as error:
-                if not isinstance(error, TrunklineError) or error.retryable:
-                    in_background("release", lambda: _release_if_possible(settler))
-                raise
-            if ack:
-                await settler.settle("Ack")
-            return message_class(**fields_of(delivery.message, payload), attempt=delivery.attempt, _delivery=settler)
 
     async def _reserve_id(self, subscriber: Subscriber, reservation: contextlib.ExitStack) -> tuple[_ClientId, str]:
         """Returns the client ID for one Pop, and the ack mode. The ID is idle again when `reservation` is closed."""
@@ -179,6 +174,36 @@ class Popper:
                 if error.code != grpc.StatusCode.NOT_FOUND:
                     raise
         return self._ack_modes.get(names, ("on-next-pop", False))
+
+
+async def _valid_payload(subscriber: Subscriber, response: Any, settler: Delivery) -> bytes | None:
+    """Returns the payload of a PopResponse, or None if its delivery or its TTL has ended during the download."""
+    delivery, terms = response.deliveries[0], response.terms
+    expires_at = time.monotonic() + ttl_left(delivery.message, terms)
+    try:
+        payload = await subscriber.payload(delivery)
+        if not delivery.message.HasField("large"):
+            return payload
+        has_ended = not terms.acknowledged and await _has_ended(settler)
+    except BaseException as error:
+        if not isinstance(error, TrunklineError) or error.retryable:
+            in_background("release", lambda: _release_if_possible(settler))
+        raise
+    if not has_ended and time.monotonic() < expires_at:
+        return payload
+    subscriber.keep(delivery, payload)
+    with contextlib.suppress(TrunklineError):
+        await settler.settle("Release")
+    return None
+
+
+async def _has_ended(delivery: Delivery) -> bool:
+    """Asks the server, by restarting the ack deadline."""
+    try:
+        await delivery.send("ExtendDeadline")
+    except TrunklineError as error:
+        return error.reason == "DELIVERY_EXPIRED"
+    return False
 
 
 def _release_if_possible(delivery: Delivery) -> None:

@@ -69,12 +69,12 @@ class _Push:
     def __init__(self, new: NewMessage, trace_context: dict[str, str]) -> None:
         self.message = encode(
             "Message",
-            key=new.key or None,
+            key=new.key,
             attributes=new.attributes,
             ttl=new.ttl,
             delay=new.delay,
             deliver_at=new.deliver_at,
-            producer_id=_producer_id(new.producer_id) if new.producer_id else None,
+            producer_id=None if new.producer_id in (None, "", b"") else _producer_id(new.producer_id),
         )
         set_field(self.message, "producer_sequence", new.sequence or None, "sequence")
         if trace_context and not _tracing.context_of(self.message.attributes):
