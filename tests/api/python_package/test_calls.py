@@ -128,6 +128,14 @@ def test_pop_releases_a_message_whose_ttl_ends_during_the_download(package, topi
     assert (package.pop(topic, "c").attempt, ttls) == (1, [])
 
 
+def test_interrupted_block_uses_up_no_attempt(package, topic):
+    package.subscribe(topic, "c")
+    package.push(topic, b"x")
+    with pytest.raises(KeyboardInterrupt), package.pop(topic, "c"):
+        raise KeyboardInterrupt
+    assert package.pop(topic, "c").attempt == 1
+
+
 def test_failed_nack_does_not_replace_the_exception_of_the_block(package, topic):
     package.subscribe(topic, "c")
     package.push(topic, b"x")

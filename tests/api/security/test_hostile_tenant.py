@@ -7,6 +7,7 @@ The same holds for the operations of the OpenAPI document and `http_requests`.
 import base64
 import concurrent.futures
 import contextlib
+import fcntl
 import http.client
 import socket
 import threading
@@ -53,6 +54,14 @@ def secured(tmp_path_factory):
         )
         yield cluster
         cluster.assert_no_panic()
+
+
+@pytest.fixture(autouse=True)
+def one_at_a_time(tmp_path_factory):
+    """Each test runs hundreds of threads. Several at once would starve the clusters of other workers."""
+    with open(tmp_path_factory.getbasetemp().parent / "hostile.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def unique(prefix):

@@ -133,10 +133,13 @@ class AsyncMessage(Delivered):
             await AsyncMessage.ack(self)
             return
         try:
-            await AsyncMessage.nack(self, error=error)
+            if isinstance(error, KeyboardInterrupt):
+                await AsyncMessage.release(self)
+            else:
+                await AsyncMessage.nack(self, error=error)
         except TrunklineError as failure:
             # Raising it would replace the block's exception, which may be a cancellation.
-            log.warning("cannot nack message %d of %s: %s", self.id, self._delivery.topic, failure)
+            log.warning("cannot return message %d of %s: %s", self.id, self._delivery.topic, failure)
 
 
 class Message(Delivered):
@@ -145,7 +148,8 @@ class Message(Delivered):
     It is delivered again unless `ack` is called. Only the first call of `ack`, `nack` or `release` has an effect.
 
     `with message:` runs a block in a span that belongs to the message's trace, and then acknowledges the message. If
-    the block raises an exception, the message is nacked with it instead, and the exception propagates.
+    the block raises an exception, the message is nacked with it instead, and the exception propagates. After Ctrl-C,
+    it is released.
     """
 
     ack = blocking(AsyncMessage.ack)
