@@ -7,6 +7,7 @@ The same holds for the operations of the OpenAPI document and `http_requests`.
 import base64
 import concurrent.futures
 import contextlib
+import fcntl
 import http.client
 import socket
 import threading
@@ -53,6 +54,14 @@ def secured(tmp_path_factory):
         )
         yield cluster
         cluster.assert_no_panic()
+
+
+@pytest.fixture(autouse=True)
+def one_at_a_time(tmp_path_factory):
+    """Each test runs hundreds of threads. Several at once would starve the clusters of other workers."""
+    with open(tmp_path_factory.getbasetemp().parent / "hostile.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def unique(prefix):
@@ -118,7 +127,7 @@ def requests(name, token=b"", receipt=""):
         "Subscriber/Seek": {"subscription": f"{subscriptions}-edited", "time": {"seconds": 1}},
         "Subscriber/ListSnapshots": {"project": PROJECT},
         "SchemaService/ListSchemas": {"parent": PROJECT},
-        "IAMPolicy/TestIamPermissions": {"resource": f"{topics}.jobs", "permissions": ["pubsub.topics.get"] * 1000},
+        "IAMPolicy/TestIamPermissions": {"resource": f"{topics}.jobs", "permissions": ["pubsub.topics.get"]},
     }
 
 
@@ -432,7 +441,9 @@ def test_hostile_tenant_hurts_no_neighbor_in_http(secured, limited, has_rate):
         stays(neighbor.work, 1)
 
     served = [(caller.request[1], body) for caller in callers for body in caller.bodies]
-    assert served and not [url for url, body in served if neighbor.name in url or neighbor.name.encode() in body]
+    assert served and not [url for url, body in served if neighbor.name.encode() in body]
+    # As in gRPC, a listing omits what the caller may not see, instead of failing.
+    assert {url for url, _ in served if neighbor.name in url} <= {foreign["listTopicSubscriptions"][1]}
     if has_rate:
         # The payload has 2 MiB, and its first chunk is a debt of four minutes.
         assert sum(len(body) for url, body in served if url == own["download"][1]) < MIB

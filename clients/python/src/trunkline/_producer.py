@@ -92,7 +92,7 @@ class _Push:
             ttl=new.ttl,
             delay=new.delay,
             deliver_at=new.deliver_at,
-            producer_id=_producer_id(new.producer_id) if new.producer_id else None,
+            producer_id=None if new.producer_id in (None, "", b"") else _producer_id(new.producer_id),
         )
         set_field(self.message, "binary_key" if isinstance(new.key, bytes) else "key", new.key, "key")
         _add_headers(self.message, new.headers or ())
