@@ -7,6 +7,7 @@ from client import MIB, wait_until
 from trunkline import NewMessage, partition_for_key
 from trunkline._connection import Attempt
 from trunkline._message import report_expired
+from trunkline._reading import Reader
 
 KEYS = [f"k{n}" for n in range(20)]
 
@@ -93,6 +94,22 @@ def test_tail_follows_partitions_that_are_added(package, topic):
         package.push(topic, str(partitions), partition=partitions - 1, ack_level="everywhere")
         message = next(tail)
         assert (message.partition, message.id, message.payload) == (partitions - 1, 1, str(partitions).encode())
+
+
+def test_tail_continues_beside_a_partition_that_cannot_be_read(package, topic, monkeypatch):
+    package.create_topic(topic, partitions=2)
+    package.push_batch(topic, [NewMessage(b"a", partition=0), NewMessage(b"b", partition=1)], ack_level="everywhere")
+    wait_until(lambda: len(stored(package, topic)) == 2)
+    read, failures = Reader.read, [trunkline.TrunklineError(grpc.StatusCode.UNAVAILABLE, "no replica is reachable")]
+
+    async def fail_once(*arguments):
+        if failures:
+            raise failures.pop()
+        return await read(*arguments)
+
+    monkeypatch.setattr(Reader, "read", fail_once)
+    tail = package.tail(topic, "earliest")
+    assert [next(tail).payload, next(tail).payload] == [b"b", b"a"]
 
 
 def test_function_gets_the_partition_of_expired_messages_if_it_asks():

@@ -147,6 +147,9 @@ class _Tail:
                 if not error.retryable or not self._follows or await self._reader.connection().sleep(1):
                     raise
                 log.warning("retrying to read %s: %s", self._reader.topic, error)
+                # The other partitions continue, up to their current ends.
+                if len(self._cursors) > 1 and self._unread:
+                    self._unread.popleft()
         return self._messages.popleft() if self._messages else None
 
     async def _read(self) -> None:
