@@ -11,7 +11,7 @@ use trunkline_client::{Client, Code, Endpoints, Options, Status};
 use trunkline_rpc::{Network, Process};
 use trunkline_slo::schedule::RETENTION;
 use trunkline_slo::{CallResult, Event, Operation, PayloadCodec, Schedule};
-use trunkline_types::{ClusterMap, TopicId};
+use trunkline_types::{ClusterMap, Partition, TopicId};
 
 use crate::coverage::{self, Coverage};
 use crate::metrics::Metrics;
@@ -73,9 +73,11 @@ impl ProbeConfig {
         let _ = join_all(names.iter().map(|name| client.delete_topic(name))).await;
     }
 
+    /// The client uses only the first partition, because the checks need one order even if partitions are added to a topic.
     fn client(&self) -> Client {
         let options = Options { deadline: DEADLINE, wait_for_quota: false, ..Options::default() };
         Client::with_network(self.network.clone(), self.process.clone(), &self.endpoints, options)
+            .in_partition(Partition::FIRST)
     }
 }
 

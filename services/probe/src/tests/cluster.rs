@@ -300,6 +300,7 @@ impl FakeCluster {
     }
 
     async fn read(&self, at: &str, request: ReadRequest) -> ReadResponse {
+        assert_eq!(request.partition, Some(0), "this read fails if the topic gets more partitions");
         let (messages, watermark) =
             self.wait_for_messages(at, &request.topic, request.from, request.wait).await;
         let next = request.from + messages.len() as u64;
