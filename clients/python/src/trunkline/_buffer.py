@@ -31,6 +31,12 @@ FINISHED_MAX = 10_000
 Job = tuple[int, int]
 
 
+def ttl_left(received: Any, terms: Any) -> float:
+    """Returns the seconds from the delivery of a ReceivedMessage to the end of its TTL."""
+    has_ttl = received.HasField("expire_time") and terms.HasField("time")
+    return (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
+
+
 @dataclass(eq=False)
 class Held:
     """A delivery that the consumer has received."""
@@ -117,8 +123,6 @@ class Buffer:
         for delivery in response.deliveries:
             received = delivery.message
             message = received.message
-            has_ttl = received.HasField("expire_time") and terms.HasField("time")
-            ttl = (received.expire_time.ToNanoseconds() - terms.time.ToNanoseconds()) / 1e9 if has_ttl else math.inf
             held = Held(
                 delivery,
                 received.partition,
@@ -131,7 +135,7 @@ class Buffer:
                 size=size_of(message),
                 unconfirmed_at=math.inf if terms.acknowledged else now + self.ack_deadline * DEADLINE_SHARE,
                 stale_at=math.inf if terms.acknowledged else stale_at,
-                expires_at=now + ttl,
+                expires_at=now + ttl_left(received, terms),
                 received_at=now,
             )
             used += held.size

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import _tracing
 from ._connection import log
+from ._errors import TrunklineError
 from ._partitions import id_text
 from ._proto import Seconds, to_seconds
 from ._waiting import blocking
@@ -188,7 +189,18 @@ class AsyncMessage(Delivered):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._block.__exit__(kind, error, traceback)
-        await (AsyncMessage.ack(self) if error is None else AsyncMessage.nack(self, error=error))
+        if error is None:
+            await AsyncMessage.ack(self)
+            return
+        try:
+            if isinstance(error, KeyboardInterrupt):
+                await AsyncMessage.release(self)
+            else:
+                await AsyncMessage.nack(self, error=error)
+        except TrunklineError as failure:
+            # Raising it would replace the block's exception, which may be a cancellation.
+            name = id_text(self.partition, self.id)
+            log.warning("cannot return message %s of %s: %s", name, self._delivery.topic, failure)
 
 
 class Message(Delivered):
@@ -197,7 +209,8 @@ class Message(Delivered):
     It is delivered again unless `ack` is called. Only the first call of `ack`, `nack` or `release` has an effect.
 
     `with message:` runs a block in a span that belongs to the message's trace, and then acknowledges the message. If
-    the block raises an exception, the message is nacked with it instead, and the exception propagates.
+    the block raises an exception, the message is nacked with it instead, and the exception propagates. After Ctrl-C,
+    it is released.
     """
 
     ack = blocking(AsyncMessage.ack)
