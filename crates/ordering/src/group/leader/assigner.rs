@@ -92,8 +92,8 @@ impl Assigner {
 
     /// Queues again the logs of which a store has unordered records. `durable_ends` lists the store's logs.
     ///
-    /// Returns the first such log, with its first unordered sequence, for which no reported run describes that
-    /// record.
+    /// Returns the first such log, with its first unordered sequence, for which the reported runs do not describe
+    /// the whole batch of that record.
     pub(super) fn retry_unordered(
         &mut self,
         state: &GroupState,
@@ -108,7 +108,7 @@ impl Assigner {
             if let Some(log) = self.logs.get_mut(&log_id) {
                 (log.rejected_at, log.retried_from) = (None, None);
                 log.opening = false;
-                if log.runs.covers(ordered) {
+                if !whole_batches(&log.runs.between(ordered, Sequence::MAX, PART_RUNS_MAX)).is_empty() {
                     self.enqueue(log_id);
                     continue;
                 }

@@ -25,11 +25,6 @@ struct Piece {
 }
 
 impl ReportedRuns {
-    /// Returns `true` if a run covers the record at `sequence`.
-    pub(super) fn covers(&self, sequence: Sequence) -> bool {
-        self.piece_at(sequence).is_some()
-    }
-
     fn piece_at(&self, sequence: Sequence) -> Option<&Piece> {
         self.pieces
             .range(..=sequence)
@@ -151,6 +146,12 @@ mod tests {
     use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 
     use super::*;
+
+    impl ReportedRuns {
+        fn covers(&self, sequence: Sequence) -> bool {
+            self.piece_at(sequence).is_some()
+        }
+    }
 
     fn runs(pairs: &[(u64, u64)]) -> Vec<Run> {
         pairs.iter().map(|&(topic, count)| Run { count, ..Run::single(TopicId(topic), None) }).collect()

@@ -90,6 +90,17 @@ fn missing_runs_restart_the_session() {
 }
 
 #[test]
+fn missing_end_of_a_batch_restarts_the_session() {
+    let (mut group, log_id) = (Group::new(), log(1, 1, 1));
+    let mut start = log_report(log_id, 1, 5, &[(1, 2)]);
+    start.runs[0].batch_continues = true;
+    group.first_report(1, 1, vec![start]);
+    let digest = digest([(log_id, Sequence(5))]);
+    let outcomes = [(); 2].map(|()| group.leader.check_digest(&group.state, source(1), 1, digest));
+    assert_eq!(outcomes, [ReportOutcome::Accepted, ReportOutcome::Restart]);
+}
+
+#[test]
 fn invalid_runs_are_ignored() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);
