@@ -230,10 +230,13 @@ impl Loader {
         });
     }
 
-    /// Reads the next page of a topic's purge.
-    pub(crate) fn purge_page(&mut self, purge: PurgePlan) {
+    /// Reads the next page of a topic's purge, after `written` has resolved.
+    pub(crate) fn purge_page(&mut self, purge: PurgePlan, written: Option<oneshot::Receiver<()>>) {
         let (storage, topic, from) = (self.storage.clone(), purge.topic, purge.from);
         self.push(async move {
+            if let Some(written) = written {
+                let _ = written.await;
+            }
             let runs = rows::index_runs(&*storage, topic, from, purge.until, ROWS_MAX).await?;
             let is_last = runs.len() < ROWS_MAX - 1;
             let times_from =

@@ -51,6 +51,8 @@ pub(crate) struct Purger {
     ahead: BTreeMap<TopicId, MessageId>,
     /// The page in flight is one of those.
     is_page_ahead: bool,
+    /// Tail markers were written since the last page of a topic was requested.
+    has_new_tails: bool,
 
     /// Discarded runs may be ready to purge, so another pass over them is needed.
     discarded: bool,
@@ -78,6 +80,7 @@ impl Purger {
             deferred_topics: BTreeSet::new(),
             ahead: BTreeMap::new(),
             is_page_ahead: false,
+            has_new_tails: false,
             discarded: false,
             discarded_from: None,
             deferred_discarded: false,
@@ -142,7 +145,13 @@ impl Purger {
             if let Some(mut purge) = store.catalog.begin_purge(topic) {
                 let ahead = self.ahead.get(&topic).copied();
                 (self.is_page_ahead, purge.from) = (ahead.is_some(), ahead.unwrap_or(purge.from));
-                store.loader.purge_page(purge);
+                // A deleted topic is purged only once, so a marker that the read missed would keep its batch forever.
+                let written = std::mem::take(&mut self.has_new_tails).then(|| {
+                    let (notify, written) = oneshot::channel();
+                    store.batcher.notify_when_durable(notify);
+                    written
+                });
+                store.loader.purge_page(purge, written);
                 return true;
             }
         }
@@ -268,8 +277,8 @@ impl Purger {
             };
             self.metrics.purged.inc_by(seqs.end - seqs.start);
             self.deferred_merge = true;
+            self.has_new_tails |= kept.is_some();
             store.batcher.edit_batch(|batch| {
-                // The purge of the message sees this marker, because it waits until the later trim is durable.
                 kept.iter().for_each(|marker| batch.put(keys::TAILS, marker.key(), Bytes::new()));
                 let from = kept.map_or(seqs.start, |marker| marker.last + 1);
                 if from < seqs.end {
