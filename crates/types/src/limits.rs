@@ -232,7 +232,8 @@ pub const REPLACED_NODES_MAX: usize = 4_096;
 pub const CHANGE_MAP_BYTES_MAX: usize = 1 << 20;
 /// Default limit, in bytes per second, on the old records that one store sends to the stores that gain its buckets.
 pub const CHANGE_RATE_LIMIT_DEFAULT: u64 = 50_000_000;
-/// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase.
+/// Maximum number of new records that a store may lack in the buckets that it gains when a change leaves a phase. A store
+/// that receives more in one second may lack that many.
 pub const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
 /// Maximum fill of a disk, in percent, up to which a change copies buckets to it.
 pub const DISK_FILL_PERCENT_MAX: u64 = 90;

@@ -143,7 +143,10 @@ fn check_store(
     let is_met = match condition {
         StoreCondition::HasMap => true,
         StoreCondition::Complete => store.complete,
-        StoreCondition::CaughtUp => store.complete && store.records_missing <= CHANGE_LAG_RECORDS_MAX,
+        StoreCondition::CaughtUp => {
+            // A busy store always lacks the records that are in flight.
+            store.complete && store.records_missing <= CHANGE_LAG_RECORDS_MAX.max(store.records_per_second)
+        }
         StoreCondition::Drained => store.drained,
     };
     if is_met {
@@ -275,9 +278,15 @@ pub(super) mod tests {
         use Phase::{Copy, Drain, Verify, Vote};
         type Row = (&'static str, Node, fn(&mut PollStoreResponse), &'static [Phase]);
         let (stays, leaves, gains) = (store("sea", 1), store("nyc", 2), store("nyc", 3));
-        let table: [Row; 8] = [
+        let table: [Row; 9] = [
             ("incomplete learner", gains.clone(), |store| store.complete = false, &[Copy, Vote, Verify]),
             ("lagging learner", gains.clone(), |store| store.records_missing = 10_001, &[Copy, Vote]),
+            (
+                "busy learner",
+                gains.clone(),
+                |store| (store.records_missing, store.records_per_second) = (30_000, 200_000),
+                &[],
+            ),
             ("learner with an old map", gains, |store| store.map_version -= 1, &[Copy, Vote, Verify]),
             ("leaver with unordered records", leaves.clone(), |store| store.drained = false, &[Drain]),
             ("incomplete leaver", leaves.clone(), |store| store.complete = false, &[]),

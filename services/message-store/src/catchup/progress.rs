@@ -62,6 +62,7 @@ struct Period {
 #[derive(Debug, Default)]
 pub(crate) struct CatchUpLog {
     previous: Sample,
+    records_per_second: u64,
     period: Option<Period>,
 }
 
@@ -90,13 +91,19 @@ impl CatchUpLog {
         })
     }
 
+    /// Returns the number of records that the store has copied between the last two samples.
+    pub(crate) fn records_per_second(&self) -> u64 {
+        self.records_per_second
+    }
+
     fn line(&mut self, now: Duration, sample: Sample) -> Option<Line> {
         let previous = std::mem::replace(&mut self.previous, sample);
+        self.records_per_second = sample.copied - previous.copied;
         // A copy of the index may have begun or ended between the samples, and shown that records are missing.
         let is_copying = sample.indexes_copying + previous.indexes_copying > 0
             || sample.index_entries > previous.index_entries;
         let is_evident = sample.missing_on_connect >= BACKLOG_RECORDS_MIN || is_copying;
-        let is_slow = sample.missing > 0 && sample.copied - previous.copied < previous.missing;
+        let is_slow = sample.missing > 0 && self.records_per_second < previous.missing;
         if !is_evident && !is_slow {
             let period = self.period.take().filter(|period| period.logged_at.is_some())?;
             return Some(Line::CaughtUp {

@@ -87,7 +87,8 @@ impl Worker {
                 let response = self.change.poll(&self.store, &buckets);
                 let index_rows = self.metrics.index_rows_copied.get();
                 let progress = self.change.progress(&self.store, &self.blobs, index_rows, &response);
-                let response = PollStoreResponse { drained, progress, ..response };
+                let records_per_second = self.catch_up_log.records_per_second();
+                let response = PollStoreResponse { drained, progress, records_per_second, ..response };
                 buckets.retain(|_, size| with_buckets && size.bytes > 0);
                 let response = PollStoreResponse { buckets: buckets.into_values().collect(), ..response };
                 self.change.reply_when_durable(&mut self.store, response, reply);
