@@ -288,12 +288,12 @@ impl Restorer {
         let push = Push {
             peers: &self.peers,
             topic,
-            compression: found
-                .topic
-                .options
-                .as_ref()
-                .map(|options| options.compression())
-                .unwrap_or_default(),
+            compression: match found.topic.options.as_ref().map(v1::TopicOptions::compression) {
+                // The producers may have compressed the messages. Without compression, they could exceed the disk, or
+                // expire by `retention_bytes`.
+                None | Some(v1::Compression::Unspecified) => v1::Compression::Zstd,
+                Some(compression) => compression,
+            },
             principal: None,
             copy: &copy,
             large: None,

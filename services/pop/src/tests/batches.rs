@@ -260,9 +260,14 @@ async fn backup_calls_use_the_partition_that_they_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn restored_batch_has_one_due_time_and_the_compression_of_its_topic() {
+async fn restored_batch_has_one_due_time_and_is_compressed() {
+    check_restored_batches(v1::Compression::Lz4, v1::Compression::Lz4).await;
+    check_restored_batches(v1::Compression::Unspecified, v1::Compression::Zstd).await;
+}
+
+async fn check_restored_batches(option: v1::Compression, expected: v1::Compression) {
     let cluster = TestCluster::new().await;
-    let (restore, compression) = (Some(v1::TopicRestore::default()), v1::Compression::Lz4.into());
+    let (restore, compression) = (Some(v1::TopicRestore::default()), option.into());
     cluster.topics.set_options(v1::TopicOptions { restore, compression, ..Default::default() });
     let saved = |(message_id, due_ms): (u64, u64)| {
         let message = Some(v1::Message { payload: vec![0; 1_000].into(), ..Default::default() });
@@ -282,6 +287,6 @@ async fn restored_batch_has_one_due_time_and_the_compression_of_its_topic() {
     let summary = |batch: StoredBatch| (batch.count, batch.verify().unwrap().compression());
     assert_eq!(
         Vec::from_iter(appends.into_iter().filter_map(|append| append.batch).map(summary)),
-        [(2, v1::Compression::Lz4), (1, v1::Compression::Lz4)]
+        [(2, expected), (1, expected)]
     );
 }
