@@ -34,8 +34,8 @@ use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize, MessageId};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
-    Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, id_count,
-    id_of, large_of, partitioned, progress_in, sha256,
+    Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, entry_count,
+    id_count, id_of, large_of, partitioned, progress_in, sha256,
 };
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
@@ -47,6 +47,8 @@ use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer, pause};
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of messages in an object. A decoded message takes a few hundred bytes, even if it is empty.
 const OBJECT_MESSAGES_MAX: usize = 50_000;
+/// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
+const ENTRY_BYTES: usize = 64;
 
 /// The options of [`create`].
 #[derive(Clone, Debug)]
@@ -500,7 +502,7 @@ impl<C: Cluster> Run<'_, C> {
         message: v1::SavedMessage,
         payload: Option<Bytes>,
     ) -> Result<Option<MessageRange>, Error> {
-        let (bytes, mut written) = (message.encoded_len(), None);
+        let (bytes, mut written) = (message.encoded_len() + ENTRY_BYTES * entry_count(&message), None);
         if batch.bytes + bytes > OBJECT_BYTES_MAX || batch.messages.len() == OBJECT_MESSAGES_MAX {
             written = self.put_batch(mem::take(batch)).await?;
         }

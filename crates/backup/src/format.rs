@@ -222,6 +222,12 @@ pub(crate) fn progress_in(saved: &v1::SavedSubscription, partition: u32) -> (u64
     }
 }
 
+/// Returns the number of attributes and headers of `saved`.
+pub(crate) fn entry_count(saved: &v1::SavedMessage) -> usize {
+    let message = saved.received.as_ref().and_then(|received| received.message.as_ref());
+    message.map_or(0, |message| message.attributes.len() + message.headers.len())
+}
+
 /// Returns the ID of `message`, or 0 if it has none.
 pub(crate) fn id_of(message: &v1::SavedMessage) -> u64 {
     message.received.as_ref().map_or(0, |received| received.message_id)

@@ -9,7 +9,7 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{IdRange, id_of};
+use crate::format::{IdRange, entry_count, id_of};
 use crate::reader::{reference_to, topic_range};
 use crate::transfer::{Transfer, pause};
 
@@ -294,10 +294,4 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         self.transfer.done(restored, bytes as u64).await;
         if restored == 0 { pause(since, &self.topic, self.next_id).await } else { Ok(()) }
     }
-}
-
-/// Returns the number of attributes and headers of `saved`.
-fn entry_count(saved: &v1::SavedMessage) -> usize {
-    let message = saved.received.as_ref().and_then(|received| received.message.as_ref());
-    message.map_or(0, |message| message.attributes.len() + message.headers.len())
 }

@@ -54,6 +54,17 @@ async fn every_field_survives_a_backup_and_an_export() {
 }
 
 #[tokio::test]
+async fn empty_headers_count_toward_the_size_of_an_object() {
+    let (cluster, location) = (FakeCluster::new(1), Location::in_memory());
+    for _ in 0..260 {
+        push_edited(&cluster, |message| message.headers = vec![v1::Header::default(); RECORD_HEADERS_MAX]);
+    }
+    back_up(&cluster, &location).await.unwrap();
+    let objects = location.list(&format!("data/{:020}", 1)).await.unwrap();
+    assert_eq!(objects.iter().filter(|object| object.name.ends_with(".messages")).count(), 2);
+}
+
+#[tokio::test]
 async fn restore_splits_requests_with_many_headers() {
     let (cluster, location) = (FakeCluster::new(1), Location::in_memory());
     for _ in 0..=REQUEST_ENTRIES_MAX / RECORD_HEADERS_MAX {
