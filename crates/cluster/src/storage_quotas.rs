@@ -77,7 +77,7 @@ impl From<StorageFull> for Status {
 /// A message, or an encoded batch, that is about to be appended.
 #[derive(Clone, Copy, Debug)]
 pub struct NewMessage {
-    /// The size of its content, without compression.
+    /// The size in which it has arrived.
     pub bytes: u64,
     /// Whether it goes to the topic's delay log.
     pub is_delayed: bool,

@@ -167,9 +167,9 @@ impl CheckedBatch {
         std::slice::from_ref(&self.fields)
     }
 
-    /// Describes the batch for the storage quotas.
+    /// Describes the batch for the storage quotas, which count compressed bytes.
     pub(crate) fn to_store(&self) -> NewMessage {
-        NewMessage { bytes: self.uncompressed_bytes as u64, is_delayed: false }
+        NewMessage { bytes: self.encoded_bytes() as u64, is_delayed: false }
     }
 
     /// Returns the messages, of which the first has the index `first` in its call.

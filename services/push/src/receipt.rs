@@ -10,6 +10,7 @@ use trunkline_api::v1::{GetReceiptRequest, GetReceiptResponse, ReceiptState};
 use trunkline_cluster::topics::Reach;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
+use trunkline_types::receipt::InvalidReceipt;
 use trunkline_types::{MessageId, Receipt, TopicId};
 
 use crate::context::PushContext;
@@ -52,9 +53,7 @@ pub(crate) async fn get(
     request: &GetReceiptRequest,
     deadline: Instant,
 ) -> Result<GetReceiptResponse, ReceiptError> {
-    let receipt =
-        Receipt::from_text(&request.receipt).map_err(|error| ReceiptError::Invalid(error.to_string()))?;
-    let receipt = receipt.skip(request.offset.into());
+    let receipt = parse(request).map_err(|error| ReceiptError::Invalid(error.to_string()))?;
     let map = ctx.node.map();
     if receipt.cluster != map.cluster {
         return Err(ReceiptError::Invalid("belongs to another cluster".to_owned()));
@@ -75,6 +74,13 @@ pub(crate) async fn get(
         status.sequenced = Some(MessageId(0));
     }
     to_response(&receipt, topic, &status)
+}
+
+/// Returns the receipt of the message that `request` selects. The client libraries write its offset as a suffix.
+fn parse(request: &GetReceiptRequest) -> Result<Receipt, InvalidReceipt> {
+    let (text, offset) = request.receipt.split_once('.').unwrap_or((request.receipt.as_str(), "0"));
+    let offset: u32 = offset.parse().map_err(|_| InvalidReceipt)?;
+    Ok(Receipt::from_text(text)?.skip(u64::from(offset) + u64::from(request.offset)))
 }
 
 /// Checks that `caller` may push to the topic of a receipt.
@@ -144,6 +150,15 @@ mod tests {
             ordinal: Ordinal(1),
         };
         Receipt { cluster: ClusterId(1), topic, log, sequence: Sequence(1), checksum: 0 }
+    }
+
+    #[test]
+    fn offset_can_be_a_suffix() {
+        let parsed = |suffix: &str, offset| {
+            parse(&GetReceiptRequest { receipt: receipt().to_text() + suffix, offset }).ok()
+        };
+        assert_eq!([parsed(".7", 0), parsed("", 7)], [Some(receipt().skip(7)); 2]);
+        assert_eq!([parsed(".", 0), parsed(".x", 0)], [None; 2]);
     }
 
     #[test]

@@ -57,7 +57,10 @@ pub(crate) struct RecordStatus {
 impl RecordStatus {
     fn merge(&mut self, datacenter: DatacenterName, response: &ResolveResponse) {
         self.responded += 1;
-        self.count = self.count.min(response.count.max(1));
+        // A replica that lacks the record must not make the caller resolve its batch one record at a time.
+        if response.on_disk || response.sequenced || response.duplicate || response.expired {
+            self.count = self.count.min(response.count.max(1));
+        }
         self.duplicate |= response.duplicate;
         if response.on_disk {
             let datacenters = if response.duplicate { &mut self.original_on_disk } else { &mut self.on_disk };
@@ -246,6 +249,17 @@ mod tests {
     fn status(sequenced: Option<u64>, on_disk: &[&str]) -> RecordStatus {
         let on_disk = on_disk.iter().map(|&name| name.into()).collect();
         RecordStatus { sequenced: sequenced.map(MessageId), on_disk, ..RecordStatus::default() }
+    }
+
+    #[test]
+    fn only_replicas_that_have_the_record_limit_the_range() {
+        let mut status = RecordStatus { count: 100, ..RecordStatus::default() };
+        status.merge("mci".into(), &ResolveResponse::default());
+        status.merge(
+            "nyc".into(),
+            &ResolveResponse { sequenced: true, count: 40, ..ResolveResponse::default() },
+        );
+        assert_eq!(status.count, 40);
     }
 
     #[test]

@@ -239,17 +239,12 @@ impl FakeTopics {
     }
 
     /// Returns the messages of a topic in ID order, or none if the topic does not exist.
-    pub fn records(&self, name: &str) -> Vec<StoredMessage> {
+    pub fn bodies(&self, name: &str) -> Vec<StoredMessage> {
         let Some(topic) = self.find_partition(name) else { return Vec::new() };
         let state = self.state();
         let records = &state.messages[&topic].records;
         let batches = records.chunk_by(in_same_batch).map(select);
         batches.flat_map(|batch| batch.messages().expect("a valid batch")).collect()
-    }
-
-    /// The same as [`Self::records`].
-    pub fn bodies(&self, name: &str) -> Vec<StoredMessage> {
-        self.records(name)
     }
 
     /// Returns the payload of large message `id`.

@@ -73,7 +73,7 @@ async fn concurrent_pushes_share_a_batch() {
         (0..10).map(|bytes| cluster.push_all("orders", vec![message(bytes); 2], AckLevel::Ordered, TIMEOUT));
     let responses = join_all(pushes).await;
     assert_eq!(counts(&cluster), [20]);
-    let (checksum, stored) = (received(&cluster)[0].checksum, cluster.topics.records("orders"));
+    let (checksum, stored) = (received(&cluster)[0].checksum, cluster.topics.bodies("orders"));
     for (bytes, response) in responses.into_iter().enumerate() {
         let results = response.expect("pushed").results;
         assert_eq!((results.len(), results[1].message_id), (2, results[0].message_id + 1));
@@ -100,7 +100,7 @@ async fn producer_limit_fails_no_other_push_of_a_shared_batch() {
         (Some(reason::PRODUCER_LIMIT), true)
     );
     assert!(responses.into_iter().all(|response| code(&response.expect("pushed")).is_none()));
-    assert_eq!((counts(&cluster), cluster.topics.records("orders").len()), (vec![3, 1, 1, 1], 2));
+    assert_eq!((counts(&cluster), cluster.topics.bodies("orders").len()), (vec![3, 1, 1, 1], 2));
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,7 +112,7 @@ async fn waiting_requests_of_a_stream_share_a_batch_in_order() {
     }
     results(&mut stream, sizes.len()).await;
     assert!(counts(&cluster).len() < sizes.len(), "{:?}", counts(&cluster));
-    assert!(cluster.topics.records("orders").iter().map(|stored| stored.content.payload.len()).eq(sizes));
+    assert!(cluster.topics.bodies("orders").iter().map(|stored| stored.content.payload.len()).eq(sizes));
 }
 
 #[tokio::test(start_paused = true)]
@@ -274,6 +274,6 @@ async fn topic_option_compresses_every_form_of_push() {
     let found: Vec<_> =
         received(&cluster).iter().map(|batch| batch.verify().expect("intact").compression()).collect();
     assert_eq!(found, [Compression::Unspecified, Compression::Zstd, Compression::Zstd, Compression::Zstd]);
-    let sizes = cluster.topics.records("orders").into_iter().map(|stored| stored.content.payload.len());
+    let sizes = cluster.topics.bodies("orders").into_iter().map(|stored| stored.content.payload.len());
     assert!(sizes.eq([1_000, 1_000, 100_000, 1_000, 1_000]));
 }

@@ -46,7 +46,7 @@ fn id_of(cluster: &Cluster, partition: u32) -> TopicId {
 }
 
 fn stored(cluster: &Cluster, partition: u32) -> Vec<Message> {
-    cluster.topics.partition(partition).records("orders").into_iter().map(|stored| stored.content).collect()
+    cluster.topics.partition(partition).bodies("orders").into_iter().map(|stored| stored.content).collect()
 }
 
 /// Checks that each partition has exactly those of `messages` that belong to it, in their order.

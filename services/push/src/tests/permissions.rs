@@ -155,7 +155,7 @@ async fn stream_ends_at_a_forbidden_topic() {
     let (results, ended) = end(&mut stream).await;
     assert_eq!(results.iter().map(|result| error(result).is_none()).collect::<Vec<_>>(), [true; 2]);
     assert_stopped(ended, 2);
-    assert_eq!((cluster.topics.records("a").len(), cluster.topics.records("b").len()), (2, 0));
+    assert_eq!((cluster.topics.bodies("a").len(), cluster.topics.bodies("b").len()), (2, 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 use trunkline_api::Status;
+use trunkline_api::batch::RecordBatch;
 use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
-use trunkline_api::v1::{AckLevel, LargeMessage, Message, PushStreamRequest};
+use trunkline_api::v1::{AckLevel, Compression, EncodedBatch, LargeMessage, Message, PushStreamRequest};
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
 use trunkline_wire::convert::StoredMessage;
 
 use super::Cluster;
-use super::streaming::{end, open, request};
+use super::streaming::{end, error, open, request};
 
 const MIB: u64 = 1 << 20;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -82,7 +83,19 @@ async fn stream_stores_nothing_after_the_first_request_without_room() {
     }
     let (results, ended) = end(&mut stream).await;
     let accepted = metadata_of(&ended.expect_err("no room"), "accepted");
-    assert_eq!((results.len(), accepted.as_deref(), cluster.topics.records("a.1").len()), (2, Some("2"), 2));
+    assert_eq!((results.len(), accepted.as_deref(), cluster.topics.bodies("a.1").len()), (2, Some("2"), 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn compressed_batch_needs_room_only_for_its_compressed_size() {
+    let cluster = cluster(total(MIB)).await;
+    let records = RecordBatch::encode(&vec![message(1 << 20); 7], 0).compress(Compression::Lz4).into_bytes();
+    let batch = Some(EncodedBatch { records, ..EncodedBatch::default() });
+    let mut stream = open(&cluster).await;
+    stream.0.send(&PushStreamRequest { batch, ..request("a.1", AckLevel::Local, &[]) }).await.expect("sent");
+    let (results, ended) = end(&mut stream).await;
+    ended.expect("room");
+    assert!(error(&results[0]).is_none());
 }
 
 #[tokio::test(start_paused = true)]
