@@ -434,7 +434,7 @@ impl<M: Payload> Dispatcher<M> {
         let committed = ledger.acks_mut().committed(number, now_ms, effects);
         reservations.on_commit(ledger.outstanding_mut(), &committed);
         dead_letters.on_commit(ledger.acks().last_confirmed_commit(), effects);
-        ledger.forget_finished();
+        ledger.forget_finished(dead_letters.in_flight());
     }
 
     fn on_commit_failed(&mut self, now_ms: u64, number: u64, retry_ms: u64, effects: &mut Vec<Effect<M>>) {

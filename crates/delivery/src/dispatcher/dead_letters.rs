@@ -51,6 +51,11 @@ impl<M: Payload> DeadLetters<M> {
         self.uncommitted.iter().map(|(_, dead)| dead.id)
     }
 
+    /// Returns the merged IDs of all messages in flight. Some may have been acknowledged as part of an expired range.
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = MessageId> {
+        self.in_flight.keys().copied()
+    }
+
     /// Returns whether another message may be added. The last one may exceed the byte limit, because small messages
     /// could otherwise keep a big one out forever.
     pub(super) fn has_room(&self) -> bool {

@@ -284,12 +284,13 @@ impl Ledger {
         }
     }
 
-    /// Drops the segments of finished messages, if there are many.
-    pub(super) fn forget_finished(&mut self) {
+    /// Drops the segments of finished messages, if there are many. Keeps those of the messages in `kept`.
+    pub(super) fn forget_finished(&mut self, kept: impl Iterator<Item = MessageId>) {
         if self.merge.should_sweep() {
             let unacknowledged = self.unacknowledged().map(|ids| MessageId::raw_range(&ids));
             // In ack mode IMMEDIATE, a message is acknowledged while it waits for its delivery, or for its expired range.
-            let waiting = self.outstanding.unheld().map(|id| id.0..id.0 + 1).chain(self.expired.iter());
+            let waiting =
+                self.outstanding.unheld().chain(kept).map(|id| id.0..id.0 + 1).chain(self.expired.iter());
             let needed: IntervalSet = unacknowledged.chain(waiting).chain(self.acks.referenced()).collect();
             self.merge.sweep(&needed);
         }

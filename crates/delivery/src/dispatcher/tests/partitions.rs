@@ -413,6 +413,24 @@ fn poison_message_is_isolated_from_other_partitions_and_dead_lettered() {
 }
 
 #[test]
+fn dead_letter_in_an_acknowledged_expired_range_frees_its_memory_after_a_sweep() {
+    let mut world = World::with(&[12_000; 2], 1, |ownership| {
+        ownership.policy.attempts_max = Some(1);
+        ownership.counts.insert(id("1"), AttemptCounts { deliveries: 1, ..AttemptCounts::default() });
+    });
+    let mut tokens = world.pop("a", 1).tokens();
+    assert!(world.dispatcher.dead_letter_bytes() > 0);
+    tokens.push(world.dispatcher.messages.ledger.signer().expired_range(id("1")..id("2")).into());
+    while !tokens.is_empty() {
+        assert_eq!(world.ack(&tokens), Ok(()));
+        tokens = world.pop("a", 400).tokens();
+    }
+    assert!(world.segments() <= 3 * SEGMENTS_KEPT, "{}", world.segments());
+    world.step(Event::DeadLettersPushed { moved: vec![id("1")], failed: Vec::new(), retry_ms: 0 });
+    assert_eq!(world.dispatcher.dead_letter_bytes(), 0);
+}
+
+#[test]
 fn immediate_mode_withdraws_its_reservations_in_all_partitions() {
     let mut world = World::with(&[2, 2], 1, |ownership| ownership.policy.ack_mode = AckMode::Immediate);
     assert_eq!(world.pop("a", 1).names(), ["1"]);
