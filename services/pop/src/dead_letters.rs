@@ -55,8 +55,7 @@ pub(crate) struct DeadLetterBatch {
     pub(crate) owner: Caller,
     /// The subscription in which the messages failed.
     pub(crate) subscription: FailedSubscription,
-    /// The messages, by the dispatcher's IDs, which with several partitions are not their own. A message with a large
-    /// payload must be alone in its batch.
+    /// The messages, by their packed IDs. A message with a large payload must be alone in its batch.
     pub(crate) messages: BTreeMap<MessageId, DeadLetterMessage>,
 }
 

@@ -66,6 +66,8 @@ struct Cursor {
     topic: TopicId,
     /// The first ID that the caller has not taken.
     next: MessageId,
+    /// The watermark that a check has found while an older read was in flight or queued, or 0.
+    checked: MessageId,
     filters: Option<Arc<Filters>>,
     state: State,
     backoff: Backoff,
@@ -149,6 +151,7 @@ impl PartitionReader {
         self.cursors.push(Cursor {
             topic: self.topics.client().layout().partition_id(self.topic, partition),
             next: from.max(MessageId::FIRST),
+            checked: MessageId(0),
             filters: filters.filter(|filters| !filters.is_empty()),
             state: State::Unknown,
             backoff: RETRY,
@@ -204,7 +207,12 @@ impl PartitionReader {
 
     /// Returns whether the reader is running and any partition may have messages that have not been taken.
     pub(crate) fn has_more(&self) -> bool {
-        self.is_running && self.cursors.iter().any(|cursor| !matches!(cursor.state, State::Polling(_)))
+        self.is_running && self.caught_up().any(|is_caught_up| !is_caught_up)
+    }
+
+    /// Returns, for each partition, whether the caller has taken all its messages and the reader waits for more.
+    pub(crate) fn caught_up(&self) -> impl Iterator<Item = bool> + '_ {
+        self.cursors.iter().map(|cursor| matches!(cursor.state, State::Polling(_)))
     }
 
     /// Returns the error of a partition that cannot be read.
@@ -243,11 +251,7 @@ impl PartitionReader {
         let (partition, end) = (taken.batch.partition, taken.end());
         self.queued_bytes -= taken.bytes;
         self.cursors[partition.index()].next = end;
-        if end <= taken.batch.watermark {
-            self.enter(partition, State::Backlog);
-        } else {
-            self.poll(partition);
-        }
+        self.resume(partition, taken.batch.watermark);
         self.read_backlog();
         Some(taken)
     }
@@ -296,9 +300,10 @@ impl PartitionReader {
             if found.is_some_and(|found| found.topic_deleted) {
                 return Err(ReadError::Deleted);
             }
-            let Cursor { next, state, .. } = &self.cursors[partition.index()];
+            let Cursor { next, checked, state, .. } = &mut self.cursors[partition.index()];
             let (next, is_unknown) = (next.0, matches!(state, State::Unknown));
             if !is_unknown && !matches!(state, State::Polling(_)) {
+                *checked = MessageId(found.map_or(0, |found| found.watermark));
                 continue;
             }
             match found.filter(|found| !found.unknown_topic) {
@@ -331,7 +336,7 @@ impl PartitionReader {
                 debug!(topic = %cursor.topic, %error, "read failed, retrying");
                 self.enter(partition, State::Failing(error));
             }
-            Ok(batch) if batch.is_empty(from) => self.poll(partition),
+            Ok(batch) if batch.is_empty(from) => self.resume(partition, MessageId(0)),
             Ok(_) if self.queued_bytes >= self.bytes_max => self.enter(partition, State::Backlog),
             Ok(batch) => {
                 let bytes = memory_bytes(&batch.messages);
@@ -351,6 +356,17 @@ impl PartitionReader {
         {
             self.reading += 1;
             self.enter(partition, State::Reading);
+        }
+    }
+
+    /// Continues after a read. The partition has a backlog if its cursor has not passed `watermark`, or that of a later check.
+    fn resume(&mut self, partition: Partition, watermark: MessageId) {
+        let cursor = &mut self.cursors[partition.index()];
+        let checked = std::mem::take(&mut cursor.checked);
+        if cursor.next <= watermark.max(checked) {
+            self.enter(partition, State::Backlog);
+        } else {
+            self.poll(partition);
         }
     }
 

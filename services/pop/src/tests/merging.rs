@@ -245,6 +245,29 @@ async fn stream_without_a_subscription_resumes_in_each_partition() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn stream_from_the_earliest_messages_reports_the_expiry_of_later_ones() {
+    let cluster = subscribed(&[0, 0]).await;
+    let mut stream = cluster.consume("nyc", reading(&[0, 0]), 1).await;
+    sleep(3 * SECOND).await;
+    cluster.topics.push("t", 1);
+    assert_eq!(names(&stream.deliveries().await), ["1"]);
+    sleep(3 * SECOND).await;
+    cluster.topics.grow("t", 3);
+    for partition in 1..3 {
+        cluster.topics.partition(partition).push("t", 3);
+        cluster.topics.partition(partition).trim("t", 3);
+    }
+    stream.sender.send(&v1::ConsumeRequest { credit_messages: 9, ..Default::default() }).await.unwrap();
+    let (mut count, mut expired) = (0, Vec::new());
+    while count < 2 {
+        let response = stream.receiver.next().await.unwrap().unwrap();
+        count += response.deliveries.len();
+        expired.extend(response.expired);
+    }
+    assert_eq!(ranges(&expired), [(1, 1, 3), (2, 1, 3)]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stream_must_name_existing_partitions() {
     let cluster = subscribed(&[1, 2]).await;
     let mut one = cluster.consume("nyc", v1::ConsumeStart { partition: Some(1), ..reading(&[]) }, 9).await;

@@ -150,7 +150,14 @@ impl AllPartitions {
             let topic = reader.topic();
             let count = topics.partition_count(name, topic, deadline).await?;
             let count = count.ok_or_else(|| PopError::NoTopic(name.clone()))?;
-            self.from.resize(self.from.len().max(count.get() as usize), MessageId(0));
+            // Messages that are newer than the stream must be delivered or reported as expired.
+            for (from, _) in
+                self.from.iter_mut().zip(reader.caught_up()).filter(|(_, is_caught_up)| *is_caught_up)
+            {
+                *from = MessageId::FIRST.max(*from);
+            }
+            let unnamed = if reader.partition_count() == 0 { MessageId(0) } else { MessageId::FIRST };
+            self.from.resize(self.from.len().max(count.get() as usize), unnamed);
             for &from in &self.from[reader.partition_count()..] {
                 reader.add_partition(from, None);
             }
