@@ -253,7 +253,7 @@ impl CallRecord {
             Some(error) => {
                 self.log.count_denial(error);
                 // A credential can become invalid during a call that has taken effect.
-                !self.is_administrative || status::is_not_stored(error)
+                !self.is_administrative || target.is_none() || status::is_not_stored(error)
             }
             None if is_routine_of_probe(caller, action, resource) => return,
             // Administrative methods are unary, so no handler has run unless there is a target.

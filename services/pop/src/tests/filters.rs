@@ -60,7 +60,8 @@ async fn filter_is_validated() {
 
     cluster.subscribe_with("nyc", "t", "c", with_filter(FILTER)).await.unwrap();
     let error = cluster.subscribe_with("nyc", "t", "c", with_filter("attributes:b")).await.unwrap_err();
-    assert!(error.code() == Code::FailedPrecondition && error.message().contains(FILTER), "{error}");
+    assert_eq!(error.code(), Code::FailedPrecondition);
+    assert!(error.message().contains(&format!("filter is {FILTER:?}")), "{error}");
 }
 
 /// Changes the filter from the message `from` on, or by default from the end of the topic.
