@@ -1,5 +1,6 @@
 """Fixtures. Tests share a cluster and use a topic of their own, unless they stop, cut or measure something."""
 
+import fcntl
 import os
 import subprocess
 import uuid
@@ -32,6 +33,14 @@ def shared_cluster(tmp_path_factory):
 def secured_cluster(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("secured")) as cluster:
         yield cluster.launch("none", "--secure", "--allow-webhooks", "--cors-origin", ORIGIN).start_edge()
+
+
+@pytest.fixture
+def heavy(tmp_path_factory):
+    """Lets only one test with dozens of busy threads run at a time. Several would starve the Raft groups of other workers."""
+    with open(tmp_path_factory.getbasetemp().parent / "heavy.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def checked(cluster):

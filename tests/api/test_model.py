@@ -279,7 +279,7 @@ class Walk:
         ]
 
 
-def test_random_calls_match_the_model(wan):
+def test_random_calls_match_the_model(heavy, wan):
     def walk(seed):
         model = Walk(seed, {name: wan.client(name, f"model-{seed}.") for name in wan.endpoints})
         try:

@@ -13,6 +13,8 @@ from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
 from trunkline.v1.pop_pb2 import ConsumeRequest
 from trunkline.v1.push_pb2 import PushRequest
 
+pytestmark = pytest.mark.usefixtures("heavy")
+
 # The HTTP/2 client preface and an empty SETTINGS frame.
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 

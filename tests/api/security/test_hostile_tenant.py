@@ -7,7 +7,6 @@ The same holds for the operations of the OpenAPI document and `http_requests`.
 import base64
 import concurrent.futures
 import contextlib
-import fcntl
 import http.client
 import socket
 import threading
@@ -22,6 +21,8 @@ from credentials import HOUR
 from rpcs import BACKUP_CALLS, BY_NAME, PUBLIC_METHODS, google_methods
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from web import Web
+
+pytestmark = pytest.mark.usefixtures("heavy")
 
 METHODS = {method.name: method for method in (*PUBLIC_METHODS, *google_methods())}
 # The server's limits are so low that one test process can reach them.
@@ -54,14 +55,6 @@ def secured(tmp_path_factory):
         )
         yield cluster
         cluster.assert_no_panic()
-
-
-@pytest.fixture(autouse=True)
-def one_at_a_time(tmp_path_factory):
-    """Each test runs hundreds of threads. Several at once would starve the clusters of other workers."""
-    with open(tmp_path_factory.getbasetemp().parent / "hostile.lock", "w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
 
 
 def unique(prefix):
