@@ -99,7 +99,9 @@ def test_receiver_of_the_guide_accepts_only_its_subscription(shared, topic):
     client = shared.client(topic=topic).using(consumer="mail")
     client.push({"payload": b"a lamp", "attributes": {"region": "eu"}})
     wait_until(lambda: client.position() == 1 and '" 401 ' in shared.log(topic))
-    assert "1 b'a lamp' {'region': 'eu'}" in shared.log(topic) and client.using(consumer="intruder").position() == 0
+    # Another thread can write to the log between the arguments of `print`.
+    assert shared.log(topic).count("b'a lamp'") == shared.log(topic).count("{'region': 'eu'}") >= 1
+    assert client.using(consumer="intruder").position() == 0
     with fails("FAILED_PRECONDITION", "HAS_WEBHOOK"):
         client.poll()
     shared.cli("subscriptions", "update", topic, "intruder", "--no-webhook")
