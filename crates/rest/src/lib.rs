@@ -13,7 +13,7 @@ const JSON_ITEMS_MAX: usize = 4 * REQUEST_ENTRIES_MAX;
 /// Parses the body of a request as a JSON object. An empty body and `null` are the empty object.
 ///
 /// # Errors
-/// `INVALID_ARGUMENT` if the body is no object, or has so many items that parsing it would take too much memory.
+/// `INVALID_ARGUMENT` if the body is not a JSON object, or has more than `JSON_ITEMS_MAX` items.
 pub fn parse_body(body: &[u8]) -> Result<Map<String, Value>, Status> {
     if body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count() > JSON_ITEMS_MAX {
         return Err(invalid(
