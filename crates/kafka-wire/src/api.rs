@@ -1,0 +1,98 @@
+//! The APIs that Trunkline serves.
+
+use std::ops::RangeInclusive;
+
+use crate::{Field, messages};
+
+/// The request of an API.
+pub trait Request: Field {
+    /// The API.
+    const KEY: ApiKey;
+    /// The response to this request.
+    type Response: Field;
+}
+
+macro_rules! apis {
+    ($($name:ident = $key:literal, $versions:expr, $request:ident => $response:ident;)*) => {
+        /// An API, with its number in the protocol.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(i16)]
+        #[allow(missing_docs, reason = "Kafka's protocol guide describes the APIs")]
+        pub enum ApiKey {
+            $($name = $key,)*
+        }
+
+        impl ApiKey {
+            /// All APIs.
+            pub const ALL: &'static [Self] = &[$(Self::$name),*];
+
+            /// Returns the API's name, such as `Produce`.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$name => stringify!($name),)*
+                }
+            }
+
+            /// Returns the versions that [`messages`] describes.
+            pub const fn versions(self) -> RangeInclusive<i16> {
+                match self {
+                    $(Self::$name => $versions,)*
+                }
+            }
+        }
+
+        $(impl Request for messages::$request {
+            const KEY: ApiKey = ApiKey::$name;
+            type Response = messages::$response;
+        })*
+    };
+}
+
+apis! {
+    Produce = 0, 3..=8, ProduceRequest => ProduceResponse;
+    Fetch = 1, 4..=11, FetchRequest => FetchResponse;
+    ListOffsets = 2, 1..=7, ListOffsetsRequest => ListOffsetsResponse;
+    Metadata = 3, 0..=8, MetadataRequest => MetadataResponse;
+    OffsetCommit = 8, 2..=7, OffsetCommitRequest => OffsetCommitResponse;
+    OffsetFetch = 9, 1..=5, OffsetFetchRequest => OffsetFetchResponse;
+    FindCoordinator = 10, 0..=2, FindCoordinatorRequest => FindCoordinatorResponse;
+    JoinGroup = 11, 0..=5, JoinGroupRequest => JoinGroupResponse;
+    Heartbeat = 12, 0..=3, HeartbeatRequest => HeartbeatResponse;
+    LeaveGroup = 13, 0..=3, LeaveGroupRequest => LeaveGroupResponse;
+    SyncGroup = 14, 0..=3, SyncGroupRequest => SyncGroupResponse;
+    DescribeGroups = 15, 0..=4, DescribeGroupsRequest => DescribeGroupsResponse;
+    ListGroups = 16, 0..=4, ListGroupsRequest => ListGroupsResponse;
+    SaslHandshake = 17, 0..=1, SaslHandshakeRequest => SaslHandshakeResponse;
+    ApiVersions = 18, 0..=4, ApiVersionsRequest => ApiVersionsResponse;
+    CreateTopics = 19, 2..=4, CreateTopicsRequest => CreateTopicsResponse;
+    DeleteTopics = 20, 1..=3, DeleteTopicsRequest => DeleteTopicsResponse;
+    DeleteRecords = 21, 0..=1, DeleteRecordsRequest => DeleteRecordsResponse;
+    InitProducerId = 22, 0..=1, InitProducerIdRequest => InitProducerIdResponse;
+    DescribeConfigs = 32, 1..=3, DescribeConfigsRequest => DescribeConfigsResponse;
+    AlterConfigs = 33, 0..=1, AlterConfigsRequest => AlterConfigsResponse;
+    DescribeLogDirs = 35, 1..=1, DescribeLogDirsRequest => DescribeLogDirsResponse;
+    SaslAuthenticate = 36, 0..=1, SaslAuthenticateRequest => SaslAuthenticateResponse;
+    CreatePartitions = 37, 0..=1, CreatePartitionsRequest => CreatePartitionsResponse;
+    DeleteGroups = 42, 0..=1, DeleteGroupsRequest => DeleteGroupsResponse;
+    IncrementalAlterConfigs = 44, 0..=0, IncrementalAlterConfigsRequest => AlterConfigsResponse;
+    OffsetDelete = 47, 0..=0, OffsetDeleteRequest => OffsetDeleteResponse;
+}
+
+impl ApiKey {
+    /// Returns the API with the number `key`, if we serve it.
+    pub fn new(key: i16) -> Option<Self> {
+        Self::ALL.iter().copied().find(|api| *api as i16 == key)
+    }
+
+    /// Returns the API's entry in the response to `ApiVersions`.
+    pub fn listing(self) -> messages::ApiVersion {
+        let (min, max_version) = self.versions().into_inner();
+        // Older releases of librdkafka compress only for a broker that lists version 0 of Produce.
+        let min_version = if self == Self::Produce { 0 } else { min };
+        messages::ApiVersion { api_key: self as i16, min_version, max_version }
+    }
+
+    pub(crate) fn is_flexible(self, version: i16) -> bool {
+        matches!((self, version), (Self::ApiVersions | Self::ListGroups, 3..) | (Self::ListOffsets, 6..))
+    }
+}

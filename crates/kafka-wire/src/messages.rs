@@ -1,0 +1,13 @@
+//! The requests and responses, without the fields of versions that [`ApiKey`](crate::ApiKey) does not list.
+//!
+//! Offsets and timestamps default to -1, which means "none". So do leader epochs, which Trunkline does not use.
+
+mod admin;
+mod data;
+mod groups;
+mod session;
+
+pub use self::admin::*;
+pub use self::data::*;
+pub use self::groups::*;
+pub use self::session::*;

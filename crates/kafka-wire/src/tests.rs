@@ -1,0 +1,42 @@
+use bytes::Bytes;
+
+use crate::frame::{decode_request, decode_response, encode_request, encode_response};
+use crate::messages::{
+    ApiVersionsRequest, ApiVersionsResponse, FetchRequest, FetchResponse, FetchResult, ListGroupsRequest,
+    MetadataRequest,
+};
+use crate::{DecodeError, Records, Topic};
+
+#[test]
+fn flexible_versions_have_varints_and_tags() {
+    let request = ListGroupsRequest { states_filter: vec!["Empty".to_owned()] };
+    assert_eq!(encode_request(4, 7, "c", &request).concat(), b"\0\0\0\x14\0\x10\0\x04\0\0\0\x07\0\x01c\0\x02\x06Empty\0");
+    let with_tag = Bytes::from_static(b"\0\x01c\x01\x09\x02ab\x02\x06Empty\0");
+    assert_eq!(decode_request::<ListGroupsRequest>(4, with_tag, 1).unwrap().request, request);
+    let versions = encode_response::<ApiVersionsRequest>(3, 7, &ApiVersionsResponse::default());
+    assert_eq!(versions.concat(), b"\0\0\0\x0c\0\0\0\x07\0\0\x01\0\0\0\0\0");
+}
+
+#[test]
+fn field_of_a_later_version_has_its_default() {
+    let decoded = decode_request::<MetadataRequest>(3, Bytes::from_static(&[0xff; 6]), 0).unwrap();
+    assert_eq!((decoded.request.topics, decoded.request.allow_auto_topic_creation), (None, true));
+}
+
+#[test]
+fn array_lengths_are_checked_before_allocation() {
+    let decode = |bytes: &'static [u8]| decode_request::<MetadataRequest>(1, bytes.into(), 1).unwrap_err();
+    assert_eq!(decode(b"\0\0\x7f\xff\xff\xff"), DecodeError::Malformed("size"));
+    assert_eq!(decode(b"\0\0\0\0\0\x02\0\0\0\0"), DecodeError::TooManyEntries);
+}
+
+#[test]
+fn large_records_are_not_copied() {
+    let batch = Bytes::from(vec![1_u8; 10_000]);
+    let result = FetchResult { records: Records(vec![batch.clone()]), ..FetchResult::default() };
+    let topics = vec![Topic { name: "t".to_owned(), partitions: vec![result] }];
+    let response = FetchResponse { topics, ..FetchResponse::default() };
+    let chunks = encode_response::<FetchRequest>(11, 7, &response);
+    assert!(chunks.iter().any(|chunk| chunk.as_ptr() == batch.as_ptr()));
+    assert_eq!(decode_response::<FetchRequest>(11, chunks[1..].concat().into()), Ok((7, response)));
+}

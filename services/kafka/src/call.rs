@@ -1,0 +1,144 @@
+//! The context of one request.
+//!
+//! A handler is an `async fn(&Call, Request) -> Response`. It cannot fail, because Kafka's responses carry their errors.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_api::method::Unary;
+use trunkline_api::{Code, Status, status};
+use trunkline_kafka_wire::messages::Broker;
+use trunkline_rpc::{CallContext, Process, Router};
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
+
+use crate::error::{Failure, Operation};
+
+/// The nodes in whose process the gateway runs.
+#[derive(Debug)]
+pub(crate) struct Backend {
+    /// The public methods of the push node and of the pop node.
+    pub(crate) router: Router,
+    pub(crate) process: Process,
+}
+
+/// The cluster as the clients of one home should see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterView {
+    pub(crate) cluster_id: String,
+    /// One per datacenter.
+    pub(crate) brokers: Vec<Broker>,
+    /// The one of `brokers` that leads every partition, coordinates every group, and is the controller.
+    pub(crate) leader: Broker,
+    /// Whether that is this gateway's datacenter. If not, requests for a leader or a coordinator must fail, so that the
+    /// client moves.
+    pub(crate) is_leader: bool,
+}
+
+/// One admitted request.
+#[derive(Debug)]
+pub(crate) struct Call {
+    /// The version of the request and of its response.
+    pub(crate) version: i16,
+    pub(crate) client_id: String,
+    /// The caller, with its address, and the deadline for calls that do not wait.
+    pub(crate) context: CallContext,
+    /// The view when the request arrived.
+    pub(crate) view: Arc<ClusterView>,
+    pub(crate) backend: Arc<Backend>,
+    outcome: Mutex<Outcome>,
+}
+
+/// The facts about a request that its connection needs.
+#[derive(Debug, Default)]
+pub(crate) struct Outcome {
+    /// The error for the audit log: the first denial, or else the first error.
+    pub(crate) error: Option<Status>,
+    /// The time for which the connection reads no further request (KIP-219).
+    pub(crate) throttle: Duration,
+}
+
+impl Call {
+    pub(crate) fn new(
+        backend: Arc<Backend>,
+        view: Arc<ClusterView>,
+        context: CallContext,
+        version: i16,
+        client_id: String,
+    ) -> Self {
+        Self { version, client_id, context, view, backend, outcome: Mutex::default() }
+    }
+
+    /// Calls a public method as the client. Waits for a rate quota while the deadline allows.
+    pub(crate) async fn native<Q: Clone + 'static, A: 'static>(
+        &self,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        loop {
+            let result = self.backend.router.call(method, &self.context, request.clone()).await;
+            let Some(delay) = result.as_ref().err().and_then(status::throttle_delay) else { return result };
+            if delay >= self.context.deadline.saturating_duration_since(Instant::now()) {
+                self.throttle(delay);
+                return result;
+            }
+            sleep(delay).await;
+        }
+    }
+
+    /// Calls a public method that waits, with its own `timeout`. The delay of a rate quota becomes the throttle time.
+    pub(crate) async fn native_within<Q: 'static, A: 'static>(
+        &self,
+        timeout: Duration,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        let context = CallContext { deadline: Instant::now() + timeout, ..self.context.clone() };
+        let result = self.backend.router.call(method, &context, request).await;
+        if let Some(delay) = result.as_ref().err().and_then(status::throttle_delay) {
+            self.throttle(delay);
+        }
+        result
+    }
+
+    /// Returns whether the client has `permission` on `topic`.
+    pub(crate) fn allows(&self, permission: Permission, topic: &TopicName) -> bool {
+        self.backend.router.allows(&self.context.caller, permission, topic)
+    }
+
+    /// Converts an error that the response will report, and keeps it for the audit log.
+    pub(crate) fn fail(&self, error: &Status, operation: Operation) -> Failure {
+        let is_denial = |error: &Status| error.code() == Code::PermissionDenied;
+        let kept = &mut self.outcome().error;
+        if kept.as_ref().is_none_or(|kept| is_denial(error) && !is_denial(kept)) {
+            *kept = Some(error.clone());
+        }
+        Failure::of(error, operation)
+    }
+
+    /// Raises the throttle time to `delay`.
+    pub(crate) fn throttle(&self, delay: Duration) {
+        let mut outcome = self.outcome();
+        outcome.throttle = outcome.throttle.max(delay);
+    }
+
+    /// Returns the response's `throttle_time_ms`.
+    pub(crate) fn throttle_time_ms(&self) -> i32 {
+        self.outcome().throttle.as_millis().try_into().unwrap_or(i32::MAX)
+    }
+
+    /// Ends the request.
+    pub(crate) fn finish(self) -> Outcome {
+        self.outcome.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn outcome(&self) -> MutexGuard<'_, Outcome> {
+        self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Converts a field in milliseconds. A negative value is 0.
+pub(crate) fn millis(ms: i32) -> Duration {
+    Duration::from_millis(ms.try_into().unwrap_or(0))
+}

@@ -1,0 +1,11 @@
+//! Serves [Apache Kafka's protocol](https://kafka.apache.org/protocol), so that Kafka's clients work unchanged.
+//!
+//! The gateway runs in a process that has both a push and a pop node. It translates each request to calls of their public
+//! APIs, with the same caller, so permissions and quotas apply as they do there. All gateways of a datacenter are one
+//! broker. `docs/reference/kafka.md` describes the mapping, and ADR 39 the reasons for it.
+
+mod call;
+mod error;
+mod options;
+
+pub use options::{Brokers, Options};
