@@ -14,6 +14,7 @@
 //! - [`subscription_options`]: the defaults, limits and descriptions of the subscription options.
 //! - [`webhook`]: the same for the option `webhook`, and the parts of its URL.
 //! - [`condition`]: the state of a subscription, by severity.
+//! - [`consumer_groups`]: the identity, size and topics of a consumer group's members.
 //! - [`entries`]: the limit on list and map entries that applies before a request is decoded.
 //! - [`convert`]: conversions of durations and timestamps.
 //! - [`trace`]: the trace context of a call or a message.
@@ -23,6 +24,7 @@ pub mod batch;
 pub mod cause;
 pub mod check;
 pub mod condition;
+pub mod consumer_groups;
 mod content;
 pub mod convert;
 mod delay;

@@ -151,6 +151,8 @@ impl<Q> Needs<Q> {
     pub const CONSUME: Self = Self::OneOf(&[Permission::Consume]);
     /// The handler checks the manage permission.
     pub const MANAGE: Self = Self::OneOf(&[Permission::Manage]);
+    /// The handler checks the group permission.
+    pub const GROUP: Self = Self::OneOf(&[Permission::Group]);
     /// The handler accepts the consume or the manage permission.
     pub const CONSUME_OR_MANAGE: Self = Self::OneOf(&[Permission::Consume, Permission::Manage]);
 
@@ -161,6 +163,7 @@ impl<Q> Needs<Q> {
             Self::Topic(Permission::Push, _) => &[Permission::Push],
             Self::Topic(Permission::Consume, _) => &[Permission::Consume],
             Self::Topic(Permission::Manage, _) => &[Permission::Manage],
+            Self::Topic(Permission::Group, _) => &[Permission::Group],
             Self::Topic(Permission::Admin, _) | Self::Admin => &[Permission::Admin],
             Self::OneOf(permissions) => permissions,
         }

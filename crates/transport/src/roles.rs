@@ -6,9 +6,10 @@
 use trunkline_tls::NodeRole;
 use trunkline_types::Role;
 use trunkline_wire::internal::{
-    map_service as map, metadata_service as metadata, node_service as node, order_service as order,
-    pop_peer_service as pop_peer, position_service as position, raft_service as raft,
-    replication_service as replication, store_change_service as store_change, store_service as store,
+    map_service as map, membership_service as membership, metadata_service as metadata, node_service as node,
+    offset_service as offset, order_service as order, pop_peer_service as pop_peer,
+    position_service as position, raft_service as raft, replication_service as replication,
+    store_change_service as store_change, store_service as store,
 };
 
 const PUSH: NodeRole = NodeRole::Service(Role::Push);
@@ -63,6 +64,10 @@ const RULES: &[Rule] = &[
     (position::DELETE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::RECORD_REDRIVES.path(), &[POP], &[POSITION]),
     (position::LOWEST_POSITIONS.path(), &[ID], &[POSITION]),
+    (offset::CHANGE_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
+    (offset::FIND_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
+    (offset::SCAN_CONSUMER_GROUPS.path(), &[POP], &[POSITION]),
+    (membership::FORWARD_MEMBER_CALL.path(), &[POP], &[POP]),
     (order::SESSION.path(), &[STORE], &[ID]),
     (order::FORWARD_REPORTS.path(), &[ID], &[ID]),
     (order::CREATE_TOPIC.path(), &[PUSH, POP], &[ID]),

@@ -21,7 +21,7 @@ use crate::names::{InvalidName, TopicName};
 
 pub use change::{InvalidPolicy, LimitChange, PolicyChange};
 
-/// The principal of the probes. Without a grant, it has every topic permission on [`PROBE_TOPIC_PREFIX`], and it may list
+/// The principal of the probes. Without a grant, it has every permission but `admin` on [`PROBE_TOPIC_PREFIX`], and it may list
 /// all subscriptions in order to monitor their lag.
 pub const PROBE_PRINCIPAL: &str = "system:probe";
 /// The principal of Prometheus. It sees the names of all topics and consumers in the metrics, and has no other permission.
@@ -196,6 +196,8 @@ pub enum Permission {
     Manage,
     /// Make every call, including those that change grants, quotas and nodes.
     Admin,
+    /// Join, describe and delete consumer groups, and use their offsets. Its prefix applies to their names, not to topics.
+    Group,
 }
 
 impl fmt::Display for Permission {
@@ -205,11 +207,12 @@ impl fmt::Display for Permission {
             Self::Consume => "consume",
             Self::Manage => "manage",
             Self::Admin => "admin",
+            Self::Group => "group",
         })
     }
 }
 
-/// A permission on all topics whose names start with a prefix.
+/// A permission on all topics, or for [`Permission::Group`] all consumer groups, whose names start with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Grant {
@@ -294,7 +297,8 @@ impl AccessPolicy {
         *self == Self::default()
     }
 
-    /// Returns whether `principal` has `permission` on the topic named `topic`.
+    /// Returns whether `principal` has `permission` on the topic named `topic`. For [`Permission::Group`], that is the
+    /// name of a consumer group.
     pub fn allows(&self, principal: &Principal, permission: Permission, topic: &str) -> bool {
         self.scopes(principal).any(|(granted, prefix)| {
             granted == Permission::Admin || (granted == permission && topic.starts_with(prefix))
@@ -326,7 +330,16 @@ impl AccessPolicy {
     /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
     /// with another.
     pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {
-        shortest(self.scopes(principal).map(|(_, prefix)| prefix))
+        let scopes = self.scopes(principal).filter(|(permission, _)| *permission != Permission::Group);
+        shortest(scopes.map(|(_, prefix)| prefix))
+    }
+
+    /// Returns the prefixes of the consumer groups that `principal` may use. They are sorted, and none starts with another.
+    pub fn consumer_group_prefixes(&self, principal: &Principal) -> Vec<&str> {
+        let scopes = self
+            .scopes(principal)
+            .filter(|(permission, _)| matches!(permission, Permission::Group | Permission::Admin));
+        shortest(scopes.map(|(_, prefix)| prefix))
     }
 
     /// Returns the prefixes of the topics whose subscriptions `principal` may list. They are sorted, and none starts with
@@ -335,7 +348,9 @@ impl AccessPolicy {
         if principal.name.as_str() == PROBE_PRINCIPAL {
             return vec![""];
         }
-        let scopes = self.scopes(principal).filter(|(permission, _)| *permission != Permission::Push);
+        let scopes = self
+            .scopes(principal)
+            .filter(|(permission, _)| !matches!(permission, Permission::Push | Permission::Group));
         shortest(scopes.map(|(_, prefix)| prefix))
     }
 
@@ -374,12 +389,15 @@ impl AccessPolicy {
 
     /// Returns the granted and the built-in permissions of `principal`, each with its prefix.
     fn scopes(&self, principal: &Principal) -> impl Iterator<Item = (Permission, &str)> + use<'_> {
-        use Permission::{Admin, Consume, Manage, Push};
+        use Permission::{Admin, Consume, Group, Manage, Push};
         let built_in: &[(Permission, &str)] = match principal.name.as_str() {
             _ if principal.is_superuser => &[(Admin, "")],
-            PROBE_PRINCIPAL => {
-                &[(Push, PROBE_TOPIC_PREFIX), (Consume, PROBE_TOPIC_PREFIX), (Manage, PROBE_TOPIC_PREFIX)]
-            }
+            PROBE_PRINCIPAL => &[
+                (Push, PROBE_TOPIC_PREFIX),
+                (Consume, PROBE_TOPIC_PREFIX),
+                (Manage, PROBE_TOPIC_PREFIX),
+                (Group, PROBE_TOPIC_PREFIX),
+            ],
             _ => &[],
         };
         let granted = self.grants.get(&principal.name).into_iter().flatten();
@@ -461,6 +479,14 @@ mod tests {
             policy(&[("a", Push, "x.y"), ("a", Consume, "x."), ("a", Push, "x.z"), ("a", Push, "b")]);
         assert_eq!(policy.visible_prefixes(&principal("a")), ["b", "x."]);
         assert!(policy.visible_prefixes(&principal("b")).is_empty());
+    }
+
+    #[test]
+    fn group_permission_reveals_no_topic() {
+        let (policy, a) = (policy(&[("a", Permission::Group, "app."), ("a", Consume, "x.")]), principal("a"));
+        assert_eq!(policy.visible_prefixes(&a), ["x."]);
+        assert_eq!(policy.subscription_prefixes(&a), ["x."]);
+        assert_eq!(policy.consumer_group_prefixes(&a), ["app."]);
     }
 
     #[test]

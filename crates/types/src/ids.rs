@@ -51,7 +51,8 @@ number! {
     MessageId(u64)
 }
 number! {
-    /// Increases whenever a subscription gets a new dispatcher. A commit with an older token is rejected.
+    /// Increases whenever a subscription gets a new dispatcher, or a consumer group a new group coordinator. A change with an
+    /// older token is rejected.
     FencingToken(u64)
 }
 number! {

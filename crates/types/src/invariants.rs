@@ -56,6 +56,9 @@ invariants! {
         "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
     CONSECUTIVE_IDS = "I11", "consecutive IDs",
         "The messages of one push request to one partition that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
+    COMMITTED_OFFSETS = "I12", "committed offsets",
+        "A consumer group's offset is that of its last confirmed commit, or of one whose outcome is unknown, until it is deleted or \
+         expires. Once a generation has begun, no member of an earlier one can commit.";
 }
 
 #[cfg(test)]

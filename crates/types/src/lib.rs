@@ -2,7 +2,7 @@
 //! no I/O.
 //!
 //! - [`ids`]: identifiers of nodes, topics, logs, messages, producers and Raft groups.
-//! - [`names`]: validated topic and consumer names.
+//! - [`names`]: validated names of topics, consumers and consumer groups.
 //! - [`partitions`]: the partitions of a topic, their IDs, and the choice of one for a message.
 //! - [`interval_set`]: exact sets of integers, stored as ranges.
 //! - [`clock`]: bounds on the true time.
@@ -39,7 +39,7 @@ pub use map::{
     BucketTable, Change, ChangeError, ClusterMap, Datacenter, DatacenterName, Node, NodeStatus, Phase,
     Placement, PlacementRef, Replaced, Role,
 };
-pub use names::{ConsumerName, InvalidName, TopicName};
+pub use names::{ConsumerGroupName, ConsumerName, InvalidConsumerGroupName, InvalidName, TopicName};
 pub use partitions::{Partition, PartitionCount, PartitionLayout, PartitionedId, Partitioner};
 pub use rate_limiter::RateLimiter;
 pub use receipt::Receipt;

@@ -602,6 +602,45 @@ pub const CREDIT_BYTES_MAX: u64 = 1 << 30;
 /// the caller's datacenter.
 pub const DISPATCH_MOVES_AFTER: usize = 8;
 
+// Consumer groups.
+
+/// Maximum length of a consumer group's name. It is that of a string in Kafka's protocol.
+pub const CONSUMER_GROUP_NAME_BYTES_MAX: usize = 32_767;
+/// Maximum number of members of a consumer group, including those that have only received a member ID.
+pub const MEMBERS_MAX: usize = 2_000;
+/// Maximum counted size of the members of a consumer group, with their metadata and assignments. They are one Raft entry.
+pub const MEMBERSHIP_BYTES_MAX: usize = 1_536 * KIB;
+/// The bytes that a member, and each of its protocols, counts in addition to its encoding.
+pub const MEMBER_OVERHEAD_BYTES: usize = 128;
+/// Maximum length of the metadata of a committed offset. It is the default of Kafka's `offset.metadata.max.bytes`.
+pub const OFFSET_METADATA_BYTES_MAX: usize = 4 * KIB;
+/// Maximum counted size of the offsets of a consumer group. One Raft entry can hold them all.
+pub const OFFSETS_BYTES_MAX: usize = 1_536 * KIB;
+/// The bytes that an offset counts in addition to its topic name and its metadata.
+pub const OFFSET_OVERHEAD_BYTES: usize = 96;
+/// The bytes that a consumer group counts in addition to its name, members and offsets.
+pub const CONSUMER_GROUP_OVERHEAD_BYTES: usize = KIB;
+/// Maximum counted size of the consumer groups in one position group.
+pub const CONSUMER_GROUPS_BYTES_MAX: usize = 256 * MIB;
+/// Like [`CONSUMER_GROUPS_BYTES_MAX`], for those that one principal has created.
+pub const CONSUMER_GROUPS_BYTES_PER_PRINCIPAL_MAX: usize = 32 * MIB;
+/// The memory of one pop server for the consumer groups that it coordinates, their waiting calls, and commits in flight.
+/// Principals share it.
+pub const COORDINATED_BYTES_MAX: usize = 256 * MIB;
+/// The shortest session timeout of a member. It is the default of Kafka's `group.min.session.timeout.ms`.
+pub const SESSION_TIMEOUT_MIN: Duration = Duration::from_secs(6);
+/// The longest session timeout of a member. It is the default of Kafka's `group.max.session.timeout.ms`.
+pub const SESSION_TIMEOUT_MAX: Duration = Duration::from_secs(1_800);
+/// How long the first rebalance of an empty consumer group waits for another member, after each new one.
+pub const INITIAL_REBALANCE_DELAY: Duration = Duration::from_millis(500);
+/// A commit of an unchanged offset is written if the offset has not been used for this many hours.
+pub const OFFSET_RENEWAL_HOURS: u64 = 24;
+/// An offset expires after it has not been used for this many hours. Its last commit is then at least 7 days old, which is the
+/// default of Kafka's `offsets.retention.minutes`.
+pub const OFFSET_EXPIRY_HOURS: u64 = 7 * 24 + OFFSET_RENEWAL_HOURS;
+
+const _: () = assert!(MEMBERSHIP_BYTES_MAX + OFFSETS_BYTES_MAX + PAGE_BYTES_MAX < FRAME_BYTES_MAX);
+
 // Storage.
 
 /// Maximum bytes of writes that are queued for one store's disk. This is a last resort, because backpressure

@@ -362,6 +362,12 @@ impl ClusterMap {
         GroupId::position((crate::hash64(&key) % u64::from(self.position_groups)) as u16)
     }
 
+    /// Returns the position group that stores the members and offsets of a consumer group.
+    #[allow(clippy::cast_possible_truncation, reason = "below position_groups, a u16")]
+    pub fn position_group_of(&self, name: &crate::ConsumerGroupName) -> GroupId {
+        GroupId::position((crate::hash64(name.as_str().as_bytes()) % u64::from(self.position_groups)) as u16)
+    }
+
     /// Returns the number of datacenters in which a record must be durable before it gets an ID. This is two, or
     /// one if the cluster has only one datacenter. Datacenters that are still joining do not count.
     pub fn datacenters_needed(&self) -> usize {

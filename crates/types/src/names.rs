@@ -1,4 +1,4 @@
-//! Validated topic and consumer names.
+//! Validated names of topics, consumers and consumer groups.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::Bucket;
-use crate::limits::NAME_BYTES_MAX;
+use crate::limits::{CONSUMER_GROUP_NAME_BYTES_MAX, NAME_BYTES_MAX};
 
 /// The reason why a topic or consumer name does not match `[A-Za-z0-9._-]{1,255}`. The error message has no
 /// subject, such as "must not be empty", so that the caller can put the field's name before it.
@@ -108,6 +108,60 @@ impl TopicName {
     #[allow(clippy::cast_possible_truncation, reason = "a bucket number is below 2^16")]
     pub fn bucket(&self, buckets: u32) -> Bucket {
         Bucket((crate::hash64(self.0.as_bytes()) % u64::from(buckets)) as u16)
+    }
+}
+
+/// The name of a consumer group. As in Kafka, it can contain any character, so escape it for display.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct ConsumerGroupName(String);
+
+/// The error of [`ConsumerGroupName::new`]. The message has no subject, so that the caller can put a field name before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("must be 1 to {CONSUMER_GROUP_NAME_BYTES_MAX} bytes long")]
+pub struct InvalidConsumerGroupName;
+
+impl ConsumerGroupName {
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// Fails unless `name` has 1 to 32,767 bytes.
+    pub fn new(name: impl Into<String>) -> Result<Self, InvalidConsumerGroupName> {
+        let name = name.into();
+        let is_valid = (1..=CONSUMER_GROUP_NAME_BYTES_MAX).contains(&name.len());
+        is_valid.then_some(Self(name)).ok_or(InvalidConsumerGroupName)
+    }
+
+    /// Returns the name as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Writes at most 255 bytes of the name, with control characters escaped. For errors and logs.
+impl fmt::Display for ConsumerGroupName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0[..self.0.floor_char_boundary(NAME_BYTES_MAX)].escape_debug())
+    }
+}
+
+impl std::borrow::Borrow<str> for ConsumerGroupName {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<ConsumerGroupName> for String {
+    fn from(name: ConsumerGroupName) -> Self {
+        name.0
+    }
+}
+
+impl TryFrom<String> for ConsumerGroupName {
+    type Error = InvalidConsumerGroupName;
+
+    fn try_from(name: String) -> Result<Self, InvalidConsumerGroupName> {
+        Self::new(name)
     }
 }
 

@@ -10,6 +10,7 @@ impl From<Permission> for internal::Permission {
             Permission::Push => Self::Push,
             Permission::Consume => Self::Consume,
             Permission::Manage => Self::Manage,
+            Permission::Group => Self::Group,
             Permission::Admin => Self::Admin,
         }
     }
@@ -22,6 +23,7 @@ pub fn permission(number: i32) -> Option<Permission> {
         internal::Permission::Push => Some(Permission::Push),
         internal::Permission::Consume => Some(Permission::Consume),
         internal::Permission::Manage => Some(Permission::Manage),
+        internal::Permission::Group => Some(Permission::Group),
         internal::Permission::Admin => Some(Permission::Admin),
     }
 }
