@@ -10,7 +10,10 @@ use crate::{DecodeError, Records, Topic};
 #[test]
 fn flexible_versions_have_varints_and_tags() {
     let request = ListGroupsRequest { states_filter: vec!["Empty".to_owned()] };
-    assert_eq!(encode_request(4, 7, "c", &request).concat(), b"\0\0\0\x14\0\x10\0\x04\0\0\0\x07\0\x01c\0\x02\x06Empty\0");
+    assert_eq!(
+        encode_request(4, 7, "c", &request).concat(),
+        b"\0\0\0\x14\0\x10\0\x04\0\0\0\x07\0\x01c\0\x02\x06Empty\0"
+    );
     let with_tag = Bytes::from_static(b"\0\x01c\x01\x09\x02ab\x02\x06Empty\0");
     assert_eq!(decode_request::<ListGroupsRequest>(4, with_tag, 1).unwrap().request, request);
     let versions = encode_response::<ApiVersionsRequest>(3, 7, &ApiVersionsResponse::default());

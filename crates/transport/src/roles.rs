@@ -6,7 +6,8 @@
 use trunkline_tls::NodeRole;
 use trunkline_types::Role;
 use trunkline_wire::internal::{
-    map_service as map, metadata_service as metadata, node_service as node, order_service as order,
+    broker_service as broker, map_service as map, membership_service as membership,
+    metadata_service as metadata, node_service as node, offset_service as offset, order_service as order,
     pop_peer_service as pop_peer, position_service as position, raft_service as raft,
     replication_service as replication, store_change_service as store_change, store_service as store,
 };
@@ -38,6 +39,7 @@ const RULES: &[Rule] = &[
     (store::READ.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
+    (store::FIND_TIMESTAMP.path(), &[POP], &[STORE]),
     (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
     (store::MEASURE_STORAGE.path(), &[PUSH, POP, ID], &[STORE]),
     (store::UPLOAD.path(), &[PUSH, POP], &[STORE]),
@@ -63,11 +65,16 @@ const RULES: &[Rule] = &[
     (position::DELETE_SUBSCRIPTION.path(), &[POP], &[POSITION]),
     (position::RECORD_REDRIVES.path(), &[POP], &[POSITION]),
     (position::LOWEST_POSITIONS.path(), &[ID], &[POSITION]),
+    (offset::CHANGE_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
+    (offset::FIND_CONSUMER_GROUP.path(), &[POP], &[POSITION]),
+    (offset::SCAN_CONSUMER_GROUPS.path(), &[POP], &[POSITION]),
+    (membership::FORWARD_MEMBER_CALL.path(), &[POP], &[POP]),
     (order::SESSION.path(), &[STORE], &[ID]),
     (order::FORWARD_REPORTS.path(), &[ID], &[ID]),
     (order::CREATE_TOPIC.path(), &[PUSH, POP], &[ID]),
     (order::UPDATE_TOPIC.path(), &[PUSH], &[ID]),
     (order::DELETE_TOPIC.path(), &[PUSH], &[ID]),
+    (order::TRIM_PARTITION.path(), &[PUSH], &[ID]),
     (order::FIND_TOPIC.path(), &[PUSH, POP, POSITION], &[ID]),
     (order::LIST_TOPICS.path(), &[PUSH, POP], &[ID]),
     (order::BEGIN_RESTORE.path(), &[POP], &[ID]),
@@ -79,6 +86,7 @@ const RULES: &[Rule] = &[
     (order::CANCEL_DELAYED.path(), &[POP], &[ID]),
     (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
     (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),
+    (broker::EXCHANGE_GATEWAYS.path(), &[POP], &[ID]),
     (metadata::WATCH_CHANGES.path(), &[PUSH, POP], VOTERS),
     (metadata::AWAIT_VISIBLE.path(), &[PUSH, POP], VOTERS),
     (raft::EXCHANGE.path(), VOTERS, VOTERS),

@@ -142,3 +142,25 @@ impl Call {
 pub(crate) fn millis(ms: i32) -> Duration {
     Duration::from_millis(ms.try_into().unwrap_or(0))
 }
+
+#[cfg(test)]
+impl Call {
+    /// Returns a request of an unrestricted client, to a leader whose public API is `router`. Needs a Tokio runtime.
+    pub(crate) fn for_test(router: Router, version: i16) -> Self {
+        let process = trunkline_testkit::SimulatedProcess::standalone(1).process();
+        let leader = Broker { node_id: 0, host: "nyc".to_owned(), port: 9092, rack: None };
+        let view = ClusterView {
+            cluster_id: "test".to_owned(),
+            brokers: vec![leader.clone()],
+            leader,
+            is_leader: true,
+        };
+        let context = CallContext {
+            deadline: Instant::now() + Duration::from_secs(20),
+            trace: None,
+            meter: None,
+            caller: trunkline_rpc::Caller::UNRESTRICTED,
+        };
+        Self::new(Arc::new(Backend { router, process }), Arc::new(view), context, version, "test".to_owned())
+    }
+}

@@ -59,7 +59,9 @@ fn permanent(error: &Status, operation: Operation) -> Option<ErrorCode> {
         (_, Cause::Invalid { field, .. }) => invalid(error, &field),
         (Code::InvalidArgument, _) => ErrorCode::INVALID_REQUEST,
         (_, Cause::QuotaExceeded) if status::throttle_delay(error).is_none() => ErrorCode::POLICY_VIOLATION,
-        _ if status::reason_of(error).as_deref() == Some(reason::PRODUCER_LIMIT) => ErrorCode::POLICY_VIOLATION,
+        _ if status::reason_of(error).as_deref() == Some(reason::PRODUCER_LIMIT) => {
+            ErrorCode::POLICY_VIOLATION
+        }
         _ => return None,
     })
 }
