@@ -12,7 +12,6 @@ use trunkline_client::api::{
 };
 use trunkline_client::{Client, Code, StartAt};
 use trunkline_health::growth_warning;
-use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_types::{ByteSize, NodeId, Partition, Role};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus};
@@ -180,8 +179,10 @@ pub(crate) async fn of_update(
     let found = find_topic(client, topic).await?;
     let old = found.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
     let duration = |time: Option<prost_types::Duration>| time.and_then(to_std).filter(|time| !time.is_zero());
-    let age = |options: &TopicOptions| duration(options.retention_age).unwrap_or(RETENTION_AGE_DEFAULT);
-    let show = |time: Duration| output::age(time.as_secs());
+    let age = |options: &TopicOptions| options.expiry_age().unwrap_or(Duration::MAX);
+    let show = |time: Duration| {
+        if time == Duration::MAX { "forever".to_owned() } else { output::age(time.as_secs()) }
+    };
     let total = all_messages(&found);
     let older_than = async |limit: Duration| match client
         .message_ids_by_partition(topic, StartAt::Earliest, StartAt::Ago(limit))
@@ -208,13 +209,23 @@ pub(crate) async fn of_update(
         lines.push(format!("This limits {topic} to {}{scope}. Above that: {excess}.", ByteSize(limit)));
     }
     let protection = |options: &TopicOptions| duration(options.retain_until_acknowledged);
-    if paths.contains(&"retain_until_acknowledged") && protection(new) < protection(&old) {
+    if paths.contains(&"retain_until_acknowledged")
+        && protection(new) < protection(&old)
+        && !new.retain_forever
+    {
         let limit =
             protection(new).unwrap_or_else(|| age(if paths.contains(&"retention_age") { new } else { &old }));
         let (to, older) = (show(limit), older_than(limit).await);
         lines.push(format!(
             "This keeps unacknowledged messages of {topic} for at most {to}. Older than that: {older}."
         ));
+    }
+    if new.retain_forever
+        && paths.contains(&"retain_until_acknowledged")
+        && protection(&old).is_some()
+        && old.retention_bytes > 0
+    {
+        lines.push(format!("The size limit of {topic} then also applies to unacknowledged messages."));
     }
     if !lines.is_empty() {
         lines.push(

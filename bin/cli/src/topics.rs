@@ -1,4 +1,4 @@
-//! `trunkline topics`: lists, creates, updates, describes and deletes topics.
+//! `trunkline topics`: lists, creates, updates, describes, trims and deletes topics.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -57,6 +57,10 @@ pub enum Command {
         /// Add a label; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
+        /// Acknowledge Kafka's producers in their own datacenter. They learn no offsets, and the loss of that datacenter can
+        /// lose their records
+        #[arg(long)]
+        kafka_local_acks: bool,
         #[command(flatten)]
         retention: RetentionArgs,
         #[command(flatten)]
@@ -89,6 +93,10 @@ pub enum Command {
         /// Set a label, replacing all existing labels; can be repeated
         #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
         labels: Vec<(String, String)>,
+        /// Whether to acknowledge Kafka's producers in their own datacenter. They then learn no offsets, and the loss of that
+        /// datacenter can lose their records
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+        kafka_local_acks: Option<bool>,
         #[command(flatten)]
         retention: RetentionArgs,
         #[command(flatten)]
@@ -103,6 +111,21 @@ pub enum Command {
     Describe {
         /// The topic's name
         topic: String,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Delete the oldest messages of a partition, even if they are not acknowledged
+    #[command(
+        after_help = "Examples:\n  trunkline topics trim orders --below 1000\n  trunkline topics trim logs --below 3:1000"
+    )]
+    Trim {
+        /// The topic's name
+        topic: String,
+        /// The lowest message ID to keep. It applies to one partition, by default 0
+        #[arg(long, value_name = "[PARTITION:]ID")]
+        below: PartitionedId,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         connection: Connection,
     },
@@ -125,6 +148,9 @@ pub struct RetentionArgs {
     /// for 100 days
     #[arg(long, value_name = "TIME", value_parser = duration)]
     retention_age: Option<Duration>,
+    /// Never delete messages because of their age. --retention-age turns this off again
+    #[arg(long, conflicts_with = "retention_age")]
+    retain_forever: bool,
     /// Delete the oldest messages when a partition exceeds this size. The limit is approximate, but size-based
     /// deletion always leaves at least this many bytes. 0 means no limit
     #[arg(long, value_name = "SIZE", value_parser = size)]
@@ -143,8 +169,9 @@ impl RetentionArgs {
     /// Copies the given flags into `options`, and appends their field names to the update mask `paths`.
     fn apply(&self, options: &mut TopicOptions, paths: &mut Vec<&str>) {
         let proto = |time: Duration| prost_types::Duration::try_from(time).ok();
-        if let Some(age) = self.retention_age {
-            options.retention_age = proto(age);
+        if self.retention_age.is_some() || self.retain_forever {
+            options.retention_age = self.retention_age.and_then(proto);
+            options.retain_forever = self.retain_forever;
             paths.push("retention_age");
         }
         if let Some(bytes) = self.retention_bytes {
@@ -168,7 +195,8 @@ struct Line<'a> {
     topic_id: u64,
     default_ack_level: &'a str,
     message_bytes_max: u64,
-    retention_age_seconds: u64,
+    /// `None` if messages are retained forever.
+    retention_age_seconds: Option<u64>,
     retention_bytes: u64,
     retain_until_acknowledged_seconds: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -176,6 +204,10 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     compression: Option<&'static str>,
     labels: &'a BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    kafka_local_acks: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kafka_settings: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     declared_lost_below: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -259,6 +291,13 @@ struct Deleted<'a> {
     deleted: bool,
 }
 
+#[derive(Debug, Serialize)]
+struct Trimmed<'a> {
+    topic: &'a str,
+    partition: u32,
+    earliest: u64,
+}
+
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
         Command::List { prefix, probes, connection } => list(prefix, probes, &connection, context).await,
@@ -269,6 +308,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             compression,
             partitions,
             labels,
+            kafka_local_acks,
             retention,
             connection,
         } => {
@@ -278,6 +318,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 compression: Compression::from(compression).into(),
                 partitions: partitions.map_or(0, PartitionCount::get),
                 labels: labels.into_iter().collect(),
+                kafka_local_acks,
                 ..TopicOptions::default()
             };
             retention.apply(&mut options, &mut Vec::new());
@@ -292,6 +333,7 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             partitions,
             declare_lost_below,
             labels,
+            kafka_local_acks,
             retention,
             confirm,
             connection,
@@ -317,6 +359,8 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
                 options.labels = labels.into_iter().collect();
                 paths.push("labels");
             }
+            options.kafka_local_acks = kafka_local_acks.unwrap_or_default();
+            paths.extend(kafka_local_acks.map(|_| "kafka_local_acks"));
             retention.apply(&mut options, &mut paths);
             update(&topic, options, paths, declare_lost_below, confirm, &connection, context).await
         }
@@ -325,6 +369,9 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
             context.warn_if_cut_off(response.cut_off);
             let found = response.topic.clone().unwrap_or_default();
             describe(context, &found, Some(&response))
+        }
+        Command::Trim { topic, below, confirm, connection } => {
+            trim(&topic, below, confirm, &connection, context).await
         }
         Command::Delete { topic, confirm, connection } => delete(&topic, confirm, &connection, context).await,
     }
@@ -375,6 +422,24 @@ async fn declare_lost(
         options.partitions_lost_below.retain(|_, id| *id > 0);
     }
     Ok(())
+}
+
+async fn trim(
+    topic: &str,
+    below: PartitionedId,
+    confirm: Confirm,
+    connection: &Connection,
+    context: &mut Context,
+) -> Result<(), Failure> {
+    let (client, partition, below) = (context.client(connection)?, below.partition.get(), below.id.0);
+    let consequences = format!(
+        "This permanently deletes the messages below {below} in partition {partition} of {topic}, even if they have not been read."
+    );
+    confirm.ask(context, &consequences)?;
+    let line = Trimmed { topic, partition, earliest: client.trim_partition(topic, partition, below).await? };
+    Ok(context.out.print(&line, |line, out| {
+        writeln!(out, "partition {} of {} starts at message {}", line.partition, line.topic, line.earliest)
+    })?)
 }
 
 async fn delete(
@@ -436,7 +501,10 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
         ("largest message", format!("{} bytes", line.message_bytes_max)),
     ];
     rows.extend(line.partition_count.map(|count| ("partitions", count.to_string())));
-    rows.push(("retention age", output::age(line.retention_age_seconds)));
+    rows.push((
+        "retention age",
+        line.retention_age_seconds.map_or_else(|| "forever".to_owned(), output::age),
+    ));
     if line.retention_bytes > 0 {
         let scope = if line.partition_count.is_some() { " per partition" } else { "" };
         rows.push(("retention size", format!("{} bytes{scope}", line.retention_bytes)));
@@ -449,6 +517,10 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     }
     if let Some(algorithm) = line.compression {
         rows.push(("compression", algorithm.to_owned()));
+    }
+    rows.extend(line.kafka_local_acks.then(|| ("Kafka acks", "local".to_owned())));
+    for (name, value) in line.kafka_settings {
+        rows.push(("Kafka setting", format!("{}={}", output::escape(name), output::escape(value))));
     }
     let further = line.partitions_lost_below.iter().map(|(number, id)| output::message_id(*number, *id));
     for id in line.declared_lost_below.map(|id| id.to_string()).into_iter().chain(further) {
@@ -505,7 +577,6 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
     let seconds = |time: Option<prost_types::Duration>| {
         time.and_then(|time| u64::try_from(time.seconds).ok()).unwrap_or_default()
     };
-    let retention_age = seconds(options.retention_age);
     let partitions =
         state.iter().filter(|state| state.partitions.len() > 1).flat_map(|state| &state.partitions);
     let partitions = partitions.map(|one| PartitionLine {
@@ -521,10 +592,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
             0 => trunkline_types::limits::PAYLOAD_BYTES_MAX,
             bytes => bytes,
         },
-        retention_age_seconds: match retention_age {
-            0 => trunkline_types::limits::RETENTION_AGE_DEFAULT.as_secs(),
-            seconds => seconds,
-        },
+        retention_age_seconds: options.expiry_age().map(|age| age.as_secs()),
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
         default_ttl_seconds: options.default_ttl.map(|ttl| seconds(Some(ttl))),
@@ -534,6 +602,8 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
             Compression::Zstd => Some("zstd"),
         },
         labels: &options.labels,
+        kafka_local_acks: options.kafka_local_acks,
+        kafka_settings: &options.kafka_settings,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: state.map(|state| state.earliest),
         watermark: state.map(|state| state.watermark),

@@ -286,6 +286,7 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
         return Err(invalid("options.message_bytes_max", problem));
     }
     pairs(|| "options.labels".to_owned(), &options.labels, LABELS_MAX, LABELS_BYTES_MAX)?;
+    pairs(|| "options.kafka_settings".to_owned(), &options.kafka_settings, LABELS_MAX, LABELS_BYTES_MAX)?;
     if let Some(ttl) = options.default_ttl {
         within("options.default_ttl", ttl, TTL_MIN, TTL_MAX)?;
     }
@@ -294,6 +295,10 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
 }
 
 fn retention(options: &TopicOptions) -> Result<(), Status> {
+    if options.retain_forever && options.retention_age.or(options.retain_until_acknowledged).is_some() {
+        let problem = "cannot be set together with retention_age or retain_until_acknowledged";
+        return Err(invalid("options.retain_forever", problem));
+    }
     let age = match options.retention_age {
         None => RETENTION_AGE_DEFAULT,
         Some(age) => within("options.retention_age", age, RETENTION_AGE_MIN, RETENTION_AGE_MAX)?,
@@ -395,6 +400,10 @@ mod tests {
             (
                 TopicOptions { labels: labels(65), ..none() },
                 "options.labels has 65 entries, at most 64 are allowed",
+            ),
+            (
+                TopicOptions { retention_age: seconds(1), retain_forever: true, ..none() },
+                "options.retain_forever cannot be set together with retention_age or retain_until_acknowledged",
             ),
             (
                 TopicOptions { retention_age: seconds(0), ..none() },

@@ -35,6 +35,7 @@ pub mod method;
 pub mod partitions;
 pub mod pubsub;
 mod restore;
+mod retention;
 pub mod retry;
 pub mod status;
 pub mod subscription_options;

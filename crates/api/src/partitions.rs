@@ -102,11 +102,12 @@ impl TopicOptions {
     /// Returns the options that stores and ordering groups keep for each partition, in order.
     ///
     /// Partition 0 stands for the topic, and has its options unchanged. Each other partition has its own `restore` and
-    /// `declared_lost_below`, and neither labels nor fields that concern other partitions. Its options are therefore small,
-    /// and do not change when partitions are added.
+    /// `declared_lost_below`, and no labels, Kafka settings or fields that concern other partitions. Its options are
+    /// therefore small, and do not change when partitions are added.
     pub fn per_partition(&self) -> Vec<Self> {
         let shared = Self {
             labels: BTreeMap::new(),
+            kafka_settings: BTreeMap::new(),
             partitions: 0,
             partitions_lost_below: BTreeMap::new(),
             restored_partitions: Vec::new(),

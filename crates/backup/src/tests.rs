@@ -575,6 +575,9 @@ async fn export_and_import_round_trip() {
         partitions: 0,
         partitions_lost_below: BTreeMap::new(),
         restored_partitions: Vec::new(),
+        retain_forever: true,
+        kafka_local_acks: true,
+        kafka_settings: [("segment.ms".to_owned(), "8".to_owned())].into(),
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;

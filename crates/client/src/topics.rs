@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
-    ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest, topic_service,
+    ListTopicsResponse, Topic, TopicOptions, TrimPartitionRequest, UpdateTopicRequest, topic_service,
 };
 use trunkline_api::{Message, Status, method::Unary, partitions};
 use trunkline_rpc::TrafficClass;
@@ -107,6 +107,18 @@ impl Client {
         self.call_idempotent(topic_service::DELETE_TOPIC, &DeleteTopicRequest { topic: topic.to_owned() })
             .await
             .map(|response| response.deleted)
+    }
+
+    /// Makes the messages of a partition below the ID `below` expire, even if they are not acknowledged. Returns the lowest
+    /// ID that has not expired.
+    ///
+    /// # Errors
+    /// `OUT_OF_RANGE` if `below` is above the partition's next ID. `DEADLINE_EXCEEDED` while a datacenter lacks some of the
+    /// messages; they then expire later.
+    pub async fn trim_partition(&self, topic: &str, partition: u32, below: u64) -> Result<u64, Status> {
+        // In the request, 0 would mean all messages.
+        let request = TrimPartitionRequest { topic: topic.to_owned(), partition, below: below.max(1) };
+        Ok(self.call_idempotent(topic_service::TRIM_PARTITION, &request).await?.earliest)
     }
 
     /// Makes an idempotent unary call with the default deadline and no long poll.

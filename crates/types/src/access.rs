@@ -492,10 +492,11 @@ mod tests {
     #[test]
     fn producer_ids_are_scoped_by_principal() {
         let (alice, bob) = (principal("alice"), principal("bob"));
-        for id in [ProducerId([1; 16]), ProducerId([0xff; 16])] {
+        for id in [ProducerId([1; 16]), ProducerId([0xff; 16]), ProducerId::of_kafka(7, 1)] {
             assert_eq!(alice.scope_producer(id), principal("alice").scope_producer(id));
             assert_ne!(alice.scope_producer(id), bob.scope_producer(id));
             assert_eq!(alice.scope_producer(id).is_generated(), id.is_generated());
+            assert_eq!(alice.scope_producer(id).is_kafka(), id.is_kafka());
             assert_eq!((id.owner(), alice.scope_producer(id).owner()), (None, Some(alice.producer_owner())));
         }
         assert_ne!(alice.producer_owner(), bob.producer_owner());

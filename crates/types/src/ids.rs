@@ -396,6 +396,10 @@ impl ProducerId {
     const SCOPED_PREFIX: [u8; 4] = *b"\x00own";
     /// The first bytes of a scoped ID that a client library has generated.
     const SCOPED_GENERATED_PREFIX: [u8; 4] = *b"\xffown";
+    /// The first bytes of the ID of a Kafka producer.
+    const KAFKA_PREFIX: [u8; 4] = *b"\xffkaf";
+    /// The first bytes of the scoped ID of a Kafka producer.
+    const SCOPED_KAFKA_PREFIX: [u8; 4] = *b"\xfeown";
 
     /// The reserved producer of the records that a restore appends. Their sequence number is their original message
     /// ID. The ordering group gives such a record that ID if it is the topic's next one, and discards it otherwise.
@@ -404,6 +408,21 @@ impl ProducerId {
     /// The reserved producer of the records that copy a delayed message to its topic. Their sequence number is the
     /// message's release number. The ordering group discards such a record unless it has the next number.
     pub const RELEASE: Self = Self(*b"trunkline-delays");
+
+    /// Returns the ID of the Kafka producer that has this producer ID and epoch. It counts as
+    /// [generated](Self::is_generated).
+    pub fn of_kafka(producer_id: i64, epoch: i16) -> Self {
+        let mut bytes = [0; 16];
+        bytes[..4].copy_from_slice(&Self::KAFKA_PREFIX);
+        bytes[4..12].copy_from_slice(&producer_id.to_be_bytes());
+        bytes[12..14].copy_from_slice(&epoch.to_be_bytes());
+        Self(bytes)
+    }
+
+    /// Returns `true` for a result of [`Self::of_kafka`], also in its scoped form.
+    pub fn is_kafka(&self) -> bool {
+        self.0.starts_with(&Self::KAFKA_PREFIX) || self.0.starts_with(&Self::SCOPED_KAFKA_PREFIX)
+    }
 
     /// Returns `true` for [`Self::RESTORE`] and [`Self::RELEASE`]. Clients cannot use them, and the cluster keeps no
     /// deduplication state for them.
@@ -414,7 +433,9 @@ impl ProducerId {
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the
     /// deduplication state of such a producer for a shorter time.
     pub fn is_generated(&self) -> bool {
-        self.0.starts_with(&Self::GENERATED_PREFIX) || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX)
+        self.0.starts_with(&Self::GENERATED_PREFIX)
+            || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX)
+            || self.is_kafka()
     }
 
     /// Returns `true` if a pop server derived this ID from a dead letter, to deduplicate its redrive. Such an ID has no
@@ -425,7 +446,13 @@ impl ProducerId {
 
     /// Returns the form in which the cluster keeps this ID if a principal uses it: a prefix, the owner, and `hash`.
     pub(crate) fn scoped(self, owner: ProducerOwner, hash: [u8; 8]) -> Self {
-        let prefix = if self.is_generated() { Self::SCOPED_GENERATED_PREFIX } else { Self::SCOPED_PREFIX };
+        let prefix = if self.is_kafka() {
+            Self::SCOPED_KAFKA_PREFIX
+        } else if self.is_generated() {
+            Self::SCOPED_GENERATED_PREFIX
+        } else {
+            Self::SCOPED_PREFIX
+        };
         let mut bytes = [0; 16];
         bytes[..4].copy_from_slice(&prefix);
         bytes[4..8].copy_from_slice(&owner.0);
@@ -436,8 +463,9 @@ impl ProducerId {
     /// Returns the principal toward whose quota this ID counts, or `None` if the ID is not the result of
     /// [`Principal::scope_producer`](crate::access::Principal::scope_producer).
     pub fn owner(&self) -> Option<ProducerOwner> {
-        let is_scoped =
-            self.0.starts_with(&Self::SCOPED_PREFIX) || self.0.starts_with(&Self::SCOPED_GENERATED_PREFIX);
+        let is_scoped = [Self::SCOPED_PREFIX, Self::SCOPED_GENERATED_PREFIX, Self::SCOPED_KAFKA_PREFIX]
+            .iter()
+            .any(|prefix| self.0.starts_with(prefix));
         is_scoped.then(|| ProducerOwner([self.0[4], self.0[5], self.0[6], self.0[7]]))
     }
 }

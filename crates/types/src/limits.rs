@@ -411,6 +411,12 @@ pub const PRODUCER_KEPT_MIN: Duration = Duration::from_secs(14 * 24 * 3_600 + 3_
 /// How long the deduplication state of a producer is kept, at least, if a client library generated its ID. This is
 /// longer than any client retries a push. Kafka's `producer.id.expiration.ms` is also one day.
 pub const GENERATED_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(24 * 3_600);
+/// The number of a principal's producers in one partition above which idle Kafka producers are forgotten early. Each start
+/// of such a producer takes a new ID, and stores reject those at twice this number.
+pub const PRODUCERS_PER_TOPIC_CROWDED: usize = PRODUCERS_PER_TOPIC_MAX / 4;
+/// How long the deduplication state of a Kafka producer is kept, at least, above [`PRODUCERS_PER_TOPIC_CROWDED`]. By
+/// default, Kafka's clients retry a batch for up to five minutes.
+pub const KAFKA_PRODUCER_KEPT_MIN: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of producers per second that an ordering group's leader checks for expired deduplication state.
 pub const PRODUCERS_CHECKED_MAX: usize = 4_096;
 /// Maximum number of producers whose expired deduplication state one Raft entry deletes.

@@ -10,7 +10,6 @@ use trunkline_ordering::group::{
     EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run, StoreProgress,
     Topic, TopicProgress,
 };
-use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_types::{Bucket, LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
 use trunkline_wire::internal::{self, order_event};
@@ -191,9 +190,8 @@ pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
         let duration = (*duration).and_then(|duration| Duration::try_from(duration).ok())?;
         u64::try_from(duration.as_millis()).ok()
     };
-    let default_ms = u64::try_from(RETENTION_AGE_DEFAULT.as_millis()).unwrap_or(u64::MAX);
     Retention {
-        age_ms: ms(&options.retention_age).unwrap_or(default_ms),
+        age_ms: options.expiry_age().and_then(|age| u64::try_from(age.as_millis()).ok()).unwrap_or(u64::MAX),
         bytes: options.retention_bytes,
         until_acknowledged_ms: ms(&options.retain_until_acknowledged).unwrap_or(0),
         is_size_strict: options.retain_within_limits,

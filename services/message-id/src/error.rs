@@ -102,6 +102,8 @@ pub(crate) enum TopicError {
     TooManyCancelled,
     #[error("topic {0:?} is being changed concurrently; try again")]
     Conflict(String),
+    #[error("below is {below}, but the partition's next ID is {next_id}")]
+    BeyondEnd { below: u64, next_id: u64 },
     #[error("topic {0} is being restored")]
     Restoring(String),
     #[error("topic {0} is not being restored")]
@@ -125,6 +127,7 @@ impl From<TopicError> for Status {
             TopicError::ExistsWithOtherOptions(_) | TopicError::NotThisRestore(_) => {
                 status::already_exists(message)
             }
+            TopicError::BeyondEnd { .. } => Self::out_of_range(message),
             TopicError::TooManyTopics => status::overloaded(message, TOO_MANY_TOPICS_RETRY),
             TopicError::Restoring(name) => status::topic_restoring(&name),
             TopicError::NotRestoring(_)

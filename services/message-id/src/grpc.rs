@@ -22,9 +22,9 @@ use trunkline_wire::internal::{
     OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
     OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderUpdateTopicRequest,
-    OrderUpdateTopicResponse, ReleaseRequest, ReleaseResponse, SessionRequests, SessionResponses,
-    SetChangeRateResponse,
+    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderTrimPartitionRequest,
+    OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
+    ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
@@ -104,6 +104,15 @@ impl OrderService for Server {
     ) -> Result<OrderDeleteTopicResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.topics.delete(response_deadline(&context), request).await?)
+    }
+
+    async fn trim_partition(
+        &self,
+        context: CallContext,
+        request: OrderTrimPartitionRequest,
+    ) -> Result<OrderTrimPartitionResponse, Status> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.topics.request_trim(response_deadline(&context), request).await?)
     }
 
     async fn find_topic(

@@ -1,4 +1,4 @@
-//! Creates, updates, deletes, finds, lists and restores topics.
+//! Creates, updates, deletes, trims, finds, lists and restores topics.
 
 mod restore;
 mod update;
@@ -11,11 +11,12 @@ use trunkline_api::{Message as _, v1};
 use trunkline_ordering::group::{ApplyResult, Entry, ProducerTable, Topic, TopicTable};
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
-use trunkline_types::{PartitionCount, ProducerId, TopicId, TopicName};
+use trunkline_types::{MessageId, PartitionCount, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::{
     OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse,
     OrderFindTopicRequest, OrderFindTopicResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, PartitionRange, Range,
+    OrderTrimPartitionRequest, OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse,
+    PartitionRange, Range,
 };
 
 use crate::clocks::Clocks;
@@ -212,6 +213,33 @@ impl Topics {
             member.wait_applied(index, deadline).await?;
         }
         Err(TopicError::Conflict(request.name))
+    }
+
+    /// Commits the ID below which a partition's messages must expire, unless they already have.
+    pub(crate) async fn request_trim(
+        &self,
+        deadline: Instant,
+        request: OrderTrimPartitionRequest,
+    ) -> Result<OrderTrimPartitionResponse, TopicError> {
+        let id = TopicId(request.topic_id);
+        let member = self.member_for_id(id)?;
+        member.confirm(deadline).await?;
+        let found = member.read(|state| {
+            let found = state.topics().get(id).filter(|_| !id.is_delay_log())?;
+            Some((topic(found), found.earliest_id, found.next_id))
+        });
+        let (found, earliest_id, next_id) = found.ok_or_else(|| TopicError::NotFound(id.to_string()))?;
+        if found.options.is_some_and(|options| options.is_restoring()) {
+            return Err(TopicError::Restoring(found.name));
+        }
+        let below = if request.below == 0 { next_id } else { MessageId(request.below) };
+        if below > next_id {
+            return Err(TopicError::BeyondEnd { below: below.0, next_id: next_id.0 });
+        }
+        if below > earliest_id {
+            member.commit(&Entry::RequestTrim { topic: id, below }, deadline).await?;
+        }
+        Ok(OrderTrimPartitionResponse { below: below.0 })
     }
 
     /// Looks up a topic by name, or by ID if the name is empty. The read is linearizable if `request.confirmed`

@@ -1,5 +1,5 @@
-//! Implements `TopicService`, which lists, creates, gets, updates and deletes topics. Most errors come from the voters and
-//! are passed on unchanged.
+//! Implements `TopicService`, which lists, creates, gets, updates, trims and deletes topics. Most errors come from the
+//! voters and are passed on unchanged.
 
 mod stores;
 
@@ -12,17 +12,17 @@ use tokio::time::Instant;
 use trunkline_api::status::{invalid, not_found, permission_denied};
 use trunkline_api::v1::{
     CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest,
-    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, TopicOptions, UpdateTopicRequest,
-    UpdateTopicResponse,
+    GetTopicResponse, ListTopicsRequest, ListTopicsResponse, Topic, TopicOptions, TrimPartitionRequest,
+    TrimPartitionResponse, UpdateTopicRequest, UpdateTopicResponse,
 };
-use trunkline_api::{Message as _, Status};
+use trunkline_api::{Message as _, Status, partitions};
 use trunkline_ports::services::TopicService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PARTITIONS_MAX};
-use trunkline_types::{GroupId, TopicName};
+use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::internal::OrderListTopicsResponse;
 
 use crate::context::PushContext;
@@ -78,6 +78,13 @@ impl TopicService for TopicHandlers {
         Limits::SHORT,
         Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
         Audit::Target(|r| target("topic", &r.topic)),
+    );
+    const TRIM_PARTITION: Declaration<TrimPartitionRequest> = Declaration::new(
+        Limits::SHORT,
+        Needs::Topic(Permission::Manage, |r| validate::topic(r.topic.clone())),
+        Audit::Target(|r| {
+            format!("{} partition={} below={}", target("topic", &r.topic), r.partition, r.below)
+        }),
     );
 
     /// Returns one page of the caller's topics in bytewise name order, merged from the tables of all ordering groups.
@@ -200,6 +207,24 @@ impl TopicService for TopicHandlers {
         }
         self.0.topics.client().await_visible(&name, response.index, until).await?;
         Ok(DeleteTopicResponse { deleted: response.deleted })
+    }
+
+    /// Makes a partition's oldest messages expire, and waits until they have.
+    async fn trim_partition(
+        &self,
+        call: CallContext,
+        request: TrimPartitionRequest,
+    ) -> Result<TrimPartitionResponse, Status> {
+        let _call = self.0.admission.enter()?;
+        let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
+        let client = self.0.topics.client();
+        let found = client.find_with_partitions(&name, true, until).await?;
+        let topic = found.topic.ok_or_else(|| not_found(format!("there is no topic {name}")))?;
+        let partition = partitions::named("partition", Some(request.partition), topic.partition_count())?;
+        let id = client.layout().partition_id(TopicId(topic.topic_id), partition);
+        let below = client.request_trim(id, request.below, until).await?;
+        let earliest = stores::await_trim(&self.0.node, client, id, below, until).await?;
+        Ok(TrimPartitionResponse { earliest: earliest.0 })
     }
 }
 

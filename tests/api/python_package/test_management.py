@@ -23,6 +23,9 @@ TOPIC_OPTIONS = {
     "partitions_lost_below": {},
     "default_ttl": 60,
     "compression": "zstd",
+    "retain_forever": False,
+    "kafka_local_acks": True,
+    "kafka_settings": {"segment.ms": "1"},
 }
 SUBSCRIPTION_OPTIONS = {
     "start": "earliest",

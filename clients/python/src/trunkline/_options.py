@@ -19,6 +19,7 @@ class TopicOptions(TypedDict, total=False):
     message_bytes_max: The size limit of a message. Defaults to 100,000,000.
     labels: Metadata for the application.
     retention_age: The age at which messages expire. Defaults to 100 days.
+    retain_forever: Messages never expire by age. Setting `retention_age` turns it off.
     retention_bytes: Older messages expire when a partition exceeds this size. Defaults to no limit.
     retain_until_acknowledged: Keeps unacknowledged messages up to this age.
     retain_within_limits: Makes `retain_until_acknowledged` yield to `retention_bytes` and to quotas.
@@ -26,6 +27,8 @@ class TopicOptions(TypedDict, total=False):
     partitions_lost_below: The same for the partitions from 1 on, by partition.
     default_ttl: The TTL of messages that are pushed without one.
     compression: Compresses the messages that their producer has not compressed. Defaults to none.
+    kafka_local_acks: Acknowledges Kafka's producers in their own datacenter, without offsets.
+    kafka_settings: The settings that were made through Kafka's protocol. Only the Kafka gateway reads them.
     """
 
     partitions: int | None
@@ -33,6 +36,7 @@ class TopicOptions(TypedDict, total=False):
     message_bytes_max: int | None
     labels: Mapping[str, str] | None
     retention_age: Seconds | None
+    retain_forever: bool | None
     retention_bytes: int | None
     retain_until_acknowledged: Seconds | None
     retain_within_limits: bool | None
@@ -40,6 +44,8 @@ class TopicOptions(TypedDict, total=False):
     partitions_lost_below: Mapping[int, int] | None
     default_ttl: Seconds | None
     compression: Compression | None
+    kafka_local_acks: bool | None
+    kafka_settings: Mapping[str, str] | None
 
 
 class Webhook(TypedDict, total=False):

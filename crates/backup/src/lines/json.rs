@@ -69,6 +69,12 @@ struct Options {
     default_ttl: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     compression: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    retain_forever: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    kafka_local_acks: bool,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    kafka_settings: BTreeMap<String, String>,
 }
 
 impl Header {
@@ -99,6 +105,9 @@ impl Header {
                 declared_lost_below: options.declared_lost_below,
                 default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
                 compression: compression.map(|used| used.as_str_name().to_owned()),
+                retain_forever: options.retain_forever,
+                kafka_local_acks: options.kafka_local_acks,
+                kafka_settings: options.kafka_settings,
             },
             first_id: partitions[0].first_id,
             last_id: partitions[0].last_id,
@@ -134,6 +143,9 @@ impl Header {
             },
             partitions_lost_below: lost.filter(|(_, below)| *below > 0).collect(),
             restored_partitions: Vec::new(),
+            retain_forever: options.retain_forever,
+            kafka_local_acks: options.kafka_local_acks,
+            kafka_settings: options.kafka_settings,
         };
         let mut partitions = vec![IdRange { first_id: self.first_id, last_id: self.last_id }];
         partitions.extend(further.iter().map(|one| IdRange { first_id: one.first_id, last_id: one.last_id }));

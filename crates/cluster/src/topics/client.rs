@@ -18,15 +18,15 @@ use trunkline_types::releases::{DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, PartitionLayout, ProducerId, TopicId, TopicName};
 use trunkline_wire::internal::order_service::{
     BEGIN_RESTORE, CANCEL_DELAYED, CREATE_TOPIC, DELETE_TOPIC, FIND_TOPIC, FINISH_RESTORE, GET_RELEASES,
-    LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, UPDATE_TOPIC,
+    LIST_PRODUCERS, LIST_TOPICS, RESTORE_PRODUCERS, TRIM_PARTITION, UPDATE_TOPIC,
 };
 use trunkline_wire::internal::{
     CancelDelayedRequest, CancelDelayedResponse, DelayedKey, GetReleasesRequest, GetReleasesResponse,
     OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeleteTopicRequest,
     OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
     OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderUpdateTopicRequest, OrderUpdateTopicResponse, PartitionRange,
-    TopicDescription, TopicQuery,
+    OrderRestoreProducersRequest, OrderTrimPartitionRequest, OrderUpdateTopicRequest,
+    OrderUpdateTopicResponse, PartitionRange, TopicDescription, TopicQuery,
 };
 
 use super::describe;
@@ -55,6 +55,9 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         partitions,
         partitions_lost_below,
         restored_partitions: _,
+        retain_forever,
+        kafka_local_acks,
+        kafka_settings,
     } = requested;
     let stored_level = i32::from(stored.default_ack_level().max(AckLevel::Local));
     let options = [
@@ -70,6 +73,12 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         ("compression", conflicts(compression, &stored.compression)),
         ("partitions", conflicts(partitions, &stored.partition_count().get())),
         ("partitions_lost_below", conflicts(partitions_lost_below, &stored.partitions_lost_below)),
+        ("retain_forever", conflicts(retain_forever, &stored.retain_forever)),
+        ("kafka_local_acks", conflicts(kafka_local_acks, &stored.kafka_local_acks)),
+        (
+            "kafka_settings",
+            kafka_settings.iter().any(|(name, value)| stored.kafka_settings.get(name) != Some(value)),
+        ),
     ];
     options.into_iter().find_map(|(name, is_different)| is_different.then_some(name))
 }
@@ -372,7 +381,11 @@ impl TopicClient {
         self.query(self.group_of_id(topic), request, Reach::Cluster, deadline).await
     }
 
-    pub(super) async fn find_by_id(
+    /// Looks up a topic by ID at a voter within `reach`. The result may be stale.
+    ///
+    /// # Errors
+    /// See [`TopicClient`].
+    pub async fn find_by_id(
         &self,
         topic: TopicId,
         reach: Reach,
@@ -647,6 +660,24 @@ impl TopicClient {
         let response = self.peers.call_voters(self.group(name), DELETE_TOPIC, &request, deadline).await?;
         self.last_written.record(response.group, response.index);
         Ok(response)
+    }
+
+    /// Commits that the messages of the partition `topic` below an ID must expire, and returns that ID. If `below` is 0, it
+    /// is the partition's next ID. The messages expire later, when every datacenter has them.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`, `OUT_OF_RANGE` if `below` is above the next ID, or `FAILED_PRECONDITION` during a restore.
+    pub async fn request_trim(
+        &self,
+        topic: TopicId,
+        below: u64,
+        deadline: Instant,
+    ) -> Result<MessageId, Status> {
+        let request =
+            OrderTrimPartitionRequest { envelope: Some(self.ctx().envelope()), topic_id: topic.0, below };
+        let response =
+            self.peers.call_voters(self.group_of_id(topic), TRIM_PARTITION, &request, deadline).await?;
+        Ok(MessageId(response.below))
     }
 
     /// Creates a topic that stays hidden until [`Self::finish_restore`], or returns the one that an earlier call with

@@ -31,6 +31,8 @@ pub(super) enum PrefixQuotaError {
     Partitions { topic: TopicName, partitions: u32, prefix: TopicPrefix, limit: u64, others: u64 },
     #[error("options.{field} is {}, but the quota of prefix \"{prefix}\" allows at most {}", duration::format(*.value), duration::format(*.limit))]
     Age { field: &'static str, value: Duration, prefix: TopicPrefix, limit: Duration },
+    #[error("options.retain_forever is set, but the quota of prefix \"{prefix}\" allows a retention of at most {}", duration::format(*.limit))]
+    Forever { prefix: TopicPrefix, limit: Duration },
     #[error(
         "options.retention_bytes is {value}, but the quota of prefix \"{prefix}\" allows at most {limit}"
     )]
@@ -85,6 +87,11 @@ impl TopicLimits {
         options: &mut TopicOptions,
         mask: &mut Vec<String>,
     ) -> Result<Option<u32>, PrefixQuotaError> {
+        if mask.iter().any(|path| path == "retain_forever")
+            && (options.retain_forever || current.retain_forever)
+        {
+            mask.push("retention_age".to_owned());
+        }
         let sets = |field: &str| mask.is_empty() || mask.iter().any(|path| path == field);
         let before = current.partition_count().get();
         let partitions =
@@ -119,6 +126,9 @@ impl TopicLimits {
         is_changed: impl Fn(&str) -> bool,
     ) -> Result<(), PrefixQuotaError> {
         if let Some((limit, prefix)) = self.age.clone() {
+            if is_changed("retention_age") && options.retain_forever {
+                return Err(PrefixQuotaError::Forever { prefix, limit });
+            }
             if is_changed("retention_age") && options.retention_age.is_none() && limit < RETENTION_AGE_DEFAULT
             {
                 options.retention_age = limit.try_into().ok();
@@ -177,7 +187,7 @@ fn limits<'a, T: 'a>(
 /// Returns whether the retention option named `field` has different values in `old` and `new`.
 fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bool {
     match field {
-        "retention_age" => old.retention_age != new.retention_age,
+        "retention_age" => old.retention_age != new.retention_age || old.retain_forever != new.retain_forever,
         "retention_bytes" => old.retention_bytes != new.retention_bytes,
         _ => {
             old.retain_until_acknowledged != new.retain_until_acknowledged

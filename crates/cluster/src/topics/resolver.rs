@@ -19,7 +19,7 @@ use trunkline_api::{Message as _, Status, partitions, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
-    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
+    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX,
 };
 use trunkline_types::{Bucket, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
@@ -75,7 +75,7 @@ pub struct TopicInfo {
     pub message_bytes_max: u64,
     /// The time to live of messages that do not specify one.
     pub default_ttl: Option<Duration>,
-    /// The age at which messages expire, which is also the longest delay.
+    /// The age at which messages expire, which is also the longest delay. [`RETENTION_AGE_MAX`] if they never do.
     pub retention_age: Duration,
     /// The compression of batches that their producer has not compressed.
     pub compression: Compression,
@@ -93,7 +93,7 @@ impl TopicInfo {
             0 => PAYLOAD_BYTES_MAX,
             bytes => bytes.min(PAYLOAD_BYTES_MAX),
         };
-        let retention_age = options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
+        let retention_age = options.expiry_age().unwrap_or(RETENTION_AGE_MAX);
         let default_ttl = options.default_ttl.and_then(to_std);
         let (compression, partitions) = (options.compression(), options.partition_count());
         Self { id, default_level, message_bytes_max, default_ttl, retention_age, compression, partitions }

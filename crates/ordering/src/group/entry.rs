@@ -116,6 +116,13 @@ pub enum Entry {
         /// The messages to cancel, or `None` for all.
         keys: Option<Vec<DueKey>>,
     },
+    /// Makes a partition's oldest messages eligible for a [`Trim`], whatever its retention is.
+    RequestTrim {
+        /// The ID of the partition.
+        topic: TopicId,
+        /// The lowest ID to keep. The entry has no effect if it is above the partition's next ID.
+        below: MessageId,
+    },
 }
 
 /// A Raft entry that stops an [ordering group](crate#ordering) from acting on an outdated list of stores while the
@@ -233,8 +240,8 @@ pub enum ApplyResult {
         /// The number of records that got a message ID or were discarded, for example as duplicates.
         records: u64,
     },
-    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers` and
-    /// `Release`: the number of changes that took effect.
+    /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers`,
+    /// `Release` and `RequestTrim`: the number of changes that took effect.
     Changed(u64),
     /// The result of `ConfigureTopic`.
     Configured {

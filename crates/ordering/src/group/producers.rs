@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::time::Duration;
 
-use trunkline_types::limits::{GENERATED_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX};
-use trunkline_types::{IntervalSet, ProducerId, ProducerSeq, TopicId};
+use trunkline_types::limits::{
+    GENERATED_PRODUCER_KEPT_MIN, KAFKA_PRODUCER_KEPT_MIN, PRODUCER_KEPT_MIN, PRODUCER_SEQUENCE_MAX,
+    PRODUCERS_PER_TOPIC_CROWDED, RETENTION_AGE_MAX,
+};
+use trunkline_types::{IntervalSet, ProducerId, ProducerOwner, ProducerSeq, TopicId};
 
 use super::assignment::ProducerReference;
 
@@ -35,23 +38,6 @@ pub struct LastPush {
     pub retention_ms: u64,
 }
 
-impl Producer {
-    /// Returns `true` if the producer may be forgotten at retention time `retention_ms`, in a topic that
-    /// retains messages for `age_ms`.
-    ///
-    /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries
-    /// idempotent.
-    pub(super) fn is_expired(&self, retention_ms: u64, age_ms: u64) -> bool {
-        let ms = |kept: Duration| u64::try_from(kept.as_millis()).unwrap_or(u64::MAX);
-        let kept = if self.id.is_generated() {
-            ms(GENERATED_PRODUCER_KEPT_MIN)
-        } else {
-            ms(PRODUCER_KEPT_MIN).max(age_ms)
-        };
-        retention_ms >= self.last.retention_ms.saturating_add(kept)
-    }
-}
-
 /// The producers of one topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct TopicProducers {
@@ -59,6 +45,8 @@ pub(super) struct TopicProducers {
     pub(super) last_number: u32,
     pub(super) by_number: BTreeMap<u32, Producer>,
     numbers: BTreeMap<ProducerId, u32>,
+    /// The number of producers of each principal that has any.
+    counts: BTreeMap<Option<ProducerOwner>, usize>,
 }
 
 /// The producer sequence numbers that each producer has used in each topic of a Raft group. The group uses them to
@@ -164,6 +152,7 @@ impl ProducerTable {
             return None;
         }
         let number = *table.numbers.entry(id).or_insert_with(|| {
+            *table.counts.entry(id.owner()).or_default() += 1;
             table.last_number += 1;
             table.last_number
         });
@@ -171,6 +160,30 @@ impl ProducerTable {
         let state = table.by_number.entry(number).or_insert_with(new);
         state.last = now;
         Some(state)
+    }
+
+    /// Returns `true` if `producer` may be forgotten at retention time `retention_ms`, in a `topic` that retains messages
+    /// for `age_ms`.
+    ///
+    /// A generated producer ID expires regardless of `age_ms`, because it exists only to make retries idempotent. That of a
+    /// Kafka producer expires sooner while its principal has many producers in the topic.
+    pub(super) fn is_expired(
+        &self,
+        topic: TopicId,
+        producer: &Producer,
+        retention_ms: u64,
+        age_ms: u64,
+    ) -> bool {
+        let count = || self.topics.get(&topic)?.counts.get(&producer.id.owner()).copied();
+        let kept =
+            if producer.id.is_kafka() && count().is_some_and(|count| count > PRODUCERS_PER_TOPIC_CROWDED) {
+                KAFKA_PRODUCER_KEPT_MIN
+            } else if producer.id.is_generated() {
+                GENERATED_PRODUCER_KEPT_MIN
+            } else {
+                Duration::from_millis(age_ms).clamp(PRODUCER_KEPT_MIN, RETENTION_AGE_MAX)
+            };
+        Duration::from_millis(retention_ms.saturating_sub(producer.last.retention_ms)) >= kept
     }
 
     /// Removes a producer and returns its ID, if it has expired and its last push was at `index`.
@@ -182,14 +195,17 @@ impl ProducerTable {
         retention_ms: u64,
         age_ms: u64,
     ) -> Option<ProducerId> {
-        let table = self.topics.get_mut(&topic)?;
-        let state = table.by_number.get(&number)?;
-        if state.last.index != index || !state.is_expired(retention_ms, age_ms) {
+        let state = self.topics.get(&topic)?.by_number.get(&number)?;
+        if state.last.index != index || !self.is_expired(topic, state, retention_ms, age_ms) {
             return None;
         }
         let id = state.id;
+        let table = self.topics.get_mut(&topic)?;
         table.by_number.remove(&number);
         table.numbers.remove(&id);
+        if let Some(count) = table.counts.remove(&id.owner()).filter(|count| *count > 1) {
+            table.counts.insert(id.owner(), count - 1);
+        }
         Some(id)
     }
 
@@ -205,7 +221,11 @@ impl ProducerTable {
     /// Restores one topic's producers from a snapshot.
     pub(super) fn restore(&mut self, topic: TopicId, last_number: u32, by_number: BTreeMap<u32, Producer>) {
         let numbers = by_number.iter().map(|(&number, producer)| (producer.id, number)).collect();
-        self.topics.insert(topic, TopicProducers { last_number, by_number, numbers });
+        let mut counts = BTreeMap::new();
+        for producer in by_number.values() {
+            *counts.entry(producer.id.owner()).or_insert(0_usize) += 1;
+        }
+        self.topics.insert(topic, TopicProducers { last_number, by_number, numbers, counts });
     }
 }
 
@@ -317,6 +337,23 @@ mod tests {
         let day = 24 * 3_600 * 1_000;
         assert_eq!(producers.forget(TOPIC, 1, 4, 999 + day, 0), None);
         assert_eq!(producers.forget(TOPIC, 1, 4, 1_000 + day, 0), Some(generated));
+    }
+
+    #[test]
+    fn only_kafka_producers_of_a_crowded_topic_expire_early() {
+        let mut producers = ProducerTable::default();
+        let kafka = (0..).map(|id| ProducerId::of_kafka(id, 0)).take(PRODUCERS_PER_TOPIC_CROWDED);
+        for producer in std::iter::once(ProducerId([0xff; 16])).chain(kafka) {
+            producers.deduplicate(TOPIC, ProducerSeq { producer, sequence: 1 }, 1, 9, at(4, 0));
+        }
+        let kept = KAFKA_PRODUCER_KEPT_MIN.as_secs() * 1_000;
+        assert_eq!(producers.forget(TOPIC, 1, 4, kept, 0), None, "a native client has generated it");
+        assert_eq!(producers.forget(TOPIC, 2, 4, kept - 1, 0), None);
+        assert_eq!(producers.forget(TOPIC, 2, 4, kept, 0), Some(ProducerId::of_kafka(0, 0)));
+        assert_eq!(producers.forget(TOPIC, 3, 4, kept, 0), None, "there is room again");
+        let (table, mut restored) = (&producers.topics[&TOPIC], ProducerTable::default());
+        restored.restore(TOPIC, table.last_number, table.by_number.clone());
+        assert_eq!(restored, producers);
     }
 
     #[test]

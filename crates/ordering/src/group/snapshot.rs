@@ -23,7 +23,7 @@ use super::topics::{Topic, TopicTable};
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 9;
+const FORMAT: u8 = 10;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -131,6 +131,7 @@ struct StoredTopic {
     last_assigned_ms: u64,
     ages: AgeIndex,
     releases: Option<Box<Releases>>,
+    trim_below: MessageId,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -251,6 +252,7 @@ impl From<&Topic> for StoredTopic {
             last_assigned_ms: topic.last_assigned_ms,
             ages: topic.ages.clone(),
             releases: topic.releases.clone(),
+            trim_below: topic.trim_below,
         }
     }
 }
@@ -268,6 +270,7 @@ impl From<StoredTopic> for Topic {
             last_assigned_ms: stored.last_assigned_ms,
             ages: stored.ages,
             releases: stored.releases,
+            trim_below: stored.trim_below,
         }
     }
 }

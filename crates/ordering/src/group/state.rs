@@ -271,6 +271,9 @@ impl GroupState {
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
             Entry::Release { log, now_ms, round } => self.release(*log, *now_ms, round),
             Entry::CancelDelayed { log, keys } => ApplyResult::Cancelled(self.cancel(*log, keys.as_deref())),
+            Entry::RequestTrim { topic, below } => {
+                ApplyResult::Changed(self.topics.request_trim(*topic, *below).into())
+            }
         };
         self.history.push(index, self.time.commit_ms, events);
         result

@@ -30,6 +30,8 @@ pub struct Topic {
     pub config_index: u64,
     /// The ID of the first message that has not expired.
     pub earliest_id: MessageId,
+    /// A client has requested that the messages below this ID expire. At most `next_id`.
+    pub(super) trim_below: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
     pub(super) last_assigned_ms: u64,
     /// The approximate ages of the retained messages.
@@ -48,6 +50,7 @@ impl Topic {
             retention: Retention::default(),
             config_index: index,
             earliest_id: first_id,
+            trim_below: MessageId::FIRST,
             last_assigned_ms: 0,
             ages: AgeIndex::default(),
             releases: None,
@@ -98,7 +101,7 @@ impl Topic {
             Some(releases) => below <= releases.copied_below(),
             None => self.retention.bytes > 0 || below <= self.older_than(self.retention.age_ms, retention_ms),
         };
-        below > self.earliest_id && below <= self.next_id && is_expired
+        below > self.earliest_id && below <= self.next_id && (is_expired || below <= self.trim_below)
     }
 }
 
@@ -319,6 +322,16 @@ impl TopicTable {
         topic.earliest_id = part.below;
         topic.ages.forget_below(part.below);
         true
+    }
+
+    /// Raises the ID below which a partition's messages must expire. Returns `false` if that changes nothing.
+    pub(super) fn request_trim(&mut self, id: TopicId, below: MessageId) -> bool {
+        let Some(topic) = self.by_id.get_mut(&id) else { return false };
+        let is_valid = !id.is_delay_log() && below > topic.trim_below && below <= topic.next_id;
+        if is_valid {
+            topic.trim_below = below;
+        }
+        is_valid
     }
 
     /// Deletes the [partitions](Self::partitions) of a topic and their delay logs. Returns the IDs of both.

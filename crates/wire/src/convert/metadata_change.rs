@@ -2,6 +2,7 @@
 
 use trunkline_api::v1::TopicOptions;
 use trunkline_types::TopicId;
+use trunkline_types::limits::RETENTION_AGE_MAX;
 
 use crate::internal::MetadataChange;
 
@@ -14,7 +15,12 @@ impl MetadataChange {
             default_ack_level: options.default_ack_level,
             message_bytes_max: options.message_bytes_max,
             default_ttl: options.default_ttl,
-            retention_age: options.retention_age,
+            // It only limits delays.
+            retention_age: if options.retain_forever {
+                RETENTION_AGE_MAX.try_into().ok()
+            } else {
+                options.retention_age
+            },
             compression: options.compression,
             partitions: options.partitions,
             ..Self::default()

@@ -13,7 +13,6 @@ use trunkline_client::api::{
 };
 use trunkline_client::prost_types::FieldMask;
 use trunkline_health::growth_warning;
-use trunkline_types::limits::RETENTION_AGE_DEFAULT;
 use trunkline_wire::convert::duration::to_std;
 
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
@@ -198,8 +197,7 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
 }
 
 fn can_lose_messages(old: &TopicOptions, new: &TopicOptions) -> bool {
-    let age =
-        |options: &TopicOptions| options.retention_age.and_then(to_std).unwrap_or(RETENTION_AGE_DEFAULT);
+    let age = |options: &TopicOptions| options.expiry_age().unwrap_or(Duration::MAX);
     let protection =
         |options: &TopicOptions| options.retain_until_acknowledged.and_then(to_std).unwrap_or(Duration::ZERO);
     let size = |options: &TopicOptions| {

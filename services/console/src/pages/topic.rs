@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
-use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, RETENTION_AGE_DEFAULT};
+use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
 use super::topics;
@@ -172,7 +172,7 @@ pub(super) async fn show(
 
 /// Adds the limits that apply if they are not set.
 fn with_defaults(mut options: TopicOptions) -> TopicOptions {
-    options.retention_age = options.retention_age.or(RETENTION_AGE_DEFAULT.try_into().ok());
+    options.retention_age = options.expiry_age().and_then(|age| age.try_into().ok());
     options.partitions = options.partition_count().get();
     if options.message_bytes_max == 0 {
         options.message_bytes_max = PAYLOAD_BYTES_MAX;

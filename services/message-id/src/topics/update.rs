@@ -35,7 +35,18 @@ pub(super) fn merge(
             "default_ack_level" => merged.default_ack_level = requested.default_ack_level,
             "message_bytes_max" => merged.message_bytes_max = requested.message_bytes_max,
             "labels" => merged.labels.clone_from(&requested.labels),
-            "retention_age" => merged.retention_age = requested.retention_age,
+            "retention_age" => {
+                merged.retention_age = requested.retention_age;
+                merged.retain_forever = requested.retain_forever;
+            }
+            "retain_forever" => {
+                merged.retain_forever = requested.retain_forever;
+                if requested.retain_forever {
+                    merged.retention_age = requested.retention_age;
+                }
+            }
+            "kafka_local_acks" => merged.kafka_local_acks = requested.kafka_local_acks,
+            "kafka_settings" => merged.kafka_settings.clone_from(&requested.kafka_settings),
             "retention_bytes" => merged.retention_bytes = requested.retention_bytes,
             "retain_until_acknowledged" => {
                 merged.retain_until_acknowledged = requested.retain_until_acknowledged;
@@ -49,10 +60,16 @@ pub(super) fn merge(
             "compression" => merged.compression = requested.compression,
             "partitions" => {}
             other => {
-                return Err(InvalidField::new(
-                    "update_mask",
-                    format!("names {other:?}, which is not an option"),
-                ));
+                let Some(setting) = other.strip_prefix("kafka_settings.") else {
+                    return Err(InvalidField::new(
+                        "update_mask",
+                        format!("names {other:?}, which is not an option"),
+                    ));
+                };
+                match requested.kafka_settings.get(setting) {
+                    Some(value) => merged.kafka_settings.insert(setting.to_owned(), value.clone()),
+                    None => merged.kafka_settings.remove(setting),
+                };
             }
         }
     }
@@ -61,7 +78,10 @@ pub(super) fn merge(
 
 /// Returns whether an update with this mask sets the age at which messages expire.
 pub(super) fn sets_age(mask: &[String]) -> bool {
-    mask.is_empty() || mask.iter().any(|name| name == "retention_age" || name == "retain_until_acknowledged")
+    mask.is_empty()
+        || mask.iter().any(|name| {
+            matches!(name.as_str(), "retention_age" | "retain_forever" | "retain_until_acknowledged")
+        })
 }
 
 #[cfg(test)]
@@ -86,6 +106,38 @@ mod tests {
         assert_eq!(merge(current.clone(), &compressed, &mask(&["compression"])).unwrap(), compressed);
         let error = merged(&["retention"]).expect_err("no such option");
         assert_eq!(error.to_string(), "update_mask names \"retention\", which is not an option");
+    }
+
+    #[test]
+    fn mask_changes_single_kafka_settings() {
+        let with = |settings: &[(&str, &str)]| TopicOptions {
+            kafka_settings: settings
+                .iter()
+                .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+            ..TopicOptions::default()
+        };
+        let mask = ["kafka_settings.a.ms", "kafka_settings.b"].map(String::from);
+        let merged = merge(with(&[("b", "1"), ("c", "1")]), &with(&[("a.ms", "2"), ("c", "2")]), &mask);
+        assert_eq!(merged.unwrap(), with(&[("a.ms", "2"), ("c", "1")]));
+    }
+
+    #[test]
+    fn age_and_forever_replace_each_other() {
+        let none = TopicOptions::default();
+        let aged = TopicOptions {
+            retention_age: Some(prost_types::Duration { seconds: 9, nanos: 0 }),
+            ..none.clone()
+        };
+        let forever = TopicOptions { retain_forever: true, ..none.clone() };
+        for (current, requested, path, expected) in [
+            (&aged, &forever, "retain_forever", &forever),
+            (&aged, &forever, "retention_age", &forever),
+            (&forever, &aged, "retention_age", &aged),
+            (&aged, &none, "retain_forever", &aged),
+        ] {
+            assert_eq!(&merge(current.clone(), requested, &[path.to_owned()]).unwrap(), expected, "{path}");
+        }
     }
 
     #[test]

@@ -55,6 +55,18 @@ async fn delete(cluster: &Cluster, datacenter: &str, name: &str) -> Result<Order
 }
 
 #[tokio::test(start_paused = true)]
+async fn trim_ends_at_the_next_id() {
+    let cluster = Cluster::new().await;
+    let (topic_id, ..) = create(&cluster, None, false).await.unwrap();
+    for (below, expected) in [(0, Ok(1)), (1, Ok(1)), (2, Err(Code::OutOfRange))] {
+        let envelope = Some(cluster.caller.ctx.envelope());
+        let request = trunkline_wire::internal::OrderTrimPartitionRequest { envelope, topic_id, below };
+        let result = cluster.call("sea", order_service::TRIM_PARTITION, request).await;
+        assert_eq!(result.map(|response| response.below).map_err(|error| error.code()), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn create_is_idempotent_for_equal_options() {
     let cluster = Cluster::new().await;
     let (id, created, options) = create(&cluster, Some(labeled("a")), false).await.unwrap();

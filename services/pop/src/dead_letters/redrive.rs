@@ -33,13 +33,13 @@ use trunkline_rpc::{Caller, trace};
 use trunkline_types::access::Permission;
 use trunkline_types::limits::{
     DEADLINE_DEFAULT, PAGE_SIZE_MAX, PEER_NUMBER_MAX, PRODUCER_KEPT_MIN, READ_MESSAGES_MAX,
-    RETENTION_AGE_DEFAULT,
+    RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
 };
 use trunkline_types::{
     ConsumerName, IntervalSet, MessageId, Partition, PartitionCount, PartitionedId, ProducerSeq, TopicId,
     TopicName,
 };
-use trunkline_wire::convert::{duration, timestamp};
+use trunkline_wire::convert::timestamp;
 use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse, PartitionProgress};
 
 use super::content::{Destination, FailedSubscription};
@@ -520,7 +520,8 @@ fn large_bytes(dead_letter: &v1::DeadLetter) -> Option<u64> {
 
 /// Returns how long, at least, the ordering group remembers a redrive to the topic in `found`.
 fn remembered_for(found: &OrderFindTopicResponse) -> Duration {
-    let age = found.topic.as_ref().and_then(|topic| duration::to_std(topic.options.as_ref()?.retention_age?));
+    let options = found.topic.as_ref().and_then(|topic| topic.options.as_ref());
+    let age = options.map(|options| options.expiry_age().unwrap_or(RETENTION_AGE_MAX));
     age.unwrap_or(RETENTION_AGE_DEFAULT).max(PRODUCER_KEPT_MIN)
 }
 

@@ -124,6 +124,10 @@ async fn new_topics_get_the_lowest_retention_quota() {
         ..retention(30, 0)
     };
     for (options, expected) in [
+        (
+            TopicOptions { retain_forever: true, ..TopicOptions::default() },
+            "options.retain_forever is set, but the quota of prefix \"\" allows a retention of at most 60 s",
+        ),
         (retention(61, 0), "options.retention_age is 61 s, but the quota of prefix \"\" allows at most 60 s"),
         (
             retention(0, 3 * MIB),

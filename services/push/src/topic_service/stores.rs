@@ -8,10 +8,10 @@ use futures::future::join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use trunkline_api::retry::is_retryable_elsewhere;
-use trunkline_api::status::{reason, unavailable};
+use trunkline_api::status::{not_found, reason, unavailable};
 use trunkline_api::v1::{PartitionInfo, Topic, TopicOptions, TopicStats};
 use trunkline_api::{Code, Message as _, Status};
-use trunkline_cluster::topics::TopicClient;
+use trunkline_cluster::topics::{Reach, TopicClient};
 use trunkline_placement::{holders, replicas_in};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Peer, TrafficClass, trace};
@@ -21,6 +21,8 @@ use trunkline_wire::internal::{
     PartitionRange, ReadRequest, StoreFindTopicRequest, TopicDescription, TopicQuery, store_service,
 };
 
+/// Time between two checks for a requested trim. The leader proposes trims once per second.
+const TRIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time to wait for one store, in addition to the round trip.
 const STORE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time to wait for the sizes and rates of topics. A response without them is still useful.
@@ -224,7 +226,50 @@ async fn has_applied(ctx: &NodeContext, store: &Peer, partition: &UpdatedPartiti
     if partition.expired_below <= MessageId::FIRST {
         return Some(true);
     }
-    let read = range_request(ctx, partition.id, MessageId(1 << 62));
-    let range = ctx.network.call(store, store_service::READ, &read, call_options()).await.ok()?;
-    Some(MessageId(range.earliest) >= partition.expired_below)
+    has_trimmed(ctx, store, partition.id, partition.expired_below).await
+}
+
+/// Returns `None` if the store does not respond, or lacks the partition.
+async fn has_trimmed(ctx: &NodeContext, store: &Peer, partition: TopicId, below: MessageId) -> Option<bool> {
+    let read = range_request(ctx, partition, MessageId(1 << 62));
+    let options = trace::call_options(Instant::now() + STORE_TIMEOUT);
+    let range = ctx.network.call(store, store_service::READ, &read, options).await.ok()?;
+    Some(MessageId(range.earliest) >= below)
+}
+
+/// Waits until the messages of `partition` below this ID have expired, and returns its earliest ID. Then waits up to
+/// [`UPDATE_WAIT_MAX`] for the stores of this datacenter to apply that.
+pub(super) async fn await_trim(
+    ctx: &NodeContext,
+    topics: &TopicClient,
+    partition: TopicId,
+    below: MessageId,
+    deadline: Instant,
+) -> Result<MessageId, Status> {
+    let earliest = loop {
+        let found = topics.find_by_id(partition, Reach::Cluster, deadline).await?;
+        if found.deleted {
+            return Err(not_found("the topic has been deleted"));
+        }
+        if found.earliest_id >= below.0 {
+            break MessageId(found.earliest_id);
+        }
+        if Instant::now() + 2 * TRIM_POLL_INTERVAL >= deadline {
+            let message = "the trim is committed, and takes effect when every datacenter has the messages";
+            return Err(Status::deadline_exceeded(message));
+        }
+        sleep(TRIM_POLL_INTERVAL).await;
+    };
+    let (map, mut waits) = (ctx.map(), Vec::new());
+    for store in replicas_in(&map, partition.bucket(), &ctx.identity.datacenter) {
+        let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
+        waits.push(async move {
+            while has_trimmed(ctx, &peer, partition, earliest).await == Some(false) {
+                sleep(POLL_INTERVAL).await;
+            }
+        });
+    }
+    // A store that is far behind does not delay the response further.
+    let _ = timeout_at(deadline.min(Instant::now() + UPDATE_WAIT_MAX), join_all(waits)).await;
+    Ok(earliest)
 }

@@ -44,7 +44,7 @@ impl ProducerExpiry {
                 break;
             }
             (self.cursor, checked) = (key, checked + 1);
-            if producer.is_expired(now, state.topics().max_age_ms(key.0))
+            if state.producers().is_expired(key.0, producer, now, state.topics().max_age_ms(key.0))
                 && is_fully_sequenced(key.0, producer)
             {
                 topic = Some(key.0);

@@ -1,7 +1,7 @@
 //! The leader's once-per-second retention decisions.
 //!
-//! It trims messages that exceed their topic's retention, but only those that every datacenter has. It also
-//! announces when the events that discarded records are durable in every datacenter.
+//! It trims messages that exceed their topic's retention or whose trim a client has requested, but only those that every
+//! datacenter has. It also announces when the events that discarded records are durable in every datacenter.
 
 use std::collections::BTreeMap;
 
@@ -137,7 +137,7 @@ impl TrimPlanner {
         if !topic.retention.is_size_strict {
             by_bytes = topic.retain_unacknowledged(by_bytes, now_ms, acknowledged);
         }
-        let below = by_age.max(by_bytes);
+        let below = by_age.max(by_bytes).max(topic.trim_below);
         if below <= topic.earliest_id {
             return below;
         }

@@ -92,6 +92,25 @@ fn age_trim_requires_every_datacenter() {
 }
 
 #[test]
+fn requested_trim_waits_for_every_datacenter() {
+    let protected =
+        Retention { age_ms: 99 * HOUR, until_acknowledged_ms: 999 * HOUR, ..Retention::default() };
+    let (mut group, topic) = group_with_retention(protected, 3);
+    // The second request is beyond the next ID, and the third is lower than the first.
+    for below in [15, 32, 4] {
+        group.apply(&Entry::RequestTrim { topic, below: MessageId(below) });
+    }
+    assert_eq!(GroupState::restore(LAYOUT, &group.state.snapshot()), Ok(group.state.clone()));
+    report_topic(&mut group, 1, topic, 31, 1);
+    assert_eq!(trimmed(&mut group, START + 3 * HOUR), None);
+    report_topic(&mut group, 3, topic, 11, 1);
+    assert_eq!(trimmed(&mut group, START + 3 * HOUR), Some(11));
+    report_topic(&mut group, 3, topic, 31, 1);
+    assert_eq!(trimmed(&mut group, START + 3 * HOUR), Some(15));
+    assert_eq!(trimmed(&mut group, START + 3 * HOUR), None);
+}
+
+#[test]
 fn commit_time_expires_nothing() {
     let (mut group, topic) = group_with_retention(Retention { age_ms: HOUR, ..Retention::default() }, 1);
     STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 11, 1));

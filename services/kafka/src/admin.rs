@@ -1,0 +1,373 @@
+//! The requests that create, grow, trim, measure and delete topics.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, stream};
+use trunkline_api::status::{already_exists, invalid, not_found};
+use trunkline_api::v1::{
+    CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
+    UpdateTopicRequest, topic_service,
+};
+use trunkline_api::{Code, Status};
+use trunkline_kafka_wire::messages::{
+    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsResult,
+    DeleteTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, DescribeLogDirsRequest,
+    DescribeLogDirsResponse, LogDir, LogDirPartition, NewPartitions, NewTopic, TopicResult,
+};
+use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_types::limits::PARTITIONS_MAX;
+
+use crate::call::Call;
+use crate::error::{Failure, Operation};
+use crate::settings::{Change, Settings};
+use crate::topics::{self, Topics, managed_name, options_to_change};
+
+/// Maximum number of topics or other resources that one request changes or describes.
+const RESOURCES_MAX: usize = 1_000;
+/// Maximum number of concurrent native calls of one request.
+const CONCURRENT_CALLS_MAX: usize = 16;
+/// Maximum length of the name of a new topic, as in Kafka.
+const NAME_BYTES_MAX: usize = 249;
+
+/// The reason why the work on one resource has failed.
+#[derive(Debug)]
+pub(crate) enum AdminError {
+    Native(Status),
+    /// The request is invalid. Kafka has this code for that.
+    Invalid(ErrorCode, String),
+}
+
+impl From<Status> for AdminError {
+    fn from(error: Status) -> Self {
+        Self::Native(error)
+    }
+}
+
+impl AdminError {
+    fn report(self, call: &Call) -> Failure {
+        match self {
+            Self::Native(error) => call.fail(&error, Operation::Admin),
+            Self::Invalid(code, message) => {
+                Failure { code, ..call.fail(&Status::invalid_argument(message), Operation::Admin) }
+            }
+        }
+    }
+}
+
+/// Returns the error for an invalid request.
+pub(crate) fn reject<T>(code: ErrorCode, message: impl Into<String>) -> Result<T, AdminError> {
+    Err(AdminError::Invalid(code, message.into()))
+}
+
+/// Returns the `error_code` and the `error_message` of a result.
+pub(crate) fn error_fields<T>(result: &Result<T, Failure>) -> (ErrorCode, Option<String>) {
+    match result {
+        Ok(_) => (ErrorCode::NONE, None),
+        Err(failure) => (failure.code, Some(failure.message.clone())),
+    }
+}
+
+/// Calls `work` for each of `items`, a few at a time. Returns the results in order.
+pub(crate) async fn run_all<T, F: Future>(items: Vec<T>, work: impl FnMut(T) -> F) -> Vec<F::Output> {
+    stream::iter(items).map(work).buffered(CONCURRENT_CALLS_MAX).collect().await
+}
+
+/// Like [`run_all`], for resources that `key` identifies. Returns one result per key. A repeated resource fails, and so do
+/// all if there are more than [`RESOURCES_MAX`].
+pub(crate) async fn for_resources<T, K: Clone + Ord, R, F: Future<Output = Result<R, AdminError>>>(
+    call: &Call,
+    resources: Vec<T>,
+    key: fn(&T) -> K,
+    work: impl Fn(T) -> F,
+) -> Vec<(K, Result<R, Failure>)> {
+    let (mut counts, mut distinct) = (BTreeMap::<K, usize>::new(), Vec::new());
+    for resource in resources {
+        let count = counts.entry(key(&resource)).or_default();
+        *count += 1;
+        if *count == 1 {
+            distinct.push(resource);
+        }
+    }
+    let (counts, work) = (&counts, &work);
+    run_all(distinct, move |resource: T| async move {
+        let key = key(&resource);
+        let result = if counts.len() > RESOURCES_MAX {
+            reject(
+                ErrorCode::INVALID_REQUEST,
+                format!("a request can name at most {RESOURCES_MAX} resources"),
+            )
+        } else if counts[&key] > 1 {
+            reject(ErrorCode::INVALID_REQUEST, "the request names this resource more than once")
+        } else {
+            work(resource).await
+        };
+        (key, result.map_err(|error| error.report(call)))
+    })
+    .await
+}
+
+/// Rejects the names that are valid for native topics, but not in Kafka.
+pub(crate) fn check_new_name(name: &str) -> Result<(), Status> {
+    if name == "." || name == ".." || name.len() > NAME_BYTES_MAX {
+        return Err(invalid(
+            "topic",
+            format!("must have at most {NAME_BYTES_MAX} bytes, and must not be . or .."),
+        ));
+    }
+    Ok(())
+}
+
+/// Changes the options that `paths` names. It must not be empty.
+pub(crate) async fn update(
+    call: &Call,
+    topics: &Topics,
+    name: &str,
+    options: TopicOptions,
+    paths: Vec<String>,
+) -> Result<(), Status> {
+    let update_mask = Some(prost_types::FieldMask { paths });
+    let request = UpdateTopicRequest { topic: name.to_owned(), options: Some(options), update_mask };
+    let result = call.native(topic_service::UPDATE_TOPIC, request).await;
+    topics.evict(name);
+    result.map(drop)
+}
+
+pub(crate) async fn create_topics(
+    call: &Call,
+    topics: &Topics,
+    request: CreateTopicsRequest,
+) -> CreateTopicsResponse {
+    let validate_only = request.validate_only;
+    let create = |new: NewTopic| create_topic(call, topics, new, validate_only);
+    let results = for_resources(call, request.topics, |new| new.name.clone(), create).await;
+    CreateTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: topic_results(results) }
+}
+
+async fn create_topic(
+    call: &Call,
+    topics: &Topics,
+    new: NewTopic,
+    validate_only: bool,
+) -> Result<(), AdminError> {
+    managed_name(call, &new.name)?;
+    check_new_name(&new.name)?;
+    let options = new_options(&new, topics.default_partitions)?;
+    let is_new = if validate_only {
+        match options_to_change(call, &new.name).await {
+            Err(error) if error.code() == Code::NotFound => true,
+            result => result.map(|_| false)?,
+        }
+    } else {
+        let request = CreateTopicRequest { topic: new.name.clone(), options: Some(options) };
+        let result = call.native(topic_service::CREATE_TOPIC, request).await;
+        topics.evict(&new.name);
+        match result {
+            Err(error) if error.code() == Code::AlreadyExists => false,
+            result => result?.created,
+        }
+    };
+    if is_new { Ok(()) } else { Err(already_exists(format!("Topic '{}' already exists.", new.name)).into()) }
+}
+
+/// Every datacenter stores every partition, so the replication factor and the brokers of assignments are ignored.
+fn new_options(new: &NewTopic, default_partitions: u32) -> Result<TopicOptions, AdminError> {
+    if !new.assignments.is_empty() && (new.num_partitions, new.replication_factor) != (-1, -1) {
+        let message = "with assignments, the number of partitions and the replication factor must be -1";
+        return reject(ErrorCode::INVALID_REQUEST, message);
+    }
+    if new.replication_factor < 1 && new.replication_factor != -1 {
+        return reject(
+            ErrorCode::INVALID_REPLICATION_FACTOR,
+            "the replication factor must be at least 1, or -1",
+        );
+    }
+    let partitions = match (new.num_partitions, new.assignments.len()) {
+        (-1, 0) => default_partitions,
+        (-1, assigned) => partition_count(assigned, 1)?,
+        (requested, _) => partition_count(requested, 1)?,
+    };
+    let mut settings = Settings::default();
+    for config in &new.configs {
+        let value = config.value.as_deref().ok_or_else(|| format!("{:.100} has no value", config.name));
+        value.and_then(|value| settings.change(&config.name, Change::Set(value))).map_err(invalid_config)?;
+    }
+    settings.check().map_err(invalid_config)?;
+    Ok(TopicOptions { partitions, ..settings.options() })
+}
+
+/// Converts an error of [`Settings`].
+pub(crate) fn invalid_config(message: String) -> AdminError {
+    AdminError::Invalid(ErrorCode::INVALID_CONFIG, message)
+}
+
+fn partition_count(requested: impl TryInto<u32>, min: u32) -> Result<u32, AdminError> {
+    match requested.try_into() {
+        Ok(count) if (min..=PARTITIONS_MAX).contains(&count) => Ok(count),
+        _ => reject(
+            ErrorCode::INVALID_PARTITIONS,
+            format!("the number of partitions must be at least {min}, and at most {PARTITIONS_MAX}"),
+        ),
+    }
+}
+
+fn topic_results(results: Vec<(String, Result<(), Failure>)>) -> Vec<TopicResult> {
+    let results = results.into_iter().map(|(name, result)| {
+        let (error_code, error_message) = error_fields(&result);
+        TopicResult { name, error_code, error_message }
+    });
+    results.collect()
+}
+
+pub(crate) async fn create_partitions(
+    call: &Call,
+    topics: &Topics,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let validate_only = request.validate_only;
+    let grow = |new: NewPartitions| add_partitions(call, topics, new, validate_only);
+    let results = for_resources(call, request.topics, |new| new.name.clone(), grow).await;
+    CreatePartitionsResponse { throttle_time_ms: call.throttle_time_ms(), results: topic_results(results) }
+}
+
+async fn add_partitions(
+    call: &Call,
+    topics: &Topics,
+    new: NewPartitions,
+    validate_only: bool,
+) -> Result<(), AdminError> {
+    let before = options_to_change(call, &new.name).await?.partition_count().get();
+    let partitions = partition_count(new.count, before + 1)?;
+    if new.assignments.is_some_and(|assignments| assignments.len() != (partitions - before) as usize) {
+        return reject(
+            ErrorCode::INVALID_REPLICA_ASSIGNMENT,
+            "there must be one assignment for each new partition",
+        );
+    }
+    if !validate_only {
+        let options = TopicOptions { partitions, ..TopicOptions::default() };
+        update(call, topics, &new.name, options, vec!["partitions".to_owned()]).await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn delete_topics(
+    call: &Call,
+    topics: &Topics,
+    request: DeleteTopicsRequest,
+) -> DeleteTopicsResponse {
+    let delete = |name: String| delete_topic(call, topics, name);
+    let results = for_resources(call, request.topic_names, String::clone, delete).await;
+    let results = results
+        .into_iter()
+        .map(|(name, result)| DeleteTopicResult { name, error_code: error_fields(&result).0 });
+    DeleteTopicsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
+}
+
+async fn delete_topic(call: &Call, topics: &Topics, name: String) -> Result<(), AdminError> {
+    let result = call.native(topic_service::DELETE_TOPIC, DeleteTopicRequest { topic: name.clone() }).await;
+    topics.evict(&name);
+    if result?.deleted { Ok(()) } else { Err(not_found(format!("there is no topic {name}")).into()) }
+}
+
+pub(crate) async fn delete_records(
+    call: &Call,
+    topics: &Topics,
+    request: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
+    let mut wanted = Vec::new();
+    for (position, topic) in request.topics.iter().enumerate() {
+        wanted.extend(topic.partitions.iter().map(|partition| (position, partition.clone())));
+    }
+    let named = &request.topics;
+    let results = run_all(wanted, move |(position, partition): (usize, DeleteRecordsPartition)| async move {
+        let index = partition.index;
+        match trim(call, topics, &named[position].name, partition).await {
+            Ok(low_watermark) => DeleteRecordsResult { index, low_watermark, error_code: ErrorCode::NONE },
+            Err(error) => {
+                DeleteRecordsResult { index, low_watermark: -1, error_code: error.report(call).code }
+            }
+        }
+    });
+    let mut results = results.await.into_iter();
+    let answered =
+        request.topics.into_iter().map(|topic| topic.map(|_, _| results.next().unwrap_or_default()));
+    DeleteRecordsResponse { throttle_time_ms: call.throttle_time_ms(), topics: answered.collect() }
+}
+
+/// Returns the partition's first offset after the trim.
+async fn trim(
+    call: &Call,
+    topics: &Topics,
+    name: &str,
+    wanted: DeleteRecordsPartition,
+) -> Result<i64, AdminError> {
+    if !call.view.is_leader {
+        return reject(ErrorCode::NOT_LEADER_OR_FOLLOWER, "this broker is not the leader");
+    }
+    managed_name(call, name)?;
+    let options = topics.load(call, name, call.context.deadline).await?.options.unwrap_or_default();
+    let partition = u32::try_from(wanted.index).map_err(|_| not_found("the partition is negative"))?;
+    if Settings::of(&options).is_only_compacted() {
+        return reject(ErrorCode::POLICY_VIOLATION, "the topic's cleanup.policy does not include delete");
+    }
+    // The offset -1 selects the end, and so does the ID 0.
+    let below = u64::try_from(i128::from(wanted.offset) + 1)
+        .map_err(|_| Status::out_of_range("the offset is negative"))?;
+    let request = TrimPartitionRequest { topic: name.to_owned(), partition, below };
+    let earliest = call.native(topic_service::TRIM_PARTITION, request).await?.earliest;
+    Ok(earliest.saturating_sub(1).try_into().unwrap_or(i64::MAX))
+}
+
+/// Reports one directory that has the requested partitions. It omits missing topics, and those that the client cannot see.
+pub(crate) async fn describe_log_dirs(
+    call: &Call,
+    _: &Topics,
+    request: DescribeLogDirsRequest,
+) -> DescribeLogDirsResponse {
+    let dir = LogDir { log_dir: "trunkline".to_owned(), ..LogDir::default() };
+    let dir = match sizes(call, request.topics).await {
+        Ok(topics) => LogDir { topics, ..dir },
+        Err(error) => LogDir { error_code: call.fail(&error, Operation::Admin).code, ..dir },
+    };
+    DescribeLogDirsResponse { throttle_time_ms: call.throttle_time_ms(), results: vec![dir] }
+}
+
+async fn sizes(
+    call: &Call,
+    requested: Option<Vec<Topic<i32>>>,
+) -> Result<Vec<Topic<LogDirPartition>>, Status> {
+    let mut selected = BTreeMap::<String, BTreeSet<i32>>::new();
+    let selects_all = requested.is_none();
+    for topic in requested.unwrap_or_default() {
+        selected.entry(topic.name).or_default().extend(topic.partitions);
+    }
+    let mut names = Vec::new();
+    for (name, _) in topics::list(call).await? {
+        if selects_all || selected.contains_key(&name) {
+            names.push(name);
+        }
+    }
+    let get = |topic: String| call.native(topic_service::GET_TOPIC, GetTopicRequest { topic });
+    let mut sized = Vec::new();
+    for found in run_all(names, get).await {
+        let found = match found {
+            Err(error) if error.code() == Code::NotFound => continue,
+            result => result?,
+        };
+        let name = found.topic.unwrap_or_default().name;
+        let is_selected = |index: i32| selected.get(&name).is_none_or(|indexes| indexes.contains(&index));
+        let partitions =
+            (0..).zip(found.partitions).filter(|(index, _)| is_selected(*index)).map(|(index, partition)| {
+                let size =
+                    partition.stats.map_or(0, |stats| stats.retained_bytes.try_into().unwrap_or(i64::MAX));
+                LogDirPartition { index, size, ..LogDirPartition::default() }
+            });
+        let partitions = partitions.collect();
+        sized.push(Topic { name, partitions });
+    }
+    Ok(sized)
+}
+
+#[cfg(test)]
+mod tests;

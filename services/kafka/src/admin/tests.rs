@@ -1,0 +1,188 @@
+//! Tests of the requests about topics, and of the cache, with a fake `TopicService`.
+
+use std::future::ready;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use trunkline_api::status::{reason, unavailable};
+use trunkline_api::v1;
+use trunkline_kafka_wire::messages::{
+    Config, ConfigChange, ConfigQuery, DescribeConfigsRequest, IncrementalAlterConfigsRequest,
+    MetadataRequest, ResourceChanges, TopicMetadata,
+};
+use trunkline_rpc::Router;
+
+use super::*;
+use crate::configs::{describe_configs, incremental_alter_configs};
+use crate::metadata::metadata;
+use crate::settings::SETTINGS;
+
+/// A cluster that has at most the topic `t`.
+#[derive(Default)]
+struct Cluster {
+    options: Option<TopicOptions>,
+    is_down: bool,
+    masks: Vec<Vec<String>>,
+}
+
+impl Cluster {
+    fn topic(&self) -> Result<Option<v1::Topic>, Status> {
+        if self.is_down {
+            return Err(unavailable(reason::NO_QUORUM, "no quorum"));
+        }
+        Ok(self.options.clone().map(|options| v1::Topic {
+            name: "t".to_owned(),
+            topic_id: 7,
+            options: Some(options),
+        }))
+    }
+}
+
+fn start() -> (Call, Topics, Arc<Mutex<Cluster>>) {
+    let cluster = Arc::new(Mutex::new(Cluster::default()));
+    let [listed, created, updated] = [(); 3].map(|()| cluster.clone());
+    let router = Router::new()
+        .unary(topic_service::LIST_TOPICS, move |_, _| {
+            let page = |topic: Option<v1::Topic>| v1::ListTopicsResponse {
+                topics: Vec::from_iter(topic),
+                ..Default::default()
+            };
+            ready(listed.lock().unwrap().topic().map(page))
+        })
+        .unary(topic_service::GET_TOPIC, |_, _| ready(Err(not_found("no such topic"))))
+        .unary(topic_service::CREATE_TOPIC, move |_, request: CreateTopicRequest| {
+            let mut cluster = created.lock().unwrap();
+            let created = cluster.options.is_none();
+            cluster.options = cluster.options.take().or(request.options);
+            ready(Ok(v1::CreateTopicResponse { topic: None, created }))
+        })
+        .unary(topic_service::UPDATE_TOPIC, move |_, request: UpdateTopicRequest| {
+            let mut cluster = updated.lock().unwrap();
+            cluster.masks.push(request.update_mask.unwrap().paths);
+            cluster.options = request.options;
+            ready(Ok(v1::UpdateTopicResponse::default()))
+        })
+        .unary(topic_service::TRIM_PARTITION, |_, request: TrimPartitionRequest| {
+            ready(Ok(v1::TrimPartitionResponse {
+                earliest: if request.below == 0 { 101 } else { request.below },
+            }))
+        });
+    (Call::for_test(router, 4), Topics::new(3, true), cluster)
+}
+
+fn new_topic(configs: &[(&str, &str)]) -> NewTopic {
+    let configs =
+        configs.iter().map(|&(name, value)| Config { name: name.to_owned(), value: Some(value.to_owned()) });
+    NewTopic { name: "t".to_owned(), configs: configs.collect(), ..NewTopic::default() }
+}
+
+async fn create(call: &Call, topics: &Topics, new: Vec<NewTopic>, validate_only: bool) -> Vec<ErrorCode> {
+    let response =
+        create_topics(call, topics, CreateTopicsRequest { topics: new, timeout_ms: 0, validate_only }).await;
+    response.results.iter().map(|result| result.error_code).collect()
+}
+
+async fn lookup(call: &Call, topics: &Topics, allow_auto_topic_creation: bool) -> TopicMetadata {
+    let names = Some(vec!["t".to_owned(); 2]);
+    let request = MetadataRequest { topics: names, allow_auto_topic_creation, ..Default::default() };
+    let [topic] = metadata(call, topics, request).await.topics.try_into().unwrap();
+    topic
+}
+
+#[tokio::test(start_paused = true)]
+async fn creation_reports_kafkas_errors() {
+    let (call, topics, cluster) = start();
+    let new = || new_topic(&[]);
+    for (request, expected) in [
+        (vec![NewTopic { name: "..".to_owned(), ..new() }], ErrorCode::INVALID_TOPIC_EXCEPTION),
+        (vec![NewTopic { num_partitions: 0, ..new() }], ErrorCode::INVALID_PARTITIONS),
+        (vec![NewTopic { replication_factor: 0, ..new() }], ErrorCode::INVALID_REPLICATION_FACTOR),
+        (vec![new_topic(&[("unknown", "1")])], ErrorCode::INVALID_CONFIG),
+        (vec![new(), new()], ErrorCode::INVALID_REQUEST),
+    ] {
+        assert_eq!(create(&call, &topics, request, false).await, [expected]);
+    }
+    let exists = ErrorCode::TOPIC_ALREADY_EXISTS;
+    for (validate_only, expected) in
+        [(true, ErrorCode::NONE), (false, ErrorCode::NONE), (true, exists), (false, exists)]
+    {
+        let request = vec![NewTopic { replication_factor: 9, ..new() }];
+        assert_eq!(create(&call, &topics, request, validate_only).await, [expected]);
+    }
+    assert_eq!(cluster.lock().unwrap().options.as_ref().unwrap().partitions, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn metadata_creates_topics_and_never_guesses_their_absence() {
+    let (call, topics, cluster) = start();
+    assert_eq!(lookup(&call, &topics, false).await.error_code, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    let created = lookup(&call, &topics, true).await.partitions;
+    assert_eq!(
+        Vec::from_iter(created.iter().map(|one| (one.index, one.leader_epoch))),
+        [(0, -1), (1, -1), (2, -1)]
+    );
+    cluster.lock().unwrap().is_down = true;
+    assert_eq!(lookup(&call, &topics, true).await.error_code, ErrorCode::LEADER_NOT_AVAILABLE);
+    assert!(metadata(&call, &topics, MetadataRequest::default()).await.brokers.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn cache_outlasts_failures_but_not_a_deletion() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[("max.message.bytes", "99")])], false).await;
+    assert_eq!(topics.find(&call, "t").await.unwrap().batch_bytes_max, 99);
+    cluster.lock().unwrap().is_down = true;
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert!(topics.find(&call, "t").await.is_ok());
+    *cluster.lock().unwrap() = Cluster::default();
+    assert!(topics.find(&call, "t").await.is_ok(), "it was checked just now");
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert_eq!(topics.find(&call, "t").await.unwrap_err().code(), Code::NotFound);
+}
+
+/// MirrorMaker sends such a request at every interval.
+#[tokio::test(start_paused = true)]
+async fn deleting_all_other_settings_updates_the_topic_once() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[("segment.ms", "5"), ("compression.type", "lz4")])], false).await;
+    let configs = SETTINGS.map(|(name, ..)| ConfigChange {
+        name: name.to_owned(),
+        operation: i8::from(name != "segment.ms"),
+        value: Some("5".to_owned()),
+    });
+    let resources =
+        vec![ResourceChanges { resource_type: 2, resource_name: "t".to_owned(), configs: configs.into() }];
+    for _ in 0..2 {
+        let request = IncrementalAlterConfigsRequest { resources: resources.clone(), validate_only: false };
+        assert_eq!(
+            incremental_alter_configs(&call, &topics, request).await.results[0].error_code,
+            ErrorCode::NONE
+        );
+    }
+    assert_eq!(cluster.lock().unwrap().masks, [["compression", "kafka_settings.compression.type"]]);
+    let resources = vec![ConfigQuery { resource_type: 2, resource_name: "t".to_owned(), keys: None }];
+    let described =
+        describe_configs(&call, &topics, DescribeConfigsRequest { resources, ..Default::default() }).await;
+    let configs = &described.results[0].configs;
+    let own =
+        Vec::from_iter(configs.iter().filter(|config| config.source == 1).map(|config| config.name.as_str()));
+    assert_eq!((configs.len(), own), (37, vec!["segment.ms"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_are_deleted_below_an_offset() {
+    let refused = (-1, ErrorCode::POLICY_VIOLATION);
+    let trimmed = [(0, ErrorCode::NONE), (100, ErrorCode::NONE), (-1, ErrorCode::OFFSET_OUT_OF_RANGE)];
+    for (policy, expected) in [("delete", trimmed), ("compact", [refused; 3])] {
+        let (call, topics, _) = start();
+        create(&call, &topics, vec![new_topic(&[("cleanup.policy", policy)])], false).await;
+        let partitions =
+            (0..).zip([0, -1, -2]).map(|(index, offset)| DeleteRecordsPartition { index, offset }).collect();
+        let request =
+            DeleteRecordsRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], timeout_ms: 0 };
+        let response = delete_records(&call, &topics, request).await;
+        let results =
+            response.topics[0].partitions.iter().map(|result| (result.low_watermark, result.error_code));
+        assert_eq!(Vec::from_iter(results), expected);
+    }
+}

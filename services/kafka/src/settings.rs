@@ -1,0 +1,218 @@
+//! Converts between Kafka's topic settings and native topic options.
+//!
+//! All settings are stored in `TopicOptions.kafka_settings`. Some also determine a native option, which can then be changed
+//! through the other APIs. Where the two disagree, the native option applies, and is reported.
+
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trunkline_api::convert::duration::to_std;
+use trunkline_api::v1::{BatchRules, Compression, TopicOptions};
+use trunkline_types::limits::{
+    PAYLOAD_BYTES_MAX, RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
+};
+
+use self::table::{
+    CLEANUP_POLICY, COMPRESSION_TYPE, RECORD_BYTES_MAX, RETENTION_BYTES, RETENTION_MS, items, lookup,
+};
+pub(crate) use self::table::{Kind, LOCAL_ACKS, SETTINGS};
+
+/// The values of `compression.type` other than `producer`.
+const COMPRESSIONS: [(&str, Compression); 5] = [
+    ("uncompressed", Compression::Unspecified),
+    ("gzip", Compression::Gzip),
+    ("snappy", Compression::Snappy),
+    ("lz4", Compression::Lz4),
+    ("zstd", Compression::Zstd),
+];
+
+/// A change of one setting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Change<'a> {
+    Set(&'a str),
+    /// Restores the default.
+    Delete,
+    /// Adds items to a list.
+    Append(&'a str),
+    /// Removes items from a list.
+    Subtract(&'a str),
+}
+
+/// The settings that a topic has set, with valid and normalized values. The others have their defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Settings(BTreeMap<String, String>);
+
+impl Settings {
+    /// Returns the settings of a topic that has these options.
+    pub(crate) fn of(options: &TopicOptions) -> Self {
+        let mut settings = Self::default();
+        for (name, value) in &options.kafka_settings {
+            // The other APIs can store any text, which is then ignored.
+            let _ = settings.change(name, Change::Set(value));
+        }
+        if !settings.deletes() && (!options.retain_forever || options.retention_bytes > 0) {
+            let policy = if settings.has_policy("compact") { "compact,delete" } else { "delete" };
+            settings.put(CLEANUP_POLICY, Some(policy.to_owned()));
+        }
+        let implied = settings.options();
+        if (implied.retain_forever, implied.retention_age) != (options.retain_forever, options.retention_age)
+        {
+            let ms = options.retention_age.and_then(to_std).map(|age| age.as_millis().to_string());
+            settings.put(RETENTION_MS, if options.retain_forever { Some("-1".to_owned()) } else { ms });
+        }
+        for (name, implied_bytes, bytes) in [
+            (RETENTION_BYTES, implied.retention_bytes, options.retention_bytes),
+            (RECORD_BYTES_MAX, implied.message_bytes_max, options.message_bytes_max),
+        ] {
+            if implied_bytes != bytes {
+                settings.put(name, (bytes > 0).then(|| bytes.to_string()));
+            }
+        }
+        if implied.compression != options.compression {
+            let named = COMPRESSIONS[1..].iter().find(|(_, known)| *known == options.compression());
+            settings.put(COMPRESSION_TYPE, named.map(|(name, _)| (*name).to_owned()));
+        }
+        settings.put(LOCAL_ACKS, options.kafka_local_acks.then(|| "true".to_owned()));
+        settings
+    }
+
+    /// Changes one setting. The error is a message for the client.
+    pub(crate) fn change(&mut self, name: &str, change: Change<'_>) -> Result<(), String> {
+        let (kind, _) = lookup(name)?;
+        let old = self.value(name);
+        let value = match change {
+            Change::Set(value) => value.to_owned(),
+            Change::Delete => {
+                self.0.remove(name);
+                return Ok(());
+            }
+            _ if !kind.is_list() => return Err(format!("{name} is not a list")),
+            Change::Append(added) => items(old).chain(items(added)).collect::<Vec<_>>().join(","),
+            Change::Subtract(removed) => {
+                let removed: BTreeSet<&str> = items(removed).collect();
+                items(old).filter(|item| !removed.contains(item)).collect::<Vec<_>>().join(",")
+            }
+        };
+        let value = kind
+            .normalize(&value)
+            .map_err(|expected| format!("{name} is {value:.100}, but must be {expected}"))?;
+        self.put(name, Some(value));
+        Ok(())
+    }
+
+    /// Checks the rules that involve several settings, and the limits of the native options.
+    pub(crate) fn check(&self) -> Result<(), String> {
+        if self.number("min.compaction.lag.ms") > self.number("max.compaction.lag.ms") {
+            return Err("min.compaction.lag.ms must not be above max.compaction.lag.ms".to_owned());
+        }
+        trunkline_api::check::topic_options(&self.options()).map_err(|error| error.message().to_owned())
+    }
+
+    /// Returns the value of a setting, if the topic has set it.
+    pub(crate) fn own(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the options of a topic that has these settings. Values are clamped to the ranges of the options.
+    pub(crate) fn options(&self) -> TopicOptions {
+        let own_number = |name: &str| self.own(name).and(self.number(name));
+        let retain_forever = !self.deletes() || self.number(RETENTION_MS).is_none();
+        let age = own_number(RETENTION_MS).filter(|_| !retain_forever).map(Duration::from_millis);
+        let bytes = own_number(RETENTION_BYTES).filter(|_| self.deletes());
+        let mut kafka_settings = self.0.clone();
+        let kafka_local_acks = kafka_settings.remove(LOCAL_ACKS).is_some_and(|value| value == "true");
+        TopicOptions {
+            retain_forever,
+            retention_age: age
+                .and_then(|age| age.clamp(RETENTION_AGE_MIN, RETENTION_AGE_MAX).try_into().ok()),
+            retention_bytes: bytes.map_or(0, |bytes| bytes.clamp(RETENTION_BYTES_MIN, RETENTION_BYTES_MAX)),
+            message_bytes_max: own_number(RECORD_BYTES_MAX).map_or(0, |bytes| bytes.min(PAYLOAD_BYTES_MAX)),
+            compression: self.compression().unwrap_or_default().into(),
+            kafka_local_acks,
+            kafka_settings,
+            ..TopicOptions::default()
+        }
+    }
+
+    /// Returns the update mask that changes the settings `old` to these. It names nothing else, so that concurrent changes
+    /// of other settings are kept. It is empty if nothing changes.
+    pub(crate) fn update_mask(&self, old: &Self) -> Vec<String> {
+        let mut paths = BTreeSet::new();
+        for (name, ..) in SETTINGS {
+            let is_retention = name == RETENTION_MS || name == RETENTION_BYTES;
+            if self.own(name) != old.own(name) || (is_retention && self.deletes() != old.deletes()) {
+                paths.insert(format!("kafka_settings.{name}"));
+                paths.extend(option_of(name).map(str::to_owned));
+            }
+        }
+        paths.into_iter().collect()
+    }
+
+    /// Returns the size limit of a record batch as it is sent, in bytes.
+    pub(crate) fn batch_bytes_max(&self) -> usize {
+        self.number("max.message.bytes").and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the rules that the push server applies to each batch.
+    pub(crate) fn rules(&self) -> BatchRules {
+        let limit = |name: &str| self.number(name).filter(|ms| *ms < i64::MAX.unsigned_abs());
+        BatchRules {
+            timestamp_before_ms_max: limit("message.timestamp.before.max.ms"),
+            timestamp_after_ms_max: limit("message.timestamp.after.max.ms"),
+            use_push_time: self.value("message.timestamp.type") == "LogAppendTime",
+            requires_key: self.has_policy("compact"),
+            compression: self.compression().map(i32::from),
+        }
+    }
+
+    /// Returns whether the policy is `compact` alone, which forbids DeleteRecords.
+    pub(crate) fn is_only_compacted(&self) -> bool {
+        self.has_policy("compact") && !self.deletes()
+    }
+
+    fn deletes(&self) -> bool {
+        self.has_policy("delete")
+    }
+
+    fn has_policy(&self, policy: &str) -> bool {
+        items(self.value(CLEANUP_POLICY)).any(|item| item == policy)
+    }
+
+    /// Returns `None` for `producer`.
+    fn compression(&self) -> Option<Compression> {
+        COMPRESSIONS.iter().find(|(name, _)| *name == self.value(COMPRESSION_TYPE)).map(|(_, known)| *known)
+    }
+
+    fn value(&self, name: &str) -> &str {
+        self.own(name).unwrap_or_else(|| lookup(name).map_or("", |(_, default)| default))
+    }
+
+    /// Returns `None` for a negative value.
+    fn number(&self, name: &str) -> Option<u64> {
+        self.value(name).parse().ok()
+    }
+
+    fn put(&mut self, name: &str, value: Option<String>) {
+        match value {
+            Some(value) => self.0.insert(name.to_owned(), value),
+            None => self.0.remove(name),
+        };
+    }
+}
+
+/// Returns the native option that a setting determines, as a path of an update mask.
+fn option_of(setting: &str) -> Option<&'static str> {
+    match setting {
+        RETENTION_MS => Some("retention_age"),
+        RETENTION_BYTES => Some("retention_bytes"),
+        RECORD_BYTES_MAX => Some("message_bytes_max"),
+        COMPRESSION_TYPE => Some("compression"),
+        LOCAL_ACKS => Some("kafka_local_acks"),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,96 @@
+//! Tests of the conversion between settings and options.
+
+use trunkline_types::limits::RETENTION_AGE_DEFAULT;
+
+use super::*;
+
+fn settings(pairs: &[(&str, &str)]) -> Settings {
+    let mut settings = Settings::default();
+    for (name, value) in pairs {
+        settings.change(name, Change::Set(value)).unwrap();
+    }
+    settings
+}
+
+#[test]
+fn defaults_are_valid_and_are_those_of_the_options() {
+    let all = settings(&SETTINGS.map(|(name, _, default)| (name, default)));
+    assert!(SETTINGS.iter().all(|(name, _, default)| all.own(name) == Some(*default)));
+    assert_eq!(all.check(), Ok(()));
+    assert_eq!(all.options().expiry_age(), Some(RETENTION_AGE_DEFAULT));
+    assert_eq!(all.options().message_bytes_max, PAYLOAD_BYTES_MAX);
+    assert_eq!(Settings::default().options(), TopicOptions::default());
+    assert_eq!(all.rules(), BatchRules { timestamp_after_ms_max: Some(3_600_000), ..BatchRules::default() });
+}
+
+#[test]
+fn values_are_normalized_or_rejected() {
+    for (name, value, expected) in [
+        ("min.cleanable.dirty.ratio", "0.010", Some("0.01")),
+        ("min.cleanable.dirty.ratio", "NaN", None),
+        ("preallocate", " TRUE", Some("true")),
+        ("segment.ms", "+007", Some("7")),
+        ("segment.bytes", "1000", None),
+        ("compression.gzip.level", "0", None),
+        (CLEANUP_POLICY, "compact, delete", Some("compact,delete")),
+        (CLEANUP_POLICY, "", Some("")),
+        (CLEANUP_POLICY, "keep", None),
+        ("leader.replication.throttled.replicas", "0:1, 1:2", Some("0:1,1:2")),
+        ("no.such.setting", "1", None),
+    ] {
+        let mut settings = Settings::default();
+        let result = settings.change(name, Change::Set(value));
+        assert_eq!((result.is_ok(), settings.own(name)), (expected.is_some(), expected), "{name}={value}");
+    }
+}
+
+#[test]
+fn lists_can_be_edited() {
+    let mut edited = Settings::default();
+    edited.change(CLEANUP_POLICY, Change::Append("compact,delete")).unwrap();
+    assert_eq!(edited.own(CLEANUP_POLICY), Some("delete,compact"));
+    edited.change(CLEANUP_POLICY, Change::Subtract("delete")).unwrap();
+    assert!(edited.is_only_compacted() && edited.rules().requires_key);
+    assert!(edited.change(RETENTION_MS, Change::Append("1")).is_err());
+}
+
+#[test]
+fn retention_is_applied_and_reported_as_it_was_set() {
+    for (policy, ms, bytes, expected) in [
+        ("delete", "-1", "-1", (None, 0)),
+        ("compact,delete", "5", "5", (Some(RETENTION_AGE_MIN), RETENTION_BYTES_MIN)),
+        ("delete", "9223372036854775807", "-1", (Some(RETENTION_AGE_MAX), 0)),
+        ("compact", "5000", "5000000", (None, 0)),
+        ("", "5000", "5000000", (None, 0)),
+    ] {
+        let set = settings(&[(CLEANUP_POLICY, policy), (RETENTION_MS, ms), (RETENTION_BYTES, bytes)]);
+        let options = set.options();
+        assert_eq!((options.expiry_age(), options.retention_bytes), expected, "{set:?}");
+        assert_eq!(Settings::of(&options), set);
+    }
+}
+
+#[test]
+fn native_options_override_stored_settings() {
+    let stored = settings(&[(CLEANUP_POLICY, "compact"), (COMPRESSION_TYPE, "gzip")]).options();
+    let changed = TopicOptions {
+        retain_forever: false,
+        retention_age: Duration::from_secs(2).try_into().ok(),
+        compression: Compression::Unspecified.into(),
+        kafka_local_acks: true,
+        ..stored
+    };
+    let expected =
+        settings(&[(CLEANUP_POLICY, "compact,delete"), (RETENTION_MS, "2000"), (LOCAL_ACKS, "true")]);
+    assert_eq!(Settings::of(&changed), expected);
+}
+
+#[test]
+fn mask_names_only_the_affected_options() {
+    let old = settings(&[(RETENTION_MS, "5000")]);
+    assert!(old.update_mask(&old).is_empty());
+    let other = settings(&[(RETENTION_MS, "5000"), ("segment.ms", "1")]);
+    assert_eq!(other.update_mask(&old), ["kafka_settings.segment.ms"]);
+    let compacted = settings(&[(RETENTION_MS, "5000"), (CLEANUP_POLICY, "compact")]).update_mask(&old);
+    assert_eq!(compacted[3..], ["retention_age", "retention_bytes"]);
+}

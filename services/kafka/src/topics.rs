@@ -1,0 +1,192 @@
+//! Looks up topics, and caches the facts that Produce and Fetch need.
+
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lru::LruCache;
+use tokio::time::Instant;
+use trunkline_api::status::{invalid, not_found, permission_denied};
+use trunkline_api::v1::{BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service};
+use trunkline_api::{Code, Status};
+use trunkline_rpc::CallContext;
+use trunkline_types::TopicName;
+use trunkline_types::access::Permission;
+
+use crate::call::Call;
+use crate::settings::Settings;
+
+/// Maximum number of cached topics. Each takes less than 500 bytes.
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("it is not zero");
+/// The age at which a cached topic is looked up again. It is also the timeout of that lookup.
+const REFRESH_AFTER: Duration = Duration::from_secs(1);
+/// The timeout of a lookup for which a client's data or metadata waits. It is short, because a missing topic cannot be
+/// confirmed in a datacenter that is cut off.
+pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A topic as it was at most a few seconds ago, unless lookups fail.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct KnownTopic {
+    pub(crate) id: u64,
+    pub(crate) partitions: u32,
+    /// Whether producers are acknowledged at LOCAL.
+    pub(crate) local_acks: bool,
+    /// The size limit of a record batch as it is sent.
+    pub(crate) batch_bytes_max: usize,
+    pub(crate) rules: BatchRules,
+}
+
+impl KnownTopic {
+    fn new(topic: &Topic) -> Self {
+        let none = TopicOptions::default();
+        let options = topic.options.as_ref().unwrap_or(&none);
+        let settings = Settings::of(options);
+        Self {
+            id: topic.topic_id,
+            partitions: options.partition_count().get(),
+            local_acks: options.kafka_local_acks,
+            batch_bytes_max: settings.batch_bytes_max(),
+            rules: settings.rules(),
+        }
+    }
+}
+
+/// The topics of one gateway. The absence of a topic is not cached.
+#[derive(Debug)]
+pub(crate) struct Topics {
+    /// The number of partitions of a new topic, if its creator does not choose it.
+    pub(crate) default_partitions: u32,
+    /// Whether Metadata may create topics.
+    pub(crate) auto_create: bool,
+    /// Each topic with the time at which its last lookup started or ended.
+    cache: Mutex<LruCache<String, (Arc<KnownTopic>, Instant)>>,
+}
+
+impl Topics {
+    pub(crate) fn new(default_partitions: u32, auto_create: bool) -> Self {
+        Self { default_partitions, auto_create, cache: Mutex::new(LruCache::sparse(CACHED_MAX)) }
+    }
+
+    /// Returns a topic on which the client has any permission, from the cache if possible. One caller refreshes an old
+    /// entry, while the others use it.
+    pub(crate) async fn find(&self, call: &Call, name: &str) -> Result<Arc<KnownTopic>, Status> {
+        visible_name(call, name)?;
+        let now = Instant::now();
+        let cached = self.cache().get_mut(name).map(|(topic, checked_at)| {
+            let is_fresh = now < *checked_at + REFRESH_AFTER;
+            if !is_fresh {
+                *checked_at = now;
+            }
+            (topic.clone(), is_fresh)
+        });
+        let timeout = match &cached {
+            Some((topic, true)) => return Ok(topic.clone()),
+            Some(_) => REFRESH_AFTER,
+            None => LOOKUP_TIMEOUT,
+        };
+        match (self.load(call, name, now + timeout).await, cached) {
+            (Ok(topic), _) => Ok(Arc::new(KnownTopic::new(&topic))),
+            (Err(error), Some((topic, _))) if error.code() != Code::NotFound => Ok(topic),
+            (Err(error), _) => Err(error),
+        }
+    }
+
+    /// Like [`Self::find`], but always asks a voter, and updates the cache. `NOT_FOUND` is confirmed by a quorum.
+    pub(crate) async fn load(&self, call: &Call, name: &str, deadline: Instant) -> Result<Topic, Status> {
+        visible_name(call, name)?;
+        let mut result = listed(call, name, false, deadline).await;
+        if result.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
+            // Unlike the listing, this call confirms the absence, so it counts toward the client's quota.
+            let (timeout, request) = (
+                deadline.saturating_duration_since(Instant::now()),
+                GetTopicRequest { topic: name.to_owned() },
+            );
+            let found = call.native_within(timeout, topic_service::GET_TOPIC, request).await;
+            result = found.map(|found| found.topic.unwrap_or_default());
+        }
+        match &result {
+            Ok(topic) => {
+                let known = Arc::new(KnownTopic::new(topic));
+                self.cache().put(name.to_owned(), (known, Instant::now()));
+            }
+            Err(error) if error.code() == Code::NotFound => self.evict(name),
+            Err(_) => {}
+        }
+        result
+    }
+
+    /// Removes a topic from the cache. Call it after any attempt to change the topic.
+    pub(crate) fn evict(&self, name: &str) {
+        self.cache().pop(name);
+    }
+
+    fn cache(&self) -> MutexGuard<'_, LruCache<String, (Arc<KnownTopic>, Instant)>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the options of a topic that the client may manage, with a linearizable read.
+pub(crate) async fn options_to_change(call: &Call, name: &str) -> Result<TopicOptions, Status> {
+    managed_name(call, name)?;
+    Ok(listed(call, name, true, call.context.deadline).await?.options.unwrap_or_default())
+}
+
+/// Returns the names and the numbers of partitions of all topics on which the client has any permission.
+pub(crate) async fn list(call: &Call) -> Result<Vec<(String, u32)>, Status> {
+    let (mut all, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let request = ListTopicsRequest { page_token, ..ListTopicsRequest::default() };
+        let page = match call.native(topic_service::LIST_TOPICS, request).await {
+            Err(error) if error.code() == Code::PermissionDenied => return Ok(Vec::new()),
+            result => result?,
+        };
+        all.extend(page.topics.iter().map(|topic| (topic.name.clone(), topic.partition_count().get())));
+        if page.next_page_token.is_empty() {
+            return Ok(all);
+        }
+        page_token = page.next_page_token;
+    }
+}
+
+/// Looks up a topic without the stores, which `GetTopic` would ask about every partition.
+async fn listed(call: &Call, name: &str, consistent: bool, deadline: Instant) -> Result<Topic, Status> {
+    let mut context = CallContext { deadline, ..call.context.clone() };
+    // A consistent read takes a round trip between datacenters, so quotas apply to it.
+    context.caller.is_admitted = !consistent;
+    let request = ListTopicsRequest {
+        prefix: name.to_owned(),
+        page_size: 1,
+        consistent,
+        ..ListTopicsRequest::default()
+    };
+    let page = call.backend.router.call(topic_service::LIST_TOPICS, &context, request).await?;
+    page.topics
+        .into_iter()
+        .find(|topic| topic.name == name)
+        .ok_or_else(|| not_found(format!("there is no topic {name}")))
+}
+
+/// Checks that `name` is valid, and that the client has the manage permission on it.
+pub(crate) fn managed_name(call: &Call, name: &str) -> Result<(), Status> {
+    check_name(call, name, &[Permission::Manage], "manage")
+}
+
+fn visible_name(call: &Call, name: &str) -> Result<(), Status> {
+    check_name(
+        call,
+        name,
+        &[Permission::Push, Permission::Consume, Permission::Manage],
+        "push, consume or manage",
+    )
+}
+
+fn check_name(call: &Call, name: &str, any_of: &[Permission], described: &str) -> Result<(), Status> {
+    let name = TopicName::new(name).map_err(|error| invalid("topic", error.to_string()))?;
+    if any_of.iter().any(|permission| call.allows(*permission, &name)) {
+        return Ok(());
+    }
+    let client = &call.context.caller.authentication;
+    Err(permission_denied(format!(
+        "{client} does not have the {described} permission on topic {name}; see `trunkline acl grant`"
+    )))
+}
