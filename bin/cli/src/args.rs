@@ -233,6 +233,10 @@ pub enum CompressionArg {
     Lz4,
     /// Compresses better
     Zstd,
+    /// Slower than zstd; for Kafka's clients that lack it
+    Gzip,
+    /// Similar to lz4; for Kafka's clients that lack it
+    Snappy,
 }
 
 impl From<CompressionArg> for Compression {
@@ -241,6 +245,8 @@ impl From<CompressionArg> for Compression {
             CompressionArg::None => Self::Unspecified,
             CompressionArg::Lz4 => Self::Lz4,
             CompressionArg::Zstd => Self::Zstd,
+            CompressionArg::Gzip => Self::Gzip,
+            CompressionArg::Snappy => Self::Snappy,
         }
     }
 }

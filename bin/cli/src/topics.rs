@@ -532,6 +532,8 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
             Compression::Unspecified => None,
             Compression::Lz4 => Some("lz4"),
             Compression::Zstd => Some("zstd"),
+            Compression::Gzip => Some("gzip"),
+            Compression::Snappy => Some("snappy"),
         },
         labels: &options.labels,
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),

@@ -21,6 +21,8 @@
 
 mod compression;
 mod records;
+mod rewrite;
+mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +31,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records};
+pub use self::summary::Summary;
 use crate::content;
 use crate::v1::{Compression, Message};
 
@@ -42,6 +45,7 @@ const CRC_AT: usize = 17;
 const ATTRIBUTES_AT: usize = 21;
 const LAST_OFFSET_AT: usize = 23;
 const BASE_TIMESTAMP_AT: usize = 27;
+const HIGHEST_TIMESTAMP_AT: usize = 35;
 const COUNT_AT: usize = 57;
 
 const VERSION: u8 = 2;
@@ -164,7 +168,8 @@ impl RecordBatch {
         Self::seal([header, &compressed[..]].concat(), compression)
     }
 
-    /// Sets the compression, the length and the CRC in the header of `bytes`, whose compression bits must be 0.
+    /// Sets the compression, the length and the CRC in the header of `bytes`, whose compression bits must be 0 or
+    /// those of `compression`.
     fn seal(mut bytes: Vec<u8>, compression: Compression) -> Self {
         let attributes = attributes(&bytes) | compression::to_bits(compression);
         bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&attributes.to_be_bytes());

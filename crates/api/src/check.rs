@@ -1,25 +1,26 @@
 //! Validation of pushed messages and topic options. Clients and servers share it, so both report the same
 //! errors. Every error names the field and its limit, and has `stored = "no"`.
 
+mod encoded;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
 use trunkline_types::ProducerId;
 use trunkline_types::limits::{
-    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, ENCODED_BATCH_BYTES_MAX,
-    KEY_BYTES_MAX, LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX,
-    PRODUCER_ID_BYTES, PRODUCER_SEQUENCE_MAX, RECORD_BYTES_MAX, RECORD_HEADERS_MAX,
-    RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX, RETENTION_AGE_MIN,
-    RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
+    ATTRIBUTES_BYTES_MAX, ATTRIBUTES_MAX, BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX,
+    LABELS_BYTES_MAX, LABELS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, PRODUCER_ID_BYTES,
+    PRODUCER_SEQUENCE_MAX, RETAIN_UNTIL_ACKNOWLEDGED_FACTOR_MAX, RETENTION_AGE_DEFAULT, RETENTION_AGE_MAX,
+    RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, TTL_MAX, TTL_MIN,
 };
 
-use crate::batch::{BatchError, RecordBatch, Records};
+pub use self::encoded::{batch_rules, encoded_batch, large_record, whole_batch};
 pub use crate::content::size;
 use crate::content::{headers_bytes, pairs_bytes};
 use crate::convert::{duration, timestamp};
 use crate::status::invalid;
-use crate::v1::{AckLevel, Compression, EncodedBatch, LargeMessage, Message, TopicOptions};
+use crate::v1::{AckLevel, Compression, LargeMessage, Message, TopicOptions};
 
 /// Checks the number and the total size of the messages in one request.
 ///
@@ -199,45 +200,6 @@ pub fn payload(index: usize, message: &Message, max: u64, suffix: &str) -> Resul
     Ok(())
 }
 
-/// Checks and opens a batch that its producer has encoded. `payload_bytes_max` is the topic's limit on a payload.
-///
-/// This decompresses the batch, which takes at most
-/// [`DECOMPRESSED_BYTES_MAX`](trunkline_types::limits::DECOMPRESSED_BYTES_MAX).
-///
-/// # Errors
-/// `INVALID_ARGUMENT` with the field and the limit.
-pub fn encoded_batch(batch: &EncodedBatch, payload_bytes_max: u64) -> Result<(RecordBatch, Records), Status> {
-    let bytes = batch.records.len();
-    if bytes > ENCODED_BATCH_BYTES_MAX {
-        let problem = format!("is {bytes} bytes long, at most {ENCODED_BATCH_BYTES_MAX} are allowed");
-        return Err(invalid("batch.records", problem));
-    }
-    let malformed = |error: BatchError| invalid("batch.records", error.to_string());
-    let parsed = RecordBatch::parse(batch.records.clone()).map_err(malformed)?;
-    let (producer_id, first, ttl) = (batch.producer_id.clone(), batch.producer_sequence, batch.ttl);
-    let mut shared = Message { producer_id, producer_sequence: first, ttl, ..Message::default() };
-    fields(&shared, "batch")?;
-    if first > 0 {
-        shared.producer_sequence = first + u64::from(parsed.count() - 1);
-        producer(&shared, "batch")?;
-    }
-    let records = parsed.open().map_err(malformed)?;
-    let value_max = usize::try_from(payload_bytes_max).unwrap_or(usize::MAX).min(PAYLOAD_INLINE_BYTES_MAX);
-    for (index, record) in records.iter().enumerate() {
-        for (amount, max, unit) in [
-            (record.value.map_or(0, <[u8]>::len), value_max, "bytes in its value"),
-            (record.headers().count(), RECORD_HEADERS_MAX, "headers"),
-            (record.size(), RECORD_BYTES_MAX, "bytes"),
-        ] {
-            if amount > max {
-                let problem = format!("has {amount} {unit}, at most {max} are allowed");
-                return Err(invalid(format!("batch.records[{index}]"), problem));
-            }
-        }
-    }
-    Ok((parsed, records))
-}
-
 /// Checks the number of entries in a string map, and the total size of its keys and values. `field` names the
 /// map in errors.
 ///
@@ -328,7 +290,9 @@ fn within(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::batch::RecordBatch;
     use crate::status::is_not_stored;
+    use crate::v1::EncodedBatch;
 
     fn with_payload(payload: usize) -> Message {
         Message { payload: vec![7; payload].into(), ..Message::default() }

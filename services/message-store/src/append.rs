@@ -3,6 +3,7 @@
 
 pub(crate) mod input;
 mod spans;
+mod stopped;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ use trunkline_wire::internal::{
 
 use self::input::AppendInput;
 use self::spans::PushSpans;
+use self::stopped::{Flow, StoppedFlows};
 use crate::blobs::Blobs;
 use crate::convert;
 use crate::diverged::DivergedGroups;
@@ -57,6 +59,7 @@ struct AppendStream {
     /// For each bucket, the highest `push_stream` of which a record was rejected because this store was not a replica.
     /// Later records of that client stream would overtake the rejected one (I8).
     rejected: BTreeMap<Bucket, u64>,
+    stopped: StoppedFlows,
 }
 
 /// The coordinator's origin logs and the pushes that are waiting for results.
@@ -111,8 +114,8 @@ impl Coordinator {
     pub(crate) fn on_input(&mut self, store: &mut StoreState, blobs: &mut Blobs, input: AppendInput) {
         match input {
             AppendInput::Opened { stream, tx } => {
-                self.streams
-                    .insert(stream, AppendStream { tx, results: Vec::new(), rejected: BTreeMap::new() });
+                let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
+                self.streams.insert(stream, AppendStream { tx, results: Vec::new(), rejected, stopped });
             }
             AppendInput::Append { stream, batches, permit } => {
                 self.append(store, blobs, stream, batches, permit)
@@ -175,7 +178,14 @@ impl Coordinator {
         for append in batches {
             let (push, count) = (PushId { stream, tag: append.tag }, u64::from(convert::tag_count(&append)));
             let span = self.ctx.traces.child_span(Some(&append.traceparent), "append");
+            let flow = Flow::of(&append);
             if let Err(rejection) = self.append_one(store, blobs, push, append, span.as_ref(), now) {
+                if let Some(open) = self.streams.get_mut(&stream) {
+                    open.stopped.record(flow, &rejection);
+                    if open.stopped.is_full() {
+                        self.streams.remove(&stream);
+                    }
+                }
                 self.metrics.rejected.inc_by(count);
                 let error: Status = rejection.not_stored().into();
                 if let Some(span) = &span {
@@ -209,6 +219,9 @@ impl Coordinator {
         }
         if let Some(barrier) = append.barrier {
             return self.barrier(store, push, barrier, append.timeout_ms);
+        }
+        if let Some(open) = self.streams.get(&push.stream) {
+            open.stopped.check(Flow::of(&append))?;
         }
         let stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));

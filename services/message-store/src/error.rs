@@ -96,6 +96,8 @@ pub(crate) enum StoreError {
         "a store's disk is full: its free space is below the reserve. `trunkline status` names the store"
     )]
     DiskFull,
+    #[error("an earlier batch of the stream was rejected; retry both on a new stream")]
+    FollowsRejected,
     #[error("the store is draining")]
     Draining,
     #[error(transparent)]
@@ -162,6 +164,7 @@ impl From<StoreError> for Status {
             E::TopicDeleted | E::MessageNotFound(_) | E::PayloadNotFound => status::not_found(message),
             E::Overloaded(_) | E::Repair(_, RepairError::Busy) => status::overloaded(message, OVERLOAD_RETRY),
             E::DiskFull => status::disk_full(message),
+            E::FollowsRejected => status::unavailable(reason::ORDER_NOT_KEPT, message),
             E::Draining => status::unavailable(reason::DRAINING, message),
             E::Diverged(group) => status::diverged(group),
             E::CopyingIndex | E::LoadingSizes | E::NotIndexed(_) => {

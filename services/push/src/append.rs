@@ -72,6 +72,8 @@ pub(crate) struct Append {
     pub(crate) stream: AppendStreamId,
     /// The value of `TaggedBatch.push_stream`: 0, unless the batches are part of a PushStream.
     pub(crate) push_stream: u64,
+    /// The value of `TaggedBatch.rejects_following`.
+    pub(crate) rejects_following: bool,
     /// The span of the append, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }

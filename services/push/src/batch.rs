@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use trunkline_api::batch::RecordBatch;
-use trunkline_api::check;
+use trunkline_api::batch::{RecordBatch, Records};
 use trunkline_api::v1::{Compression, EncodedBatch, Message};
+use trunkline_api::{Status, check};
 use trunkline_cluster::access::QuotaTracker;
 use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_rpc::Caller;
-use trunkline_types::limits::DECOMPRESSED_BYTES_MAX;
+use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_BYTES_MAX};
 use trunkline_types::{ProducerId, ProducerSeq, TopicId};
 use trunkline_wire::convert::{StoredMessage, producer, producer_seq};
 use trunkline_wire::internal::{ChunkedPayload, ProducerRun, RecordProperties, RelativeTimes, StoredBatch};
@@ -106,6 +106,8 @@ impl Batch {
 #[derive(Debug)]
 pub(crate) struct CheckedBatch {
     records: RecordBatch,
+    /// Whether it has arrived compressed.
+    was_compressed: bool,
     uncompressed_bytes: usize,
     largest: LargestPayload,
     /// The TTL, the partition and the producer fields.
@@ -123,9 +125,49 @@ impl CheckedBatch {
         quotas: &QuotaTracker,
         caller: &Caller,
     ) -> Result<Self, PushError> {
-        quotas.check(caller)?;
         // The topic's limit is checked later, so that an invalid batch creates no topic.
-        let (records, opened) = check::encoded_batch(batch, u64::MAX).map_err(|error| {
+        Ok(Self::open(batch, quotas, caller, || check::encoded_batch(batch, u64::MAX))?.0)
+    }
+
+    /// Like [`Self::admit`], for a stream with `whole_batches`. Applies the batch's rules at the time `now_ms`.
+    ///
+    /// Also returns the only record if its value exceeds `inline_max`. That must be stored in place of the batch.
+    pub(crate) fn admit_whole(
+        batch: &EncodedBatch,
+        quotas: &QuotaTracker,
+        caller: &Caller,
+        inline_max: u64,
+        now_ms: u64,
+    ) -> Result<(Self, Option<Message>), PushError> {
+        let (mut checked, opened) =
+            Self::open(batch, quotas, caller, || check::whole_batch(batch, inline_max))?;
+        let rules = batch.rules.unwrap_or_default();
+        check::batch_rules(rules, &checked.records, &opened, now_ms).map_err(PushError::Invalid)?;
+        if let Some(record) = check::large_record(&opened, inline_max) {
+            let Message { producer_id, producer_sequence, ttl, .. } = checked.fields.clone();
+            let timestamp = record.timestamp.filter(|_| !rules.use_push_time);
+            return Ok((checked, Some(Message { producer_id, producer_sequence, ttl, timestamp, ..record })));
+        }
+        if rules.compression.is_some() && rules.compression() != checked.records.compression() {
+            let converted = checked.records.with_compression(&opened, rules.compression());
+            if converted.as_bytes().len() <= ENCODED_BATCH_BYTES_MAX {
+                checked.records = converted;
+            }
+        }
+        if rules.use_push_time {
+            checked.records = checked.records.with_push_time(now_ms);
+        }
+        Ok((checked, None))
+    }
+
+    fn open(
+        batch: &EncodedBatch,
+        quotas: &QuotaTracker,
+        caller: &Caller,
+        validate: impl FnOnce() -> Result<(RecordBatch, Records), Status>,
+    ) -> Result<(Self, Records), PushError> {
+        quotas.check(caller)?;
+        let (records, opened) = validate().map_err(|error| {
             if RecordBatch::parse(batch.records.clone()).is_ok_and(|records| is_compressed(&records)) {
                 quotas.charge(caller, [DECOMPRESSED_BYTES_MAX as u64]);
             }
@@ -140,16 +182,17 @@ impl CheckedBatch {
         };
         let (uncompressed_bytes, largest) =
             (opened.uncompressed_bytes(), LargestPayload::of_records(&opened));
-        let checked = Self { records, uncompressed_bytes, largest, fields };
+        let was_compressed = is_compressed(&records);
+        let checked = Self { records, was_compressed, uncompressed_bytes, largest, fields };
         quotas.charge(caller, std::iter::repeat_n(checked.bytes_per_message(), checked.count()));
-        Ok(checked)
+        Ok((checked, opened))
     }
 
     pub(crate) fn count(&self) -> usize {
         self.records.count() as usize
     }
 
-    /// Returns the size in which the batch has arrived.
+    /// Returns the size of the batch, before the topic's compression.
     pub(crate) fn encoded_bytes(&self) -> usize {
         self.records.as_bytes().len()
     }
@@ -175,7 +218,7 @@ impl CheckedBatch {
     /// Returns the messages, of which the first has the index `first` in its call.
     pub(crate) fn members(&self, first: u64) -> Members {
         // A refund would let a caller make the server decompress batches at no cost.
-        let refund_bytes = (!is_compressed(&self.records)).then(|| self.bytes_per_message());
+        let refund_bytes = (!self.was_compressed).then(|| self.bytes_per_message());
         Members::Encoded { first, count: self.records.count(), refund_bytes }
     }
 

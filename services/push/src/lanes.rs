@@ -170,6 +170,7 @@ pub(crate) async fn await_barrier(
         permit: permit.clone(),
         stream: coordinator.stream,
         push_stream: 0,
+        rejects_following: false,
         span: None,
     };
     let waiting = async {

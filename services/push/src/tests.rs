@@ -16,6 +16,7 @@ mod streaming;
 mod topic_calls;
 mod traces;
 mod ttl;
+mod whole_batches;
 
 use std::time::Duration;
 

@@ -323,6 +323,7 @@ impl UnaryPush<'_> {
             permit: self.permit.clone(),
             stream: coordinator.stream,
             push_stream: 0,
+            rejects_following: false,
             span: span.clone(),
         };
         coordinator.link.append(append).await;

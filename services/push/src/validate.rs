@@ -11,11 +11,13 @@ use trunkline_api::{Status, check};
 use trunkline_cluster::storage_quotas::NewMessage;
 use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::TopicName;
-use trunkline_types::limits::{NAME_BYTES_MAX, PAGE_SIZE_MAX};
+use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::convert::duration;
 
 /// The end of an error about the topic's size limit.
 const IN_THIS_TOPIC: &str = "are allowed in this topic";
+/// The most that a `Message` can have besides its payload. In an encoded record, any excess counts as payload.
+const KEY_AND_HEADERS_BYTES: usize = KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX;
 
 /// Parses the field `topic` as a topic name.
 pub(crate) fn topic(name: String) -> Result<TopicName, Status> {
@@ -43,29 +45,37 @@ pub(crate) struct LargestPayload {
     fields: [&'static str; 2],
     index: usize,
     bytes: usize,
+    /// Whether `bytes` includes an excess of the key and the headers.
+    has_excess: bool,
 }
 
 impl LargestPayload {
     pub(crate) fn of_messages(messages: &[Message]) -> Self {
-        Self::find(["messages", "payload"], messages.iter().map(|message| message.payload.len()))
+        Self::find(["messages", "payload"], messages.iter().map(|message| (message.payload.len(), false)))
     }
 
     pub(crate) fn of_records(records: &Records) -> Self {
-        Self::find(
-            ["batch.records", "value"],
-            records.iter().map(|record| record.value.map_or(0, <[u8]>::len)),
-        )
+        let sizes = records.iter().map(|record| {
+            let value = record.value.map_or(0, <[u8]>::len);
+            let excess = (record.size() - value).saturating_sub(KEY_AND_HEADERS_BYTES);
+            (value + excess, excess > 0)
+        });
+        Self::find(["batch.records", "value"], sizes)
     }
 
-    fn find(fields: [&'static str; 2], sizes: impl Iterator<Item = usize>) -> Self {
-        let (index, bytes) = sizes.enumerate().max_by_key(|(_, bytes)| *bytes).unwrap_or_default();
-        Self { fields, index, bytes }
+    fn find(fields: [&'static str; 2], sizes: impl Iterator<Item = (usize, bool)>) -> Self {
+        let (index, (bytes, has_excess)) =
+            sizes.enumerate().max_by_key(|(_, size)| *size).unwrap_or_default();
+        Self { fields, index, bytes, has_excess }
     }
 
     pub(crate) fn check(self, topic: &TopicInfo) -> Result<(), Status> {
-        let (Self { fields: [list, field], index, bytes }, max) = (self, topic.message_bytes_max);
+        let (Self { fields: [list, field], index, bytes, has_excess }, max) = (self, topic.message_bytes_max);
         if bytes as u64 > max {
-            let problem = format!("is {bytes} bytes long, at most {max} {IN_THIS_TOPIC}");
+            let excess =
+                has_excess.then(|| format!(" with the key and headers beyond {KEY_AND_HEADERS_BYTES}"));
+            let excess = excess.unwrap_or_default();
+            let problem = format!("is {bytes} bytes long{excess}, at most {max} {IN_THIS_TOPIC}");
             return Err(invalid(format!("{list}[{index}].{field}"), problem));
         }
         Ok(())

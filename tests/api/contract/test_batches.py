@@ -75,7 +75,7 @@ def test_messages_arrive_unchanged_and_kafka_reads_their_batch(nyc, sea):
     assert decode(whole_batch(sea).records) == (NONE, KAFKA_RECORDS)
 
 
-@pytest.mark.parametrize("codec", [NONE, LZ4, ZSTD])
+@pytest.mark.parametrize("codec", [NONE, GZIP, LZ4, ZSTD])
 def test_batch_from_kafka_is_stored_as_it_is(nyc, sea, codec):
     assert expand(push_batch(nyc, KAFKA_RECORDS, codec, ttl=seconds(600))) == [(1, False), (2, False), (3, False)]
     received = sea.read(3)
@@ -103,7 +103,6 @@ def test_stream_counts_the_messages_of_a_batch(nyc):
 INVALID = {
     "damaged": lambda: encode([b"intact"]).replace(b"intact", b"broken"),
     "truncated": lambda: encode([TEXT])[:-1],
-    "gzip": lambda: encode([TEXT], GZIP),
     "above-16-mib": lambda: encode([bytes(MIB)] * 17, ZSTD),
 }
 

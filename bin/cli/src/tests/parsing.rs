@@ -12,7 +12,7 @@ fn invalid_arguments_fail_at_parsing() {
         "push orders hello --key k --key-base64 aw==",
         "push orders hello --key-base64 *",
         "push orders hello --timestamp 10m",
-        "topics create orders --compression gzip",
+        "topics create orders --compression brotli",
         "push orders hello --ack sometimes",
         "push orders hello --attribute novalue",
         "push orders hello --sequence 7",

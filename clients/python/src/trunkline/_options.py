@@ -39,7 +39,7 @@ class TopicOptions(TypedDict, total=False):
     declared_lost_below: int | None
     partitions_lost_below: Mapping[int, int] | None
     default_ttl: Seconds | None
-    compression: Compression | None
+    compression: Compression | Literal["gzip", "snappy"] | None
 
 
 class Webhook(TypedDict, total=False):

@@ -27,6 +27,7 @@ pub struct Records {
     starts: Vec<u32>,
     /// `None` if the records have no timestamps.
     base_timestamp: Option<i64>,
+    timestamp_range: Option<(i64, i64)>,
 }
 
 /// One record, borrowed from its batch. Reading it allocates nothing.
@@ -38,6 +39,7 @@ pub struct Record<'a> {
     pub value: Option<&'a [u8]>,
     /// The producer's timestamp in milliseconds since the Unix epoch, or `None` if it is missing or out of range.
     pub timestamp_ms: Option<u64>,
+    timestamp_delta: i64,
     offset: i64,
     header_count: i64,
     headers: &'a [u8],
@@ -45,8 +47,25 @@ pub struct Record<'a> {
 
 impl Records {
     pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Result<Self, BatchError> {
-        let starts = find_starts(&data, count).ok_or(BatchError::Malformed("record"))?;
-        Ok(Self { data, starts, base_timestamp })
+        let mut timestamp_range: Option<(i64, i64)> = None;
+        let starts = find_starts(&data, count, |delta| {
+            let at = base_timestamp.map_or(NO_TIMESTAMP, |base| base.saturating_add(delta));
+            if at != NO_TIMESTAMP {
+                let (lowest, highest) = timestamp_range.unwrap_or((at, at));
+                timestamp_range = Some((lowest.min(at), highest.max(at)));
+            }
+        });
+        let starts = starts.ok_or(BatchError::Malformed("record"))?;
+        Ok(Self { data, starts, base_timestamp, timestamp_range })
+    }
+
+    /// Returns the lowest and the highest timestamp, or `None` if no record has one.
+    pub(super) fn timestamp_range(&self) -> Option<(i64, i64)> {
+        self.timestamp_range
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.data
     }
 
     /// Returns the number of records, which is at least 1.
@@ -128,12 +147,14 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Returns the position of each record, or `None` unless `data` consists of `count` valid records.
-fn find_starts(data: &[u8], count: u32) -> Option<Vec<u32>> {
+/// Returns the position of each record, or `None` unless `data` consists of `count` valid records. Passes each
+/// timestamp delta to `on_delta`.
+fn find_starts(data: &[u8], count: u32, mut on_delta: impl FnMut(i64)) -> Option<Vec<u32>> {
     let (mut reader, mut starts) = (Reader(data), Vec::with_capacity(data.len().min(count as usize)));
     for offset in 0..count {
         starts.push(u32::try_from(data.len() - reader.0.len()).ok()?);
         let record = reader.record(None)?;
+        on_delta(record.timestamp_delta);
         let mut headers = Reader(record.headers);
         for _ in 0..record.header_count {
             headers.header()?;
@@ -155,7 +176,15 @@ impl<'a> Reader<'a> {
         let (key, value, header_count) = (fields.bytes()?, fields.bytes()?, fields.int()?);
         let timestamp_ms = base_timestamp.and_then(|base| u64::try_from(base.checked_add(delta)?).ok());
         let timestamp_ms = timestamp_ms.filter(|ms| *ms <= PEER_NUMBER_MAX);
-        Some(Record { key, value, timestamp_ms, offset, header_count, headers: fields.0 })
+        Some(Record {
+            key,
+            value,
+            timestamp_ms,
+            timestamp_delta: delta,
+            offset,
+            header_count,
+            headers: fields.0,
+        })
     }
 
     fn header(&mut self) -> Option<(&'a str, Option<&'a [u8]>)> {

@@ -4,6 +4,9 @@ use super::*;
 use crate::convert::timestamp;
 use crate::v1::Header;
 
+const ALGORITHMS: [Compression; 4] =
+    [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
+
 fn header(name: &str, value: Option<&[u8]>) -> Header {
     Header { name: name.to_owned(), value: value.map(Bytes::copy_from_slice) }
 }
@@ -66,7 +69,7 @@ fn null_empty_and_binary_fields_survive_every_compression() {
         },
         Message { attributes: [(String::new(), String::new())].into(), ..with_payload(vec![7_u8; 70_000]) },
     ]);
-    for compression in [Compression::Unspecified, Compression::Lz4, Compression::Zstd] {
+    for compression in ALGORITHMS.into_iter().chain([Compression::Unspecified]) {
         let batch = RecordBatch::encode(&messages, 5).compress(compression);
         assert_eq!((batch.count(), batch.compression()), (6, compression));
         assert_eq!(decode(batch.into_bytes()).unwrap(), messages, "{compression:?}");
@@ -136,7 +139,58 @@ fn damage_is_detected_and_never_panics() {
 #[test]
 fn decompression_stops_at_its_limit() {
     let bomb = RecordBatch::encode(&[with_payload(vec![0_u8; DECOMPRESSED_BYTES_MAX])], 5);
-    for compression in [Compression::Lz4, Compression::Zstd] {
+    for compression in ALGORITHMS {
         assert_eq!(bomb.clone().compress(compression).open().unwrap_err(), BatchError::TooLarge);
     }
+}
+
+/// Returns the sample with `data` as its compressed records.
+fn with_data(compression: Compression, data: &[u8]) -> Bytes {
+    let batch = RecordBatch::encode(&sample(), 5);
+    RecordBatch::seal([&batch.as_bytes()[..HEADER_BYTES], data].concat(), compression).into_bytes()
+}
+
+fn sample_records() -> Bytes {
+    RecordBatch::encode(&sample(), 5).into_bytes().slice(HEADER_BYTES..)
+}
+
+#[test]
+fn compressed_data_must_end_with_the_batch() {
+    for algorithm in ALGORITHMS {
+        let data = compression::compress(algorithm, &sample_records());
+        assert_eq!(decode(with_data(algorithm, &data)).unwrap(), sample());
+        // The last four bytes of LZ4 are its end mark.
+        for wrong in [&data[..data.len() - 4], &[&data[..], &[0_u8][..]].concat()[..]] {
+            assert!(decode(with_data(algorithm, wrong)).is_err(), "{algorithm:?}");
+        }
+    }
+}
+
+#[test]
+fn snappy_needs_no_framing_and_its_declared_size_is_limited() {
+    let block = snap::raw::Encoder::new().compress_vec(&sample_records()).unwrap();
+    assert_eq!(decode(with_data(Compression::Snappy, &block)).unwrap(), sample());
+    assert_eq!(decode(with_data(Compression::Snappy, b"\xff\xff\xff\xff\x07")), Err(BatchError::TooLarge));
+}
+
+#[test]
+fn zstd_window_is_limited() {
+    let records = sample_records();
+    // A frame with one uncompressed block (RFC 8878, section 3.1.1).
+    let with_window = |log: u8| {
+        let block = (u8::try_from(records.len()).unwrap() << 3) | 1;
+        let header = [0x28, 0xb5, 0x2f, 0xfd, 0, (log - 10) << 3, block, 0, 0];
+        decode(with_data(Compression::Zstd, &[&header[..], &records[..]].concat()))
+    };
+    assert_eq!(with_window(24).unwrap(), sample());
+    assert!(with_window(25).is_err());
+}
+
+#[test]
+fn highest_timestamp_is_corrected() {
+    let batch = RecordBatch::encode(&sample(), 5);
+    let wrong = RecordBatch::parse(edited(&batch, |bytes| bytes[HIGHEST_TIMESTAMP_AT] = 1)).unwrap();
+    let opened = wrong.open().unwrap();
+    assert_eq!(wrong.timestamp_range(&opened), Some((999, 1_000)));
+    assert_eq!(wrong.with_correct_timestamp(&opened), batch);
 }

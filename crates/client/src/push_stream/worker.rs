@@ -473,6 +473,7 @@ impl Worker {
                 chunk: None,
                 require_topic: self.client.requires_topic,
                 batch,
+                whole_batches: false,
             });
         }
         let mut until = now + self.result_timeout();

@@ -133,7 +133,7 @@ fn serve_limited_topic(fixture: &Fixture) -> Log<(u32, bool)> {
                     index += 1;
                 }
                 log.lock().unwrap().push((u32::try_from(index - first).unwrap(), request.batch.is_some()));
-                let response = PushStreamResponse { results, throttled: false };
+                let response = PushStreamResponse { results, ..Default::default() };
                 responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
             }
             Ok(())

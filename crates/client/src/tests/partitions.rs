@@ -150,7 +150,7 @@ fn router(topic: &SharedTopic) -> Router {
                         indexed.map(|(index, one)| PushStreamResult { index, result: Some(one) }),
                     );
                     accepted += results.len() as u64;
-                    let response = PushStreamResponse { results, throttled: false };
+                    let response = PushStreamResponse { results, ..Default::default() };
                     responses.send(&response).await.map_err(|_| Status::cancelled("gone"))?;
                 }
                 Ok(())

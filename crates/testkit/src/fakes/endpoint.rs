@@ -358,7 +358,7 @@ async fn serve_push_stream(
             index += 1;
         }
         tokio::time::sleep(pause).await;
-        if responses.send(&PushStreamResponse { results, throttled: false }).await.is_err() {
+        if responses.send(&PushStreamResponse { results, ..Default::default() }).await.is_err() {
             break;
         }
         if let Some(ended) = ended {

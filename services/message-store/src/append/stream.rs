@@ -10,6 +10,7 @@ use trunkline_types::limits::HEARTBEAT_INTERVAL;
 use trunkline_wire::internal::{AppendRequest, AppendResponse, AppendResult, TaggedBatch, append_result};
 
 use crate::append::input::AppendInput;
+use crate::append::stopped::{Flow, StoppedFlows};
 use crate::convert;
 use crate::error::StoreError;
 use crate::rpc_context::{RpcContext, first_request};
@@ -42,10 +43,13 @@ async fn receive_appends(
     requests: &mut Receiver<AppendRequest>,
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
-    let mut batches = first;
+    let (mut batches, mut stopped) = (first, StoppedFlows::default());
     loop {
         if !batches.is_empty() {
-            admit(rpc, stream, batches, responses).await?;
+            admit(rpc, stream, batches, &mut stopped, responses).await?;
+        }
+        if stopped.is_full() {
+            return Err(StoreError::Overloaded("too many batches of this stream were rejected"));
         }
         match requests.next().await? {
             Some(request) => batches = request.batches,
@@ -60,10 +64,15 @@ async fn admit(
     rpc: &RpcContext,
     stream: u64,
     mut batches: Vec<TaggedBatch>,
+    stopped: &mut StoppedFlows,
     responses: &Responder<AppendResponse>,
 ) -> Result<(), StoreError> {
     let mut rejected = Vec::new();
     batches.retain(|append| {
+        if let Err(error) = stopped.check(Flow::of(append)) {
+            rejected.push(rejection(append, &not_stored(error)));
+            return false;
+        }
         let is_valid = append.batch.as_ref().map_or(append.barrier.is_some(), |batch| batch.verify().is_ok());
         if !is_valid {
             let error = StoreError::Invalid("batch.checksum", "does not match the records");
@@ -84,6 +93,7 @@ async fn admit(
         }
         Ok(_) => {}
         Err(error) => {
+            batches.iter().for_each(|append| stopped.record(Flow::of(append), &error));
             let status = not_stored(error);
             rejected.extend(batches.iter().map(|append| rejection(append, &status)));
         }

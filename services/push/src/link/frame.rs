@@ -86,7 +86,18 @@ impl Frame {
     }
 
     pub(super) fn add(&mut self, append: Append) {
-        let Append { content, first_batch, level, deadline, reply, permit, push_stream, span, .. } = append;
+        let Append {
+            content,
+            first_batch,
+            level,
+            deadline,
+            reply,
+            permit,
+            push_stream,
+            rejects_following,
+            span,
+            ..
+        } = append;
         let waiter = |batch: u64, count: u32| Waiter {
             batch,
             count,
@@ -99,6 +110,7 @@ impl Frame {
             level: level.into(),
             timeout_ms: timeout_ms(deadline),
             push_stream,
+            rejects_following,
             ..TaggedBatch::default()
         };
         match content {
@@ -202,6 +214,7 @@ mod tests {
             permit: admission.try_acquire(owner, AckLevel::Local, 1, 1, 0).unwrap(),
             stream: AppendStreamId { node: NodeId(1), incarnation: Incarnation::default(), number: 1 },
             push_stream: 0,
+            rejects_following: false,
             span: None,
         }
     }

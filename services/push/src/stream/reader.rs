@@ -3,6 +3,8 @@
 //! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
 
+mod whole_batches;
+
 use std::pin::pin;
 use std::time::Duration;
 
@@ -21,6 +23,7 @@ use trunkline_types::limits::{
     DEADLINE_MAX, PAYLOAD_IDLE_MAX, THROTTLE_NOTICE_INTERVAL, UPLOAD_CHUNKS_AHEAD,
 };
 
+use self::whole_batches::WholeBatchReader;
 use super::access::StreamAccess;
 use super::submitter::{Submission, Submitter};
 use super::window::StreamWindow;
@@ -139,6 +142,7 @@ impl<'a> Reader<'a> {
     async fn read_all(&mut self, mut requests: Receiver<PushStreamRequest>) -> Result<(), PushError> {
         let ctx = self.ctx;
         let mut removed = pin!(wait_for_service(&ctx.node, false));
+        let (mut is_first, mut whole) = (true, None::<Box<WholeBatchReader>>);
         loop {
             let idle_timer = match &self.chunks {
                 Chunks::Uploading(active) => Some(sleep_until(active.idle_deadline)),
@@ -150,7 +154,16 @@ impl<'a> Reader<'a> {
                 () = self.ctx.admission.draining() => return Err(PushError::StreamDrained { accepted: self.next }),
                 () = &mut removed => return Err(PushError::StreamDrained { accepted: self.next }),
                 request = requests.next() => match request.map_err(PushError::ClientStream)? {
-                    Some(request) => self.on_request(request).await?,
+                    Some(request) => {
+                        if std::mem::take(&mut is_first) && request.whole_batches {
+                            whole = Some(Box::new(WholeBatchReader::new()));
+                            self.submitter.report_debts().await;
+                        }
+                        match &mut whole {
+                            Some(whole) => whole.on_request(self, request).await?,
+                            None => self.on_request(request).await?,
+                        }
+                    }
                     None => return Ok(()),
                 },
                 Some(()) = OptionFuture::from(idle_timer) => self.abandon_upload().await,
@@ -234,6 +247,7 @@ impl<'a> Reader<'a> {
                 permit: None,
                 bytes: 0,
                 uncompressed_bytes: 0,
+                whole: None,
             }));
         }
     }

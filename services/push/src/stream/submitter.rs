@@ -12,6 +12,7 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::{Bucket, Lane, TopicId, TopicName};
 
 use super::access::StreamAccess;
+use super::whole::WholeBatch;
 use super::window::{StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
 use crate::admission::{Owner, Permit};
@@ -51,6 +52,8 @@ pub(super) struct Submission<'a> {
     pub(super) bytes: usize,
     /// The size of the valid messages without compression.
     pub(super) uncompressed_bytes: usize,
+    /// Set on a stream with `whole_batches`. The only batch then has one stream index.
+    pub(super) whole: Option<WholeBatch>,
 }
 
 impl Submission<'_> {
@@ -233,6 +236,9 @@ impl<'a> Submitter<'a> {
             return Err(PushError::OrderNotKept { accepted: self.submitted });
         }
         match self.await_lane_switch(lane, route, &submission, &permit).await {
+            Ok(()) if submission.whole.as_ref().is_some_and(WholeBatch::is_stopped) => {
+                self.reject(&submission, &PushError::RejectedToKeepOrder).await;
+            }
             Ok(()) => {
                 for (bucket, coordinator) in route {
                     let push_stream = match self.last_sent.get(bucket) {
@@ -314,6 +320,7 @@ impl<'a> Submitter<'a> {
             parts,
             invalid,
             permit: window_permit,
+            whole,
             ..
         } = submission;
         let (level, window_permit) = (topic.effective_level(requested_level), window_permit.map(Arc::new));
@@ -338,6 +345,7 @@ impl<'a> Submitter<'a> {
                 level,
                 batches: batches.iter().map(start).zip(members).collect(),
                 remaining: count,
+                whole: whole.clone(),
                 since,
                 deadline,
                 _permit: window_permit.clone(),
@@ -354,9 +362,14 @@ impl<'a> Submitter<'a> {
                 permit: permit.clone(),
                 stream: coordinator.stream,
                 push_stream: self.last_sent[&id.bucket()].push_stream,
+                rejects_following: whole.is_some(),
                 span,
             };
             coordinator.link.append(append).await;
+        }
+        // The link may have rejected the batch, and the writer would learn that only after the next one is sent.
+        if let Some(whole) = whole.filter(|_| Instant::now() >= deadline) {
+            whole.stop();
         }
         self.submitted = indexes.end;
     }
@@ -371,6 +384,9 @@ impl<'a> Submitter<'a> {
     /// Rejects all messages of `submission`.
     pub(super) async fn reject(&mut self, submission: &Submission<'a>, error: &PushError) {
         self.refund(submission);
+        if let Some(whole) = &submission.whole {
+            whole.fail(error);
+        }
         let is_encoded = submission.members().any(Members::is_encoded);
         self.reject_range(submission.indexes.clone(), is_encoded, submission.requested_level, error).await;
     }
@@ -400,6 +416,11 @@ impl<'a> Submitter<'a> {
     /// Reports to the client that the stream waits for a rate quota. A client that does not read gets no report.
     pub(super) fn report_throttling(&self) {
         let _ = self.events.try_send(StreamEvent::Throttled);
+    }
+
+    /// Makes the responses report the time until the caller is within its rate quota.
+    pub(super) async fn report_debts(&self) {
+        self.notify(StreamEvent::WholeBatches).await;
     }
 
     /// Ends the stream with `result`, once all messages in flight have completed.

@@ -16,6 +16,7 @@ use trunkline_ports::Span;
 use trunkline_rpc::{Caller, Responder};
 use trunkline_types::{NodeId, PartitionCount, TopicId, TopicName};
 
+use super::whole::WholeBatch;
 use super::window::WindowPermit;
 use crate::append::{AppendOutcome, AppendUpdate};
 use crate::context::PushContext;
@@ -36,6 +37,8 @@ pub(super) enum StreamEvent<'a> {
     Rejected { index: u64, count: u32, error: PushError },
     /// The reader waits for a rate quota.
     Throttled,
+    /// The stream has `whole_batches`.
+    WholeBatches,
     /// No more messages follow. The stream ends with this result once all messages in flight have completed.
     Ended(Result<(), PushError>),
 }
@@ -51,6 +54,8 @@ pub(super) struct InFlightAppend<'a> {
     pub(super) batches: Vec<(BatchProgress, Members)>,
     /// The number of messages without a result.
     pub(super) remaining: usize,
+    /// Merges the results, on a stream with `whole_batches`.
+    pub(super) whole: Option<WholeBatch>,
     pub(super) since: Instant,
     pub(super) deadline: Instant,
     /// Shared by all parts of the request.
@@ -77,6 +82,7 @@ pub(super) struct Writer<'a> {
     results: Vec<PushStreamResult>,
     /// Whether the next response reports that the stream is throttled.
     is_throttled: bool,
+    has_whole_batches: bool,
     ended: Option<Result<(), PushError>>,
 }
 
@@ -101,6 +107,7 @@ impl<'a> Writer<'a> {
             polls: SelectAll::new(),
             results: Vec::new(),
             is_throttled: false,
+            has_whole_batches: false,
             ended: None,
         }
     }
@@ -114,8 +121,13 @@ impl<'a> Writer<'a> {
             while !self.results.is_empty() || self.is_throttled {
                 let count = self.results.len().min(RESULTS_MAX);
                 let throttled = std::mem::take(&mut self.is_throttled);
-                let response =
-                    PushStreamResponse { results: self.results.drain(..count).collect(), throttled };
+                let debt = self.has_whole_batches.then(|| self.ctx.stream_quotas.check(self.caller).err());
+                let throttle = debt.flatten().and_then(|debt| debt.retry_after.try_into().ok());
+                let response = PushStreamResponse {
+                    results: self.results.drain(..count).collect(),
+                    throttled,
+                    throttle,
+                };
                 if responses.send(&response).await.is_err() {
                     return Err(PushError::ClientStream(Status::cancelled("the caller is gone")));
                 }
@@ -166,6 +178,7 @@ impl<'a> Writer<'a> {
                 self.results.push(PushStreamResult { index, result: Some(PushResult { count, ..result }) });
             }
             StreamEvent::Throttled => self.is_throttled = true,
+            StreamEvent::WholeBatches => self.has_whole_batches = true,
             StreamEvent::Ended(result) => self.ended = Some(result),
         }
     }
@@ -227,10 +240,23 @@ impl<'a> Writer<'a> {
         {
             self.broken.cancel();
         }
-        for (index, result) in
-            for_stream(result, self.broken).expand(members, offsets, topic.partition(), sent.partitions)
-        {
-            self.results.push(PushStreamResult { index, result: Some(result) });
+        let result = for_stream(result, self.broken);
+        let ready = match &mut sent.whole {
+            None => Some((result, offsets, 0)),
+            Some(whole) => {
+                whole.record(offsets.start, result);
+                if sent.remaining == 0 {
+                    Some((whole.take_result(), members.offsets(), whole.push_time_ms))
+                } else {
+                    None
+                }
+            }
+        };
+        if let Some((result, offsets, push_time_ms)) = ready {
+            for (index, result) in result.expand(members, offsets, topic.partition(), sent.partitions) {
+                self.results
+                    .push(PushStreamResult { index, result: Some(PushResult { push_time_ms, ..result }) });
+            }
         }
         if sent.remaining == 0 {
             self.deadlines.remove(&(sent.deadline, first));

@@ -1,0 +1,54 @@
+//! The changes that a push server makes to a producer's batch. `opened` is always the result of [`RecordBatch::open`].
+
+use super::records::NO_TIMESTAMP;
+use super::{
+    ATTRIBUTES_AT, COMPRESSION_BITS, HEADER_BYTES, HIGHEST_TIMESTAMP_AT, LAST_OFFSET_AT, LOG_APPEND_TIME,
+    RecordBatch, Records, attributes, compression, field,
+};
+use crate::v1::Compression;
+
+impl RecordBatch {
+    /// Returns the lowest and the highest timestamp that Kafka's clients show, in milliseconds since the Unix epoch, or
+    /// `None` if they show none.
+    pub fn timestamp_range(&self, opened: &Records) -> Option<(i64, i64)> {
+        if attributes(&self.bytes) & LOG_APPEND_TIME == 0 {
+            return opened.timestamp_range();
+        }
+        let shared = i64::from_be_bytes(field(&self.bytes, HIGHEST_TIMESTAMP_AT));
+        (shared != NO_TIMESTAMP).then_some((shared, shared))
+    }
+
+    /// Makes the header's highest timestamp that of the records. Copies the batch only if it was wrong.
+    #[must_use]
+    pub fn with_correct_timestamp(self, opened: &Records) -> Self {
+        let highest = self.timestamp_range(opened).map_or(NO_TIMESTAMP, |(_, highest)| highest);
+        if highest == i64::from_be_bytes(field(&self.bytes, HIGHEST_TIMESTAMP_AT)) {
+            return self;
+        }
+        self.with_header(attributes(&self.bytes), highest)
+    }
+
+    /// Returns a copy whose records have no timestamps of their own. Kafka's clients show `push_time_ms` for them, in
+    /// milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn with_push_time(&self, push_time_ms: u64) -> Self {
+        self.with_header(attributes(&self.bytes) | LOG_APPEND_TIME, push_time_ms.cast_signed())
+    }
+
+    /// Returns a copy that has `algorithm`, even if that makes it larger.
+    #[must_use]
+    pub fn with_compression(&self, opened: &Records, algorithm: Compression) -> Self {
+        let records = compression::compress(algorithm, opened.as_bytes());
+        let mut bytes = [&self.bytes[..HEADER_BYTES], &records[..]].concat();
+        let others = attributes(&bytes) & !COMPRESSION_BITS;
+        bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&others.to_be_bytes());
+        Self::seal(bytes, algorithm)
+    }
+
+    fn with_header(&self, attributes: u16, highest_timestamp: i64) -> Self {
+        let mut bytes = self.bytes.to_vec();
+        bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&attributes.to_be_bytes());
+        bytes[HIGHEST_TIMESTAMP_AT..][..8].copy_from_slice(&highest_timestamp.to_be_bytes());
+        Self::seal(bytes, self.compression)
+    }
+}

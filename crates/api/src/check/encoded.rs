@@ -1,0 +1,147 @@
+//! Validation of batches that their producer has encoded.
+
+use tonic::Status;
+use trunkline_types::limits::{
+    DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RECORD_BYTES_MAX,
+    RECORD_HEADERS_MAX,
+};
+
+use super::{fields, producer};
+use crate::batch::{BatchError, RecordBatch, Records};
+use crate::status::{invalid, with_metadata};
+use crate::v1::{BatchRules, Compression, EncodedBatch, Message};
+
+/// Checks and opens a batch that its producer has encoded, and corrects its highest timestamp. `payload_bytes_max` is the
+/// topic's limit on a payload.
+///
+/// This decompresses the batch, which takes at most [`DECOMPRESSED_BYTES_MAX`].
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with the field and the limit.
+pub fn encoded_batch(batch: &EncodedBatch, payload_bytes_max: u64) -> Result<(RecordBatch, Records), Status> {
+    if batch.sequence_wraps || batch.rules.is_some() {
+        return Err(invalid(
+            "batch",
+            "can have sequence_wraps and rules only on a stream with whole_batches",
+        ));
+    }
+    let (parsed, records) = open(batch, ENCODED_BATCH_BYTES_MAX)?;
+    record_sizes(&records, usize::try_from(payload_bytes_max).unwrap_or(usize::MAX))?;
+    Ok((parsed, records))
+}
+
+/// Like [`encoded_batch`], for a stream with `whole_batches`. It also accepts a [`large_record`], and does not check the
+/// batch's rules.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with the field and the limit.
+pub fn whole_batch(batch: &EncodedBatch, inline_max: u64) -> Result<(RecordBatch, Records), Status> {
+    let (parsed, records) = open(batch, DECOMPRESSED_BYTES_MAX)?;
+    if let Some(message) = large_record(&records, inline_max) {
+        fields(&message, "batch.records[0]")?;
+    } else {
+        batch_size(batch, ENCODED_BATCH_BYTES_MAX)?;
+        record_sizes(&records, usize::MAX)?;
+    }
+    Ok((parsed, records))
+}
+
+/// Returns the only record of a batch if its value has more than `inline_max` bytes, and it has no more headers than any
+/// record may have.
+pub fn large_record(records: &Records, inline_max: u64) -> Option<Message> {
+    let record = records.get(0);
+    let is_large = records.count() == 1 && record.value?.len() as u64 > inline_max;
+    (is_large && record.headers().count() <= RECORD_HEADERS_MAX).then(|| records.message(0))
+}
+
+/// Checks a batch and its opened `records` against `rules`. `now_ms` is in milliseconds since the Unix epoch.
+///
+/// # Errors
+/// `INVALID_ARGUMENT` with the field and the limit.
+pub fn batch_rules(
+    rules: BatchRules,
+    batch: &RecordBatch,
+    records: &Records,
+    now_ms: u64,
+) -> Result<(), Status> {
+    if let Some(number) = rules.compression.filter(|number| Compression::try_from(*number).is_err()) {
+        return Err(invalid(
+            "batch.rules.compression",
+            format!("is {number}, which is no compression algorithm"),
+        ));
+    }
+    if rules.requires_key
+        && let Some(index) = records.iter().position(|record| record.key.is_none())
+    {
+        return Err(invalid(format!("batch.records[{index}].key"), "must not be null in this topic"));
+    }
+    let Some((lowest, highest)) = batch.timestamp_range(records).filter(|_| !rules.use_push_time) else {
+        return Ok(());
+    };
+    for (distance, max, side) in [
+        (i128::from(now_ms) - i128::from(lowest), rules.timestamp_before_ms_max, "before"),
+        (i128::from(highest) - i128::from(now_ms), rules.timestamp_after_ms_max, "after"),
+    ] {
+        if let Some(max) = max.filter(|max| distance > i128::from(*max)) {
+            let problem =
+                format!("has a timestamp {distance} ms {side} the server's time, at most {max} are allowed");
+            return Err(with_metadata(&invalid("batch.records", problem), "problem", "timestamp"));
+        }
+    }
+    Ok(())
+}
+
+fn open(batch: &EncodedBatch, bytes_max: usize) -> Result<(RecordBatch, Records), Status> {
+    batch_size(batch, bytes_max)?;
+    let parsed = RecordBatch::parse(batch.records.clone()).map_err(malformed)?;
+    let (producer_id, first, ttl) = (batch.producer_id.clone(), batch.producer_sequence, batch.ttl);
+    let mut shared = Message { producer_id, producer_sequence: first, ttl, ..Message::default() };
+    fields(&shared, "batch")?;
+    if first > 0 {
+        shared.producer_sequence = first + u64::from(parsed.count() - 1);
+        producer(&shared, "batch")?;
+    }
+    let records = parsed.open().map_err(malformed)?;
+    Ok((parsed.with_correct_timestamp(&records), records))
+}
+
+fn batch_size(batch: &EncodedBatch, max: usize) -> Result<(), Status> {
+    let bytes = batch.records.len();
+    if bytes > max {
+        let problem = format!("is {bytes} bytes long, at most {max} are allowed");
+        return Err(too_large(&invalid("batch.records", problem)));
+    }
+    Ok(())
+}
+
+fn record_sizes(records: &Records, value_max: usize) -> Result<(), Status> {
+    for (index, record) in records.iter().enumerate() {
+        let value = record.value.map_or(0, <[u8]>::len);
+        for (amount, max, unit) in [
+            (value, value_max.min(PAYLOAD_INLINE_BYTES_MAX), "bytes in its value"),
+            (record.headers().count(), RECORD_HEADERS_MAX, "headers"),
+            (record.size(), RECORD_BYTES_MAX, "bytes"),
+        ] {
+            if amount > max {
+                let problem = format!("has {amount} {unit}, at most {max} are allowed");
+                let error = invalid(format!("batch.records[{index}]"), problem);
+                // A producer that splits the batch can send the value as a large record.
+                return Err(if value > PAYLOAD_INLINE_BYTES_MAX { too_large(&error) } else { error });
+            }
+        }
+    }
+    Ok(())
+}
+
+fn malformed(error: BatchError) -> Status {
+    let status = invalid("batch.records", error.to_string());
+    match error {
+        BatchError::Corrupt => with_metadata(&status, "problem", "corrupt"),
+        BatchError::Count(1..) => too_large(&status),
+        _ => status,
+    }
+}
+
+fn too_large(error: &Status) -> Status {
+    with_metadata(error, "problem", "size")
+}

@@ -1,0 +1,256 @@
+//! Produce and InitProducerId. A connection's batches go unopened into one `PushStream`, in the order of their requests.
+//!
+//! A batch must not overtake an earlier one that the client will retry. After such an error, the connection stores nothing
+//! more in that partition, because it cannot tell a retry from a later batch that was already on its way. It closes
+//! instead, and the client resends its batches in order.
+
+mod batch;
+mod slow;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use trunkline_api::Status;
+use trunkline_api::batch::Summary;
+use trunkline_api::status::{self, reason};
+use trunkline_api::v1::{PushResult, PushStreamRequest};
+use trunkline_kafka_wire::messages::{
+    InitProducerIdRequest, InitProducerIdResponse, ProducePartition, ProduceRequest, ProduceResponse,
+    ProduceResult,
+};
+use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_types::limits::{DEADLINE_MAX, NAME_BYTES_MAX};
+
+use self::batch::Destination;
+use self::slow::Detector;
+pub(crate) use self::slow::SlowProducers;
+use self::stream::{BatchStream, PendingResult};
+use crate::call::{Call, millis};
+use crate::error::{Failure, Operation};
+use crate::topics::Topics;
+
+const TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The base offset of a batch that has none yet. Clients add each record's position to it, so -1 would not stay negative.
+const UNKNOWN_OFFSET: i64 = -(1 << 40);
+/// Once this many partitions of a connection are stopped, all are.
+const STOPPED_MAX: usize = 1_024;
+
+/// Returns a random ID, which needs no consensus.
+pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {
+    if request.transactional_id.is_some() {
+        return InitProducerIdResponse { error_code: Failure::no_transactions().code, ..Default::default() };
+    }
+    let producer_id = (call.backend.process.random() >> 1).cast_signed();
+    InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }
+}
+
+/// The writes of one connection.
+#[derive(Debug)]
+pub(crate) struct Producer {
+    state: Mutex<State>,
+    stream: OnceLock<BatchStream>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// Completes when the latest request has passed its batches to the stream.
+    last_turn: Option<oneshot::Receiver<()>>,
+    /// The topics and partitions in which this connection stores nothing more.
+    stopped: BTreeSet<(String, i32)>,
+    must_close: bool,
+    detector: Detector,
+}
+
+/// The facts about one batch that are needed after it was sent.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    partition: i32,
+    bytes: usize,
+    /// `None` if the batch is malformed, which the push server reports.
+    summary: Option<Summary>,
+}
+
+impl Producer {
+    pub(crate) fn new(slow: Arc<SlowProducers>) -> Self {
+        let state = State {
+            last_turn: None,
+            stopped: BTreeSet::new(),
+            must_close: false,
+            detector: Detector::new(slow),
+        };
+        Self { state: Mutex::new(state), stream: OnceLock::new() }
+    }
+
+    /// Returns whether the connection must read no further request, and close after its pending responses.
+    pub(crate) fn must_close(&self) -> bool {
+        self.state().must_close || self.stream.get().is_some_and(BatchStream::has_failed)
+    }
+
+    /// Stores the request's batches after those of all requests whose futures were first polled before this one.
+    pub(crate) async fn produce(
+        &self,
+        call: &Call,
+        topics: &Topics,
+        request: ProduceRequest,
+    ) -> ProduceResponse {
+        let find = move |name: String| async move {
+            let known = topics.find(call, &name).await?;
+            let (local_acks, bytes_max, rules) = (known.local_acks, known.batch_bytes_max, known.rules);
+            Ok::<_, Status>(Destination { local_acks, bytes_max, rules })
+        };
+        self.produce_with(call, request, find).await
+    }
+
+    async fn produce_with<F: Future<Output = Result<Destination, Status>>>(
+        &self,
+        call: &Call,
+        request: ProduceRequest,
+        find: impl Fn(String) -> F,
+    ) -> ProduceResponse {
+        let (turn, next) = oneshot::channel();
+        let previous = self.state().last_turn.replace(next);
+        let started = Instant::now();
+        let deadline = started + millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX);
+        let (refusal, acks) = (refusal(call, &request), request.acks);
+        let mut destinations = Vec::with_capacity(request.topics.len());
+        for topic in &request.topics {
+            destinations.push(match &refusal {
+                Some(refusal) => Err(refusal.clone()),
+                None => within(call, deadline, find(topic.name.clone())).await,
+            });
+        }
+        // This has no timeout, or the next request could pass the previous one. That one's deadline limits the wait.
+        if let Some(previous) = previous {
+            let _ = previous.await;
+        }
+        let mut sent = Vec::with_capacity(destinations.len());
+        for (Topic { name, partitions }, destination) in request.topics.into_iter().zip(destinations) {
+            let mut pending = Vec::with_capacity(partitions.len());
+            for ProducePartition { index, records } in partitions {
+                let entry = Entry { partition: index, bytes: records.len(), summary: Summary::of(&records) };
+                let push = destination.clone().and_then(|to| to.request(call, &name, acks, entry, records));
+                let result = match push {
+                    Ok(push) => within(call, deadline, self.send(call, index, push)).await,
+                    Err(failure) => Err(failure),
+                };
+                match &result {
+                    Ok(_) => self.state().detector.on_sent(&name, index, started),
+                    Err(failure) => self.state().on_failure(&name, entry, failure.code),
+                }
+                pending.push((entry, result));
+            }
+            sent.push(Topic { name, partitions: pending });
+        }
+        drop(turn);
+        let mut topics = Vec::with_capacity(sent.len());
+        for Topic { name, partitions } in sent {
+            let mut results = Vec::with_capacity(partitions.len());
+            for (entry, pending) in partitions {
+                let result = match pending {
+                    Ok(pending) => {
+                        let result = within(call, deadline, pending.wait(call)).await;
+                        let mut state = self.state();
+                        // With acks=0, the client does not wait.
+                        let latency = (result.is_ok() && acks != 0).then(|| started.elapsed());
+                        state.detector.on_done(&call.client_id, &name, entry, latency);
+                        result.inspect_err(|failure| state.on_failure(&name, entry, failure.code))
+                    }
+                    Err(failure) => Err(failure),
+                };
+                results.push(to_result(entry.partition, result));
+            }
+            topics.push(Topic { name, partitions: results });
+        }
+        ProduceResponse { topics, throttle_time_ms: call.throttle_time_ms() }
+    }
+
+    async fn send(
+        &self,
+        call: &Call,
+        partition: i32,
+        push: PushStreamRequest,
+    ) -> Result<PendingResult, Status> {
+        if self.state().is_stopped(&push.topic, partition) {
+            let message = "an earlier batch of this partition has failed; retry on a new connection";
+            return Err(status::not_stored(&status::unavailable(reason::ORDER_NOT_KEPT, message)));
+        }
+        Ok(self.stream.get_or_init(|| BatchStream::start(call)).send(push).await)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn is_stopped(&self, topic: &str, partition: i32) -> bool {
+        !self.stopped.is_empty()
+            && (self.stopped.len() >= STOPPED_MAX || self.stopped.contains(&(topic.to_owned(), partition)))
+    }
+
+    /// Stops the partition if the client may retry the batch.
+    fn on_failure(&mut self, topic: &str, entry: Entry, code: ErrorCode) {
+        let idempotent = entry.summary.filter(|summary| summary.producer_id >= 0);
+        let stops = match code {
+            ErrorCode::NOT_LEADER_OR_FOLLOWER
+            | ErrorCode::NOT_ENOUGH_REPLICAS
+            | ErrorCode::REQUEST_TIMED_OUT => {
+                self.must_close = true;
+                true
+            }
+            // As in Kafka, the connection stays open after these errors, and only an idempotent producer keeps its order.
+            ErrorCode::UNKNOWN_TOPIC_OR_PARTITION | ErrorCode::CORRUPT_MESSAGE => idempotent.is_some(),
+            // The Java client splits the batch, and sends the parts.
+            ErrorCode::MESSAGE_TOO_LARGE => idempotent.is_some_and(|summary| summary.count > 1),
+            _ => false,
+        };
+        if stops && topic.len() <= NAME_BYTES_MAX && self.stopped.len() < STOPPED_MAX {
+            self.stopped.insert((topic.to_owned(), entry.partition));
+        }
+    }
+}
+
+/// Returns the error of all partitions, if the request as a whole cannot be served.
+fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
+    if request.transactional_id.is_some() {
+        Some(Failure::no_transactions())
+    } else if !(-1..=1).contains(&request.acks) {
+        Some(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all"))
+    } else if call.view.is_leader {
+        None
+    } else {
+        Some(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, "another datacenter serves this client"))
+    }
+}
+
+async fn within<T>(
+    call: &Call,
+    deadline: Instant,
+    step: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Failure> {
+    let result = timeout_at(deadline, step).await.unwrap_or_else(|_| Err(status::deadline_exceeded()));
+    result.map_err(|error| call.fail(&error, Operation::Write))
+}
+
+fn to_result(index: i32, result: Result<PushResult, Failure>) -> ProduceResult {
+    match result {
+        Ok(PushResult { message_id, push_time_ms, .. }) => ProduceResult {
+            index,
+            base_offset: message_id.checked_sub(1).map_or(UNKNOWN_OFFSET, u64::cast_signed),
+            log_append_time_ms: if push_time_ms == 0 { -1 } else { push_time_ms.cast_signed() },
+            ..ProduceResult::default()
+        },
+        Err(Failure { code, message }) => ProduceResult {
+            index,
+            error_code: code,
+            error_message: Some(message),
+            ..ProduceResult::default()
+        },
+    }
+}

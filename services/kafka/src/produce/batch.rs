@@ -1,0 +1,77 @@
+//! Converts one batch of a Produce request to a request of the `PushStream`.
+
+use bytes::Bytes;
+use trunkline_api::batch::Summary;
+use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushStreamRequest};
+use trunkline_kafka_wire::ErrorCode;
+
+use super::Entry;
+use crate::call::Call;
+use crate::error::Failure;
+
+/// The first version of Produce that allows Zstandard (KIP-110).
+const ZSTD_VERSION: i16 = 7;
+
+/// The settings of a topic that concern producers.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Destination {
+    pub(super) local_acks: bool,
+    /// `max.message.bytes`, which limits the compressed batch.
+    pub(super) bytes_max: usize,
+    pub(super) rules: BatchRules,
+}
+
+impl Destination {
+    /// Makes the checks that need only the batch's header. The push server makes the others.
+    pub(super) fn request(
+        self,
+        call: &Call,
+        topic: &str,
+        acks: i16,
+        Entry { partition, bytes, summary }: Entry,
+        records: Bytes,
+    ) -> Result<PushStreamRequest, Failure> {
+        let partition = u32::try_from(partition)
+            .map_err(|_| Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the partition is negative"))?;
+        if summary.is_some_and(|summary| summary.is_transactional) {
+            return Err(Failure::no_transactions());
+        }
+        if call.version < ZSTD_VERSION
+            && summary.and_then(|summary| summary.compression) == Some(Compression::Zstd)
+        {
+            let message = format!("zstd needs version {ZSTD_VERSION} of Produce");
+            return Err(Failure::new(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, message));
+        }
+        if bytes > self.bytes_max {
+            let message = format!("the batch has {bytes} bytes, and max.message.bytes is {}", self.bytes_max);
+            return Err(Failure::new(ErrorCode::MESSAGE_TOO_LARGE, message));
+        }
+        let mut batch = EncodedBatch {
+            records,
+            partition: Some(partition),
+            rules: Some(self.rules),
+            ..Default::default()
+        };
+        if let Some(summary) = summary.filter(|summary| summary.producer_id >= 0) {
+            batch.producer_id = producer_id(summary);
+            // The push server rejects 0.
+            batch.producer_sequence = u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1);
+            batch.sequence_wraps = true;
+        }
+        let level = if acks == 0 || self.local_acks { AckLevel::Local } else { AckLevel::Ordered };
+        Ok(PushStreamRequest {
+            topic: topic.to_owned(),
+            ack_level: level.into(),
+            require_topic: true,
+            batch: Some(batch),
+            whole_batches: true,
+            ..PushStreamRequest::default()
+        })
+    }
+}
+
+/// Returns an ID with the prefix of generated ones. Each epoch is another producer, because its numbers start again.
+fn producer_id(summary: Summary) -> Bytes {
+    let (id, epoch) = (summary.producer_id.to_be_bytes(), summary.producer_epoch.to_be_bytes());
+    [&[0xff_u8; 4][..], &id[..], &epoch[..], &[0_u8; 2][..]].concat().into()
+}

@@ -1,0 +1,218 @@
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::time::sleep;
+use trunkline_api::batch::RecordBatch;
+use trunkline_api::v1::{
+    AckLevel, BatchRules, Compression, Message, PushStreamResponse, PushStreamResult, push_service,
+};
+use trunkline_rpc::Router;
+
+use super::*;
+
+const LATENCY: Duration = Duration::from_millis(100);
+
+/// One connection, and a push server that answers one batch per `LATENCY`. Topics behave as their names say.
+struct Fixture {
+    producer: Producer,
+    router: Router,
+    /// The requests of each stream.
+    streams: Arc<Mutex<Vec<Vec<PushStreamRequest>>>>,
+    slow: Arc<SlowProducers>,
+    /// Its process runs the stream's task.
+    backend: Arc<crate::call::Backend>,
+}
+
+fn respond(index: u64, request: &PushStreamRequest) -> Result<PushStreamResponse, Status> {
+    let mut result = PushResult::default();
+    match request.topic.as_str() {
+        "busy" => result.error = Some(status::to_message(&status::overloaded("", LATENCY))),
+        "revoked" => return Err(status::permission_denied("")),
+        _ if request.ack_level() == AckLevel::Ordered => result.message_id = index + 1,
+        _ => {}
+    }
+    let throttle = (request.topic == "throttled").then(|| LATENCY.try_into().unwrap());
+    Ok(PushStreamResponse {
+        results: vec![PushStreamResult { index, result: Some(result) }],
+        throttled: false,
+        throttle,
+    })
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let streams = Arc::new(Mutex::new(Vec::<Vec<PushStreamRequest>>::new()));
+        let shared = streams.clone();
+        let router = Router::new().streaming(push_service::PUSH_STREAM, move |_, mut requests, responses| {
+            let streams = shared.clone();
+            streams.lock().unwrap().push(Vec::new());
+            async move {
+                let mut index = 0;
+                while let Some(request) = requests.next().await? {
+                    streams.lock().unwrap().last_mut().unwrap().push(request.clone());
+                    sleep(if request.topic == "stalled" { DEADLINE_MAX } else { LATENCY }).await;
+                    let response = respond(index, &request)?;
+                    responses.send(&response).await.unwrap();
+                    index += 1;
+                }
+                Ok::<(), Status>(())
+            }
+        });
+        let (slow, backend) = (Arc::<SlowProducers>::default(), Call::for_test(router.clone(), 8).backend);
+        Self { producer: Producer::new(slow.clone()), router, streams, slow, backend }
+    }
+
+    fn call(&self, version: i16) -> Call {
+        let mut call = Call::for_test(self.router.clone(), version);
+        call.backend = self.backend.clone();
+        call
+    }
+
+    async fn respond(&self, call: &Call, request: ProduceRequest, lookup: Duration) -> ProduceResult {
+        let find = move |name: String| async move {
+            sleep(lookup).await;
+            let destination =
+                Destination { local_acks: name == "local", bytes_max: 500, rules: BatchRules::default() };
+            if name == "missing" { Err(status::not_found("")) } else { Ok(destination) }
+        };
+        self.producer.produce_with(call, request, find).await.topics.remove(0).partitions.remove(0)
+    }
+
+    async fn produce(&self, request: ProduceRequest) -> ProduceResult {
+        self.respond(&self.call(8), request, Duration::ZERO).await
+    }
+
+    fn received(&self) -> Vec<PushStreamRequest> {
+        self.streams.lock().unwrap().concat()
+    }
+}
+
+fn records(count: usize, bytes: usize) -> RecordBatch {
+    RecordBatch::encode(&vec![Message { payload: vec![1; bytes].into(), ..Message::default() }; count], 5)
+}
+
+/// Returns a batch of the producer 9. The gateway does not check its CRC.
+fn idempotent(batch: &RecordBatch, epoch: u8, sequence: u8) -> Bytes {
+    let mut bytes = batch.as_bytes().to_vec();
+    bytes[43..57].copy_from_slice(&[0, 0, 0, 0, 0, 0, 0, 9, 0, epoch, 0, 0, 0, sequence]);
+    bytes.into()
+}
+
+fn with_records(topic: &str, records: Bytes) -> ProduceRequest {
+    let topics =
+        vec![Topic { name: topic.to_owned(), partitions: vec![ProducePartition { index: 0, records }] }];
+    ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 30_000, topics }
+}
+
+fn request(topic: &str) -> ProduceRequest {
+    with_records(topic, records(1, 1).into_bytes())
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_keep_their_order_and_each_epoch_is_a_producer() {
+    let fixture = Fixture::new();
+    let (call, batch) = (fixture.call(8), records(1, 1));
+    let sent =
+        [(0, 0, LATENCY), (0, 7, Duration::ZERO), (1, 0, Duration::ZERO)].map(|(epoch, sequence, lookup)| {
+            fixture.respond(&call, with_records("t", idempotent(&batch, epoch, sequence)), lookup)
+        });
+    assert!(join_all(sent).await.iter().map(|result| result.base_offset).eq([0, 1, 2]));
+    let batches: Vec<_> = fixture.received().into_iter().map(|request| request.batch.unwrap()).collect();
+    assert!(batches.iter().map(|batch| batch.producer_sequence).eq([1, 8, 1]));
+    assert_eq!(batches[2].producer_id[..], [255, 255, 255, 255, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1, 0, 0]);
+    assert_eq!((&batches[0].records, batches[0].sequence_wraps), (&idempotent(&batch, 0, 0), true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn local_acks_have_no_offset() {
+    let fixture = Fixture::new();
+    for request in [request("local"), ProduceRequest { acks: 0, ..request("t") }] {
+        let result = fixture.produce(request).await;
+        assert_eq!((result.error_code, result.base_offset), (ErrorCode::NONE, UNKNOWN_OFFSET));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refused_batches_leave_the_connection_usable() {
+    let fixture = Fixture::new();
+    let mut transactional = records(1, 1).as_bytes().to_vec();
+    transactional[22] |= 0x10;
+    let no_transactions = ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED;
+    let zstd = records(1, 400).compress(Compression::Zstd).into_bytes();
+    for (request, code) in [
+        (ProduceRequest { transactional_id: Some("x".to_owned()), ..request("t") }, no_transactions),
+        (with_records("t", transactional.into()), no_transactions),
+        (ProduceRequest { acks: 2, ..request("t") }, ErrorCode::INVALID_REQUIRED_ACKS),
+        (with_records("t", records(2, 500).into_bytes()), ErrorCode::MESSAGE_TOO_LARGE),
+        (with_records("t", zstd), ErrorCode::UNSUPPORTED_COMPRESSION_TYPE),
+        (request("missing"), ErrorCode::UNKNOWN_TOPIC_OR_PARTITION),
+        (request("t"), ErrorCode::NONE),
+    ] {
+        assert_eq!(fixture.respond(&fixture.call(6), request, Duration::ZERO).await.error_code, code);
+    }
+    assert_eq!((fixture.received().len(), fixture.producer.must_close()), (1, false));
+
+    let request = InitProducerIdRequest { transactional_id: Some("x".to_owned()), ..Default::default() };
+    assert_eq!(init_producer_id(&fixture.call(1), request).await.error_code, no_transactions);
+    assert!(init_producer_id(&fixture.call(1), InitProducerIdRequest::default()).await.producer_id >= 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retryable_error_stops_its_partition_and_closes_the_connection() {
+    for (topic, code) in [
+        ("busy", ErrorCode::NOT_ENOUGH_REPLICAS),
+        ("stalled", ErrorCode::REQUEST_TIMED_OUT),
+        ("revoked", ErrorCode::REQUEST_TIMED_OUT),
+    ] {
+        let fixture = Fixture::new();
+        assert_eq!(fixture.produce(request(topic)).await.error_code, code);
+        assert!(fixture.producer.must_close());
+        assert_eq!(fixture.produce(request(topic)).await.error_code, ErrorCode::NOT_ENOUGH_REPLICAS);
+        assert_eq!(fixture.received().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_that_the_client_will_split_is_not_overtaken() {
+    let fixture = Fixture::new();
+    let requests = [
+        with_records("t", idempotent(&records(2, 500), 0, 0)),
+        with_records("t", idempotent(&records(1, 1), 0, 2)),
+        request("other"),
+    ];
+    let results = join_all(requests.map(|request| fixture.produce(request))).await;
+    let expected = [ErrorCode::MESSAGE_TOO_LARGE, ErrorCode::NOT_ENOUGH_REPLICAS, ErrorCode::NONE];
+    assert!(results.iter().map(|result| result.error_code).eq(expected));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_stream_is_replaced_and_reports_the_throttle_time() {
+    let fixture = Fixture::new();
+    fixture.produce(request("t")).await;
+    sleep(Duration::from_secs(31)).await;
+    let call = fixture.call(8);
+    assert_eq!(
+        fixture.respond(&call, request("throttled"), Duration::ZERO).await.error_code,
+        ErrorCode::NONE
+    );
+    assert_eq!((call.throttle_time_ms(), fixture.streams.lock().unwrap().len()), (100, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_producer_that_waits_for_each_batch_is_slow() {
+    for (in_flight, pause, is_slow) in
+        [(1, Duration::ZERO, true), (2, Duration::ZERO, false), (1, LATENCY, false)]
+    {
+        let (fixture, started) = (Fixture::new(), Instant::now());
+        while started.elapsed() < Duration::from_secs(11) {
+            join_all((0..in_flight).map(|_| fixture.produce(request("t")))).await;
+            sleep(pause).await;
+        }
+        let found = fixture.slow.recent();
+        assert_eq!(found.len(), usize::from(is_slow));
+        assert!(
+            found.iter().all(|slow| slow.topic == "t" && (9.0..11.0).contains(&slow.messages_per_second))
+        );
+        sleep(Duration::from_secs(60)).await;
+        assert!(fixture.slow.recent().is_empty());
+    }
+}

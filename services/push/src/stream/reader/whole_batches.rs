@@ -1,0 +1,173 @@
+//! Reads the requests of a stream with `whole_batches`.
+
+use tokio::time::Instant;
+use trunkline_api::status::invalid;
+use trunkline_api::v1::{EncodedBatch, Message, PayloadChunk, PushStreamRequest};
+use trunkline_types::access::Permission;
+use trunkline_wire::convert::producer;
+
+use super::{LARGE_ACK_TIMEOUT, Reader};
+use crate::admission::Owner;
+use crate::batch::{CheckedBatch, Encoder, PushTime};
+use crate::error::PushError;
+use crate::partitions::{Chooser, Part, Target, partition_id};
+use crate::stream::sequences::Sequences;
+use crate::stream::submitter::Submission;
+use crate::stream::whole::{StoppedPartitions, WholeBatch};
+use crate::validate;
+
+/// The state that such a stream needs besides that of its [`Reader`].
+pub(super) struct WholeBatchReader {
+    sequences: Sequences,
+    stopped: StoppedPartitions,
+}
+
+/// A valid batch that has been charged to the rate quota.
+struct Admitted<'a> {
+    submission: Submission<'a>,
+    checked: CheckedBatch,
+    /// The batch's only record, if it is large.
+    large: Option<Message>,
+    now: PushTime,
+}
+
+impl WholeBatchReader {
+    pub(super) fn new() -> Self {
+        Self { sequences: Sequences::new(), stopped: StoppedPartitions::default() }
+    }
+
+    /// Sends or rejects the request's batch. An error ends the stream.
+    pub(super) async fn on_request(
+        &mut self,
+        reader: &mut Reader<'_>,
+        request: PushStreamRequest,
+    ) -> Result<(), PushError> {
+        let name = reader.apply_settings(&request).map_err(PushError::Invalid)?;
+        let is_alone = request.messages.is_empty() && request.large.is_none() && request.chunk.is_none();
+        let Some(batch) = request.batch.filter(|_| is_alone) else {
+            let problem = "must be the only content of each request on a stream with whole_batches";
+            return Err(PushError::Invalid(invalid("batch", problem)));
+        };
+        let whole = WholeBatch::new(name.clone(), &batch, self.stopped.clone());
+        let target = Target { name, require_topic: request.require_topic, partition_max: batch.partition };
+        match self.admit(reader, &target, batch, &whole).await {
+            Ok(admitted) => submit(reader, admitted).await,
+            Err(error @ (PushError::OrderNotKept { .. } | PushError::StreamDrained { .. })) => Err(error),
+            Err(error) => {
+                whole.fail(&error);
+                reader.reject_next(1, true, &error).await;
+                Ok(())
+            }
+        }
+    }
+
+    async fn admit<'a>(
+        &mut self,
+        reader: &mut Reader<'a>,
+        target: &Target,
+        mut batch: EncodedBatch,
+        whole: &WholeBatch,
+    ) -> Result<Admitted<'a>, PushError> {
+        let (ctx, caller, sequence) = (reader.ctx, reader.access.caller(), batch.producer_sequence);
+        // The stream must not watch a permission that it never had, or the next change of the policy would end it.
+        ctx.authorizer.check(caller, Permission::Push, &target.name)?;
+        reader.access.check(&target.name)?;
+        loop {
+            let mut submission = reader.begin(target, true).await??;
+            let (topic, deadline) = (submission.topic, submission.deadline);
+            let partition = Chooser::new(ctx, &topic).of_batch(batch.partition)?;
+            if whole.is_stopped() {
+                return Err(PushError::RejectedToKeepOrder);
+            }
+            if let Some(id) = producer(&batch.producer_id).ok().filter(|_| batch.sequence_wraps) {
+                let key = (partition_id(ctx, &topic, partition), reader.producers.scope(id));
+                batch.producer_sequence = self.sequences.extend(ctx, key, sequence, deadline).await?;
+            }
+            let fields = [Message { ttl: batch.ttl, ..Message::default() }];
+            ctx.await_commit_time(&topic, &fields, deadline).await;
+            let (now, inline_max) =
+                (reader.push_time(&topic, &fields), ctx.options.inline_bytes_max.as_u64());
+            let (checked, large) = match CheckedBatch::admit_whole(
+                &batch,
+                &ctx.stream_quotas,
+                caller,
+                inline_max,
+                now.wall_ms,
+            ) {
+                // Another call has used the rate in the meantime.
+                Err(PushError::OverQuota(_)) => continue,
+                admitted => admitted?,
+            };
+            let mut whole = whole.clone();
+            if batch.rules.is_some_and(|rules| rules.use_push_time) {
+                whole.push_time_ms = now.wall_ms;
+            }
+            submission.whole = Some(whole);
+            submission.indexes.end += 1;
+            submission.parts.push(Part::of_one_batch(partition, checked.members(reader.next)));
+            submission.uncompressed_bytes = checked.uncompressed_bytes();
+            reader.next += 1;
+            return Ok(Admitted { submission, checked, large, now });
+        }
+    }
+}
+
+async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(), PushError> {
+    let Admitted { mut submission, checked, large, now } = admitted;
+    let (ctx, topic) = (reader.ctx, submission.topic);
+    let to_store =
+        large.as_ref().map_or_else(|| checked.to_store(), |message| validate::to_store(message, 0));
+    let allowed =
+        checked.largest_payload().check(&topic).map_err(PushError::Invalid).and_then(|()| {
+            ctx.storage.admit(&submission.name, topic.id, [to_store]).map_err(PushError::from)
+        });
+    if let Err(error) = allowed {
+        ctx.metrics.record_error(&error.clone().into());
+        reader.submitter.reject(&submission, &error).await;
+        return Ok(());
+    }
+    if let Some(message) = large {
+        return Box::pin(submit_large(reader, submission, message, now)).await;
+    }
+    submission.bytes = checked.encoded_bytes();
+    submission.parts[0].batches.push(Encoder::new(&topic, now, &mut reader.producers).wrap(checked));
+    reader.submitter.send_small(submission).await
+}
+
+/// Uploads the payload of `message`, and appends its record.
+async fn submit_large<'a>(
+    reader: &mut Reader<'a>,
+    mut submission: Submission<'a>,
+    mut message: Message,
+    now: PushTime,
+) -> Result<(), PushError> {
+    let (ctx, topic, payload) = (reader.ctx, submission.topic, std::mem::take(&mut message.payload));
+    let (owner, level) = (Owner::new(reader.access.caller(), topic.id), topic.effective_level(reader.level));
+    submission.bytes = validate::size(&message);
+    let uploading = async {
+        // The payload may have been decompressed, and so no other budget has counted it.
+        let _memory = ctx.admission.try_acquire(owner, level, 1, submission.uncompressed_bytes, 0)?;
+        submission.permit = Some(reader.window.acquire(1, submission.bytes).await);
+        let (coordinator, mut upload) =
+            reader.submitter.open_upload(&submission, payload.len() as u64, false).await?;
+        for chunk in payload.chunks(ctx.options.chunk_bytes() as usize) {
+            upload.send(PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() }).await?;
+        }
+        let uploaded = upload.finish().await?;
+        let batch = Encoder::new(&topic, now, &mut reader.producers).large(message, uploaded);
+        Ok::<_, PushError>((coordinator, upload, batch))
+    };
+    let uploaded = uploading.await;
+    drop(payload);
+    match uploaded {
+        Ok((coordinator, upload, batch)) => {
+            submission.deadline = reader.deadline.min(Instant::now() + LARGE_ACK_TIMEOUT);
+            submission.parts[0].batches.push(batch);
+            reader.submitter.send_large(submission, coordinator, upload).await
+        }
+        Err(error) => {
+            reader.submitter.reject(&submission, &error).await;
+            Ok(())
+        }
+    }
+}
