@@ -600,6 +600,8 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
             Compression::Unspecified => None,
             Compression::Lz4 => Some("lz4"),
             Compression::Zstd => Some("zstd"),
+            Compression::Gzip => Some("gzip"),
+            Compression::Snappy => Some("snappy"),
         },
         labels: &options.labels,
         kafka_local_acks: options.kafka_local_acks,
