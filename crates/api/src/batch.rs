@@ -21,6 +21,7 @@
 
 mod compression;
 mod records;
+mod selection;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +30,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records};
+pub use self::selection::header_timestamp_ms;
 use crate::content;
 use crate::v1::{Compression, Message};
 

@@ -70,6 +70,8 @@ pub const POP_BYTES_MAX: usize = 4 * MIB;
 pub const READ_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes that one Read may request.
 pub const READ_BYTES_MAX: usize = 4 * MIB;
+/// Maximum number of partitions in one `ReadBatches` or `FindIds` call.
+pub const LOG_PARTITIONS_MAX: usize = 10_000;
 /// Maximum bytes of payloads, keys, attributes and headers in one Pop, Consume or Read response, even if the request
 /// allows more.
 ///

@@ -16,4 +16,5 @@ pub(crate) mod saved_roles;
 pub(crate) mod selection;
 pub(crate) mod space;
 pub(crate) mod tails;
+pub(crate) mod timestamps;
 pub(crate) mod write_batcher;

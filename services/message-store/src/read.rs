@@ -5,6 +5,7 @@
 //!
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
 //! ([`cold`]) and commit times ([`times`]) from disk. [`describe`] reports the state of many topics at once.
+//! [`timestamps`] indexes and finds the timestamps of records.
 
 pub(crate) mod cold;
 pub(crate) mod describe;
@@ -14,6 +15,7 @@ mod lookup;
 mod queue;
 pub(crate) mod stream;
 pub(crate) mod times;
+pub(crate) mod timestamps;
 mod waiting;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +35,7 @@ use self::disk_permits::DiskReadPermits;
 use self::input::{PreparedRead, ReadInput, ReadLookup};
 use self::lookup::read_limits;
 use self::queue::{PendingRead, ReadQueue};
+use self::timestamps::OpenBlocks;
 use self::waiting::WaitingReads;
 use crate::diverged::DivergedGroups;
 use crate::error::StoreError;
@@ -101,6 +104,7 @@ pub(crate) struct Readers {
     waiting: WaitingReads,
     /// When a read of each bucket last arrived on a stream.
     read_at: BTreeMap<Bucket, Duration>,
+    open_blocks: OpenBlocks,
 }
 
 impl Readers {
@@ -110,8 +114,8 @@ impl Readers {
         metrics: Metrics,
         wake: Arc<Notify>,
     ) -> Self {
-        let (streams, waiting, read_at) = Default::default();
-        Self { ctx, diverged, metrics, wake, streams, waiting, read_at }
+        let (streams, waiting, read_at, open_blocks) = Default::default();
+        Self { ctx, diverged, metrics, wake, streams, waiting, read_at, open_blocks }
     }
 
     /// Returns whether a pop server has recently read a topic of `bucket` here.
@@ -142,6 +146,7 @@ impl Readers {
                 drop(reply.send(checked.map(|()| lookup::read(store, &self.metrics, &request))))
             }
             ReadInput::Times { query, reply } => drop(reply.send(lookup::times(store, query, is_copying))),
+            ReadInput::SaveTimestamps { topic, block } => timestamps::save(store, topic, &block),
             ReadInput::Locate { log, reply } => drop(reply.send(lookup::locate(store, &log))),
             ReadInput::IsDurable { log, seq, reply } => {
                 let _ = reply.send(seq < store.catalog.logs().durable_end(log));
@@ -272,11 +277,17 @@ impl Readers {
         self.mark_ready(released);
     }
 
-    /// Wakes the reads that a topic's new watermark satisfies.
-    pub(crate) fn on_readable(&mut self, store: &StoreState, topic: TopicId) {
+    /// Wakes the reads that a topic's new watermark satisfies, and indexes the timestamps of its new messages.
+    pub(crate) fn on_readable(&mut self, store: &mut StoreState, topic: TopicId) {
+        self.open_blocks.on_readable(store, topic);
         let Some(watermark) = store.catalog.topic(topic).map(TopicIndex::watermark) else { return };
         let readable = self.waiting.take_readable(topic, watermark);
         self.mark_ready(readable);
+    }
+
+    /// Drops the state of a deleted topic.
+    pub(crate) fn forget(&mut self, topic: TopicId) {
+        self.open_blocks.forget(topic);
     }
 
     /// Starts the timeout of reads whose message is now ordered but not yet readable here.

@@ -10,18 +10,18 @@ use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
     DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
-    MeasureStorageRequest, MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest,
-    ReadPayloadResponse, ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest,
-    ReplicateResponse, ResolveRequest, ResolveResponse, StartScrubRequest, StartScrubResponse,
-    StoreFindTimeRequest, StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse,
-    UploadRequest, UploadResponse,
+    FindTimestampRequest, FindTimestampResponse, MeasureStorageRequest, MeasureStorageResponse,
+    PollStoreRequest, PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse,
+    ReadsRequest, ReadsResponse, ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse,
+    StartScrubRequest, StartScrubResponse, StoreFindTimeRequest, StoreFindTimeResponse,
+    StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
 use crate::change::input::ChangeInput;
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::read::input::{MeasureInput, ReadInput};
-use crate::read::{self, cold, describe, times};
+use crate::read::{self, cold, describe, times, timestamps};
 use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
 
@@ -126,6 +126,16 @@ impl StoreService for Server {
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
         let _permit = self.rpc.acquire_disk_permit().await?;
         times::find(&*self.rpc.storage, &self.rpc.handle, &request).await
+    }
+
+    async fn find_timestamp(
+        &self,
+        _: CallContext,
+        request: FindTimestampRequest,
+    ) -> Result<FindTimestampResponse, StoreError> {
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
+        timestamps::find(&self.rpc, &request).await
     }
 
     async fn describe_topics(

@@ -376,7 +376,10 @@ impl Worker {
                 }
                 Effect::EventsResumed(group) => self.sequencer.reopen(group),
                 Effect::TopicSizeChanged(topic) => self.sequencer.topic_changed(store, topic),
-                Effect::TopicPurged(topic) => self.sizes.forget(topic),
+                Effect::TopicPurged(topic) => {
+                    self.sizes.forget(topic);
+                    self.readers.forget(topic);
+                }
             }
         }
     }

@@ -27,6 +27,7 @@
 //! | `webhooks` | Checks the destinations of webhooks, and sends their requests. |
 //! | `dead_letters` | Pushes, lists and redrives dead letters. |
 //! | `delayed` | Lists and cancels delayed messages. |
+//! | `log` | Serves `LogService`, which reads stored batches and finds IDs in many partitions. |
 //! | `reading` | Serves Read and Fetch, which need no subscription. |
 //! | `calls` | Validates requests, checks permissions and quotas, ends waits in a partition, and queues responses. |
 //! | `stores` | The client of the message stores. |
@@ -38,6 +39,7 @@ mod consuming;
 mod dead_letters;
 mod delayed;
 mod error;
+mod log;
 mod metrics;
 mod options;
 mod positions;
@@ -60,7 +62,7 @@ use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
-use trunkline_ports::services::{BackupService as _, PopPeerService as _, PopService as _};
+use trunkline_ports::services::{BackupService as _, LogService as _, PopPeerService as _, PopService as _};
 use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
@@ -74,6 +76,7 @@ use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
 use delayed::DelayedHandler;
+use log::LogServer;
 use metrics::Metrics;
 use positions::PositionClient;
 use reading::ReadHandler;
@@ -230,9 +233,14 @@ fn into_service(
         ctx.identity.datacenter.clone(),
         public.metrics.quota_rejections.clone(),
     );
+    let log =
+        LogServer::new(&public.access, &public.reader, &public.fetcher.peers).into_router(guard.clone());
     Service {
         internal: Arc::new(internal).into_router(),
-        public: Arc::new(public).into_router(guard.clone()).merge(Arc::new(backup).into_router(guard)),
+        public: Arc::new(public)
+            .into_router(guard.clone())
+            .merge(Arc::new(backup).into_router(guard))
+            .merge(log),
         status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),
         drained: Box::pin(async move {

@@ -14,6 +14,7 @@ pub(crate) mod payloads;
 mod ranges;
 mod read_link;
 pub(crate) mod sizes;
+pub(crate) mod unopened;
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,10 +44,11 @@ use crate::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
 use batches::{BatchCache, SharedBatch, SharedResponse};
 use lag::LagTracker;
 use memory::CachedMessage;
+use unopened::UnopenedBatch;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
 /// bounds.
-const ID_PAST_END: u64 = 1 << 62;
+pub(crate) const ID_PAST_END: u64 = 1 << 62;
 /// Minimum pause after a long poll that returned early without messages.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Timeout for a lookup at the voters of this datacenter.
@@ -71,6 +73,15 @@ pub(crate) struct ReadRange<'a> {
     pub(crate) filter: Option<&'a Filters>,
 }
 
+/// The form in which a read returns its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Form {
+    /// In [`ReadBatch::messages`].
+    Opened,
+    /// In [`ReadBatch::unopened`].
+    Unopened,
+}
+
 /// The result of a read: zero or more consecutive messages, and the topic's bounds.
 #[derive(Debug, Default)]
 pub(crate) struct ReadBatch {
@@ -79,12 +90,18 @@ pub(crate) struct ReadBatch {
     /// The ID of the first message.
     pub(crate) first_id: MessageId,
     pub(crate) messages: Vec<CachedMessage>,
+    /// The result of [`StoreClient::read_unopened`].
+    pub(crate) unopened: Vec<UnopenedBatch>,
+    /// The number of IDs that `unopened` covers, including those of lost messages.
+    unopened_count: u64,
     /// The number of messages that the read's filter has left out of `messages`.
     pub(crate) filtered: u64,
     /// The size of all messages that were read, including those.
     bytes: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
+    /// The highest ID in the store's index. [`StoreClient::bounds`] does not set it.
+    pub(crate) indexed: MessageId,
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
     /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
@@ -100,7 +117,7 @@ pub(crate) struct ReadBatch {
 impl ReadBatch {
     /// Returns the number of messages that were read, including those that the filter has left out.
     pub(crate) fn read_count(&self) -> u64 {
-        self.messages.len() as u64 + self.filtered
+        self.messages.len() as u64 + self.filtered + self.unopened_count
     }
 
     /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
@@ -110,7 +127,7 @@ impl ReadBatch {
 
     /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
     pub(crate) fn is_empty(&self, from: MessageId) -> bool {
-        self.messages.is_empty() && self.filtered == 0 && self.first_retained(from) == from
+        self.read_count() == 0 && self.first_retained(from) == from
     }
 
     /// Adds the `selected` messages of `batch`, up to the limits of `range` or the first placeholder. Returns whether it has
@@ -201,6 +218,10 @@ impl StoreClient {
     /// Reads messages from `range.from` on, and waits up to `range.wait` for the first one. Returns an empty
     /// batch if none arrives.
     pub(crate) async fn read(&self, range: ReadRange<'_>) -> Result<ReadBatch, ReadError> {
+        self.read_in(range, Form::Opened).await
+    }
+
+    async fn read_in(&self, range: ReadRange<'_>, form: Form) -> Result<ReadBatch, ReadError> {
         let until = Instant::now() + range.wait;
         let (mut corrupt_count, mut last_error, mut empty_batch) = (0, None, None);
         let candidates = self.candidates(range.topic);
@@ -209,7 +230,7 @@ impl StoreClient {
             // it lacks.
             let long_poll = empty_batch.is_none() && corrupt_count == 0;
             let outcome =
-                self.read_from(candidate, range, if long_poll { until } else { Instant::now() }).await;
+                self.read_from(candidate, range, form, if long_poll { until } else { Instant::now() }).await;
             match outcome {
                 Ok(ReadOutcome::Batch(batch)) => {
                     self.count_if_remote(candidate);
@@ -237,13 +258,16 @@ impl StoreClient {
         }
         let replica_count = candidates.iter().filter(|candidate| !candidate.is_fallback).count();
         match empty_batch {
+            // Even a sleep that is over can take a millisecond.
+            Some(batch) if corrupt_count == 0 && form == Form::Unopened && range.wait.is_zero() => Ok(batch),
             Some(batch) if corrupt_count == 0 => {
                 self.pause_after_empty(until).await;
                 Ok(batch)
             }
-            None if corrupt_count == 0 => {
-                self.read_from_other_stores(range, until).await.ok_or(ReadError::Unreachable(last_error))
-            }
+            None if corrupt_count == 0 => self
+                .read_from_other_stores(range, form, until)
+                .await
+                .ok_or(ReadError::Unreachable(last_error)),
             _ if corrupt_count == replica_count => {
                 Err(ReadError::Corrupt(pack(range.topic.partition(), range.from)))
             }
@@ -252,9 +276,14 @@ impl StoreClient {
     }
 
     /// Reads from the local stores that do not have the topic's bucket in this server's cluster map.
-    async fn read_from_other_stores(&self, range: ReadRange<'_>, until: Instant) -> Option<ReadBatch> {
+    async fn read_from_other_stores(
+        &self,
+        range: ReadRange<'_>,
+        form: Form,
+        until: Instant,
+    ) -> Option<ReadBatch> {
         for store in self.peers.other_local_stores(range.topic.bucket()).iter() {
-            match self.read_from(store, range, until).await {
+            match self.read_from(store, range, form, until).await {
                 Ok(ReadOutcome::Batch(batch)) => return Some(batch),
                 Ok(ReadOutcome::Empty(batch) | ReadOutcome::Lagging(batch)) => {
                     self.pause_after_empty(until).await;
@@ -427,6 +456,7 @@ impl StoreClient {
         &self,
         candidate: &Candidate,
         range: ReadRange<'_>,
+        form: Form,
         until: Instant,
     ) -> Result<ReadOutcome, Status> {
         let (store, topic) = (candidate.node, range.topic);
@@ -444,7 +474,7 @@ impl StoreClient {
             };
             let response = shared.response();
             self.lag.record_watermark(store, topic, MessageId(response.watermark));
-            match self.decode(range, &shared, candidate) {
+            match self.decode(range, form, &shared, candidate) {
                 ReadOutcome::Empty(batch) => {
                     // A store ends a long poll for an ordered but missing message only after the message is
                     // overdue.
@@ -459,7 +489,7 @@ impl StoreClient {
                 }
                 ReadOutcome::Batch(batch) if batch.has_relative_times => {
                     let resolved = Box::pin(self.resolve_times(topic, response)).await?;
-                    return Ok(self.decode(range, &resolved, candidate));
+                    return Ok(self.decode(range, form, &resolved, candidate));
                 }
                 outcome => return Ok(outcome),
             }
@@ -542,8 +572,14 @@ impl StoreClient {
         }
     }
 
-    /// Verifies and opens the batches of a store's response, up to the limits of `range` or the first corrupt batch.
-    fn decode(&self, range: ReadRange<'_>, shared: &SharedResponse, from: &Candidate) -> ReadOutcome {
+    /// Verifies and adds the batches of a store's response, up to the limits of `range` or the first corrupt batch.
+    fn decode(
+        &self,
+        range: ReadRange<'_>,
+        form: Form,
+        shared: &SharedResponse,
+        from: &Candidate,
+    ) -> ReadOutcome {
         let response = shared.response();
         if response.topic_deleted {
             return ReadOutcome::Deleted;
@@ -555,6 +591,7 @@ impl StoreClient {
             partition: range.topic.partition(),
             first_id: MessageId(response.first_id),
             watermark: MessageId(response.watermark),
+            indexed: MessageId(response.indexed),
             earliest: MessageId(response.earliest),
             lost: response.lost,
             ..ReadBatch::default()
@@ -564,7 +601,13 @@ impl StoreClient {
             if read.read_count() >= range.messages_max {
                 break;
             }
-            let Some(batch) = shared.open(index, &self.decompressed) else {
+            let added = match form {
+                Form::Opened => shared
+                    .open(index, &self.decompressed)
+                    .map(|batch| read.add_selected(batch, selected, range)),
+                Form::Unopened => read.add_unopened(selected).map(|()| true),
+            };
+            let Some(is_complete) = added else {
                 let id = read.first_id.saturating_add(read.read_count());
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
@@ -573,7 +616,7 @@ impl StoreClient {
                 }
                 break;
             };
-            if !read.add_selected(batch, selected, range) {
+            if !is_complete {
                 break;
             }
         }

@@ -15,6 +15,7 @@ mod filters;
 mod forwarding;
 mod idle;
 mod lag;
+mod log;
 mod merging;
 mod modes;
 mod partition_calls;

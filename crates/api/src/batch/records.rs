@@ -68,6 +68,22 @@ impl Records {
         Reader(&self.data[start..]).record(self.base_timestamp).expect("`new` has checked the records")
     }
 
+    /// Appends the record at `offset` to `buffer`, with `new_offset` as its offset.
+    pub(super) fn copy_record(&self, offset: u32, new_offset: u32, buffer: &mut Vec<u8>) {
+        let split = || {
+            let mut record = Reader(&self.data[self.starts[offset as usize] as usize..]);
+            let mut fields = Reader(record.bytes()??.get(1..)?);
+            let (delta, _) = (fields.long()?, fields.int()?);
+            Some((delta, fields.0))
+        };
+        let (delta, rest) = split().expect("`new` has checked the records");
+        put_number(signed(1 + number_bytes(delta) + number_bytes(new_offset.into()) + rest.len()), buffer);
+        buffer.push(0);
+        put_number(delta, buffer);
+        put_number(new_offset.into(), buffer);
+        buffer.extend_from_slice(rest);
+    }
+
     /// Returns all records, in order.
     pub fn iter(&self) -> impl Iterator<Item = Record<'_>> {
         (0..self.count()).map(move |offset| self.get(offset))

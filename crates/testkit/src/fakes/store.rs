@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
+use trunkline_api::batch::header_timestamp_ms;
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Receiver, Responder, Router};
@@ -14,11 +15,11 @@ use trunkline_types::{Lane, LogId, Ordinal, TopicId, checksum};
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{
-    Accepted, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, Ordered,
-    ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse, ReadResult, ReadsRequest,
-    ReadsResponse, ResolveResponse, SelectedBatch, StoreFindTopicRequest, StoreFindTopicResponse, Stored,
-    StoredBatch, TaggedBatch, TaggedRead, UploadRequest, UploadResponse, read_payload_request, read_result,
-    store_service,
+    Accepted, AppendRequest, AppendResponse, AppendResult, Duplicate, Everywhere, FindTimestampRequest,
+    FindTimestampResponse, Ordered, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse,
+    ReadResult, ReadsRequest, ReadsResponse, ResolveResponse, SelectedBatch, StoreFindTopicRequest,
+    StoreFindTopicResponse, Stored, StoredBatch, TaggedBatch, TaggedRead, UploadRequest, UploadResponse,
+    read_payload_request, read_result, store_service,
 };
 
 use super::topics::{CHUNK_BYTES, FakeTopics, chunked, dedup_keys};
@@ -63,6 +64,7 @@ struct State {
     uploads_open: usize,
     upload_error: Option<Status>,
     watermark_max: Option<u64>,
+    indexed_max: Option<u64>,
     index_end: Option<u64>,
     /// The message IDs whose batch and payload are corrupt.
     corrupt: BTreeSet<u64>,
@@ -117,6 +119,12 @@ impl FakeStore {
     /// Makes the store lag: it knows all ordered IDs, but serves none above `watermark`.
     pub fn limit_watermark(&self, watermark: u64) {
         self.state().watermark_max = Some(watermark);
+    }
+
+    /// Makes reads behave as if the store had not learned of the IDs above `indexed`.
+    pub fn limit_index(&self, indexed: u64) {
+        self.limit_watermark(indexed);
+        self.state().indexed_max = Some(indexed);
     }
 
     /// Makes a search by time cover only the IDs below `end`, as if the store had not learned of the others.
@@ -186,7 +194,7 @@ impl FakeStore {
     }
 
     fn router(&self) -> Router {
-        let [append, upload, reads, payload, read, resolve, time, find, describe, measure] =
+        let [append, upload, reads, payload, read, resolve, time, timestamp, find, describe, measure] =
             std::array::from_fn(|_| self.clone());
         Router::new()
             .streaming(store_service::APPEND, move |_, requests, responses| {
@@ -216,6 +224,9 @@ impl FakeStore {
                 (found.first_id, found.next_id) = (found.first_id.min(end), found.next_id.min(end));
                 ready(Ok(found))
             })
+            .unary(store_service::FIND_TIMESTAMP, move |_, request| {
+                ready(Ok(timestamp.find_timestamp(&request)))
+            })
             .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request))))
             .unary(store_service::DESCRIBE_TOPICS, move |_, request| {
                 let watermark_max = describe.state().watermark_max.unwrap_or(u64::MAX);
@@ -224,6 +235,20 @@ impl FakeStore {
             .unary(store_service::MEASURE_STORAGE, move |_, request| {
                 ready(Ok(measure.topics.measure_storage(&request.buckets)))
             })
+    }
+
+    fn find_timestamp(&self, request: &FindTimestampRequest) -> FindTimestampResponse {
+        let (topic_id, from) = (request.topic_id, request.from);
+        let read = self.read(&ReadRequest { topic_id, from, max_messages: u32::MAX, ..Default::default() });
+        let (mut batches, mut id) = (Vec::new(), read.first_id);
+        for selected in &read.batches {
+            let highest_ms = header_timestamp_ms(&selected.batch.as_ref().expect("a batch").records);
+            batches.extend(highest_ms.filter(|_| id < request.to).map(|ms| (id, ms)));
+            id += selected.count();
+        }
+        let at_least_ms = request.at_least_ms.or(batches.iter().map(|(_, ms)| *ms).max());
+        let found = batches.iter().find(|(_, ms)| Some(*ms) >= at_least_ms);
+        FindTimestampResponse { id: found.map_or(0, |(id, _)| *id) }
     }
 
     fn find_topic(&self, request: &StoreFindTopicRequest) -> StoreFindTopicResponse {
@@ -356,6 +381,7 @@ impl FakeStore {
     fn read(&self, request: &ReadRequest) -> ReadResponse {
         let state = self.state();
         let mut response = self.topics.read(request, state.watermark_max.unwrap_or(u64::MAX));
+        response.indexed = response.indexed.min(state.indexed_max.unwrap_or(u64::MAX));
         let mut first_id = response.first_id;
         for selected in &mut response.batches {
             let ids = first_id..first_id + selected.count();

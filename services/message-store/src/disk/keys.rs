@@ -67,6 +67,8 @@ pub(crate) const TOPICS: ColumnFamily = ColumnFamily::new("topics");
 pub(crate) const MARKS: ColumnFamily = ColumnFamily::new("marks").with_access(AccessPattern::ReadAtStart);
 /// (topic, first ID) → the commit time of this ID and of all IDs up to the next row.
 pub(crate) const TIMES: ColumnFamily = ColumnFamily::new("times");
+/// (topic, last ID) → (first ID, the highest timestamp of these messages plus 1, or 0 if they have none).
+pub(crate) const TIMESTAMPS: ColumnFamily = ColumnFamily::new("timestamps");
 /// Topic → (lowest retained ID, lowest ID that has not been purged from disk).
 pub(crate) const TRIMS: ColumnFamily = ColumnFamily::new("trims");
 /// (log number, first sequence) → a run of discarded records that has not been purged yet.
@@ -105,6 +107,7 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     MERGES,
     DELAYS,
     TAILS,
+    TIMESTAMPS,
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.

@@ -65,6 +65,11 @@ impl Selection {
         self.ids.end
     }
 
+    /// Returns the encoded records of the whole batch.
+    pub(crate) fn records(&self) -> &[u8] {
+        &self.batch.stored.records
+    }
+
     /// Returns the bytes that the batch counts toward the limit of a read, for which the reader must decompress it.
     pub(crate) fn read_bytes(&self) -> usize {
         self.batch.stored.encoded_len().max(self.batch.stored.uncompressed_bytes as usize)

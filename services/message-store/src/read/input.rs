@@ -11,6 +11,7 @@ use trunkline_wire::internal::{
     TaggedRead, TopicDescription, TopicQuery,
 };
 
+use crate::disk::timestamps::TimestampBlock;
 use crate::error::StoreError;
 use crate::read::disk_permits::DiskReadPermit;
 use crate::stream_queue::StreamTx;
@@ -26,6 +27,8 @@ pub(crate) enum ReadInput {
     Reads { stream: u64, reads: Vec<TaggedRead>, cancelled: Vec<u64>, received_bytes: u64 },
     /// Returns the in-memory state needed to look up a topic's commit times.
     Times { query: TimesQuery, reply: oneshot::Sender<Result<Option<TopicTimes>, StoreError>> },
+    /// Saves a block that a lookup by timestamp has read.
+    SaveTimestamps { topic: TopicId, block: TimestampBlock },
     /// Returns the state of a log that is in the catalog.
     Locate { log: LogId, reply: oneshot::Sender<Option<LogLocation>> },
     /// Returns whether a log is durable up to and including the record `seq`.

@@ -25,10 +25,11 @@ use crate::state::StoreState;
 const BATCH_CHANGES_MAX: usize = 1_024;
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [ColumnFamily; 12] = [
+const BY_TOPIC: [ColumnFamily; 13] = [
     keys::DELAYS,
     keys::INDEX,
     keys::TIMES,
+    keys::TIMESTAMPS,
     keys::SEQUENCES,
     keys::SEQUENCE_IDS,
     keys::PRODUCERS,

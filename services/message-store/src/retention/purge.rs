@@ -199,7 +199,9 @@ impl Purger {
             } else {
                 (page.index_below, loaded.times_from)
             };
-            for (family, end) in [(keys::INDEX, index_end), (keys::TIMES, times_end)] {
+            for (family, end) in
+                [(keys::INDEX, index_end), (keys::TIMES, times_end), (keys::TIMESTAMPS, purged_below)]
+            {
                 batch.delete_range(family, keys::id_key(topic, MessageId(0)), keys::id_key(topic, end));
             }
             delete_tails(batch, &loaded.tails, purged_below);

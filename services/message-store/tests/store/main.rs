@@ -32,5 +32,6 @@ mod scrub;
 mod storage_quotas;
 mod three_datacenters;
 mod times;
+mod timestamps;
 mod timing;
 mod traces;

@@ -12,7 +12,7 @@ use trunkline_wire::internal::StoredBatch;
 use super::{PAYLOADS, RECORDS, all_rows};
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [&str; 11] = [
+const BY_TOPIC: [&str; 12] = [
     "index",
     "sequences",
     "sequence-ids",
@@ -20,6 +20,7 @@ const BY_TOPIC: [&str; 11] = [
     "topics",
     "marks",
     "times",
+    "timestamps",
     "trims",
     "sizes",
     "delays",

@@ -1,0 +1,80 @@
+//! The parts of a batch that a reader by offset or by time needs.
+
+use super::{
+    ATTRIBUTES_AT, COMPRESSION_BITS, COUNT_AT, HEADER_BYTES, LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch,
+    Records, attributes,
+};
+use crate::v1::Compression;
+
+const HIGHEST_AT: usize = 35;
+const PRODUCER_AT: usize = 43;
+
+/// Returns the highest timestamp in the header of an encoded batch, in milliseconds since the Unix epoch, or `None` if it
+/// has none. Does not verify the batch.
+pub fn header_timestamp_ms(batch: &[u8]) -> Option<u64> {
+    i64::from_be_bytes(*batch.get(HIGHEST_AT..)?.first_chunk()?).try_into().ok()
+}
+
+impl RecordBatch {
+    /// Returns the timestamp that Kafka's clients show for the record at `offset`, in milliseconds since the Unix epoch.
+    /// `records` must come from [`Self::open`].
+    ///
+    /// # Panics
+    /// If `offset` is not below [`Self::count`].
+    pub fn shown_timestamp_ms(&self, records: &Records, offset: u32) -> Option<u64> {
+        if attributes(&self.bytes) & LOG_APPEND_TIME == 0 {
+            return records.get(offset).timestamp_ms;
+        }
+        header_timestamp_ms(&self.bytes)
+    }
+
+    /// Returns a batch of the records at `offsets`, with the same timestamps and compression, and without a producer.
+    /// `records` must come from [`Self::open`].
+    ///
+    /// # Panics
+    /// If there is no offset, or one is not below [`Self::count`].
+    #[must_use]
+    pub fn select(&self, records: &Records, offsets: impl IntoIterator<Item = u32>) -> Self {
+        let (mut bytes, mut count, mut highest) = (self.bytes[..HEADER_BYTES].to_vec(), 0_u32, None);
+        for offset in offsets {
+            records.copy_record(offset, count, &mut bytes);
+            highest = highest.max(self.shown_timestamp_ms(records, offset));
+            count += 1;
+        }
+        assert!(count > 0, "a batch needs a record");
+        let mut set = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
+        set(ATTRIBUTES_AT, &(attributes(&self.bytes) & !COMPRESSION_BITS).to_be_bytes());
+        set(LAST_OFFSET_AT, &(count - 1).to_be_bytes());
+        set(HIGHEST_AT, &highest.map_or(-1, u64::cast_signed).to_be_bytes());
+        set(PRODUCER_AT, &[0xff; COUNT_AT - PRODUCER_AT]);
+        set(COUNT_AT, &count.to_be_bytes());
+        Self::seal(bytes, Compression::Unspecified).compress(self.compression)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::convert::timestamp;
+    use crate::v1::Message;
+
+    #[test]
+    fn selection_keeps_content_timestamps_and_compression() {
+        for (has_timestamps, highest) in [(true, 999), (false, 7)] {
+            let message = |nth: u64| Message {
+                payload: format!("{nth:0200}").into(),
+                timestamp: has_timestamps.then(|| timestamp::from_ms(1_000 - nth)),
+                ..Message::default()
+            };
+            let messages = Vec::from_iter((0..100).map(message));
+            let whole = RecordBatch::encode(&messages, 7).compress(Compression::Lz4);
+            let part = whole.select(&whole.open().unwrap(), [1, 70, 99]);
+            let part = RecordBatch::parse(part.into_bytes()).unwrap();
+            let records = part.open().unwrap();
+            assert_eq!([0, 1, 2].map(|offset| records.message(offset)), [1, 70, 99].map(message));
+            assert_eq!(part.compression(), Compression::Lz4);
+            assert_eq!(header_timestamp_ms(part.as_bytes()), Some(highest));
+            assert_eq!(part.shown_timestamp_ms(&records, 0), Some(highest));
+        }
+    }
+}

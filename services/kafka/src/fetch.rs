@@ -1,0 +1,211 @@
+//! Fetch. Stored batches already have Kafka's format, so only their base offset and leader epoch are replaced.
+//!
+//! The gateway creates no fetch sessions (KIP-227), so every request names all its partitions.
+
+mod large;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use trunkline_api::batch::RecordBatch;
+use trunkline_api::v1::{self, log_service};
+use trunkline_api::{Status, status};
+use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
+use trunkline_kafka_wire::{ErrorCode, Records, Topic};
+use trunkline_rpc::Reservation;
+use trunkline_types::limits::{DEADLINE_DEFAULT, LOG_PARTITIONS_MAX, NAME_BYTES_MAX};
+
+use crate::call::{Call, millis};
+use crate::error::Operation;
+
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// The first version whose clients read Zstandard (KIP-110).
+const ZSTD_VERSION: i16 = 10;
+const READ_COMMITTED: i8 = 1;
+/// The size of a batch's base offset, length and leader epoch, which its CRC does not cover.
+const PREFIX_BYTES: usize = 16;
+
+/// A topic's name, and one of its entries in the request.
+type Entry<'a> = (&'a str, &'a FetchPartition);
+
+pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchResponse {
+    // Other epochs belong to requests that name only the changes to a session.
+    if !matches!(request.session_epoch, -1 | 0) {
+        return FetchResponse {
+            error_code: ErrorCode::FETCH_SESSION_ID_NOT_FOUND,
+            ..FetchResponse::default()
+        };
+    }
+    drop_repeats(&mut request.topics);
+    let mut entries = Vec::new();
+    for topic in &request.topics {
+        entries.extend(topic.partitions.iter().map(|partition| (topic.name.as_str(), partition)));
+    }
+    let mut reader =
+        Reader { call, request: &request, bytes: 0, has_large: false, results: Vec::new(), held: Vec::new() };
+    let parts = entries.len().div_ceil(LOG_PARTITIONS_MAX);
+    for (index, part) in entries.chunks(LOG_PARTITIONS_MAX).enumerate() {
+        let code = match reader.read(part, index + 1 == parts).await {
+            Ok(()) => continue,
+            // As in Kafka, a client that has exceeded its quota gets no partitions.
+            Err(error) if status::throttle_delay(&error).is_some() => {
+                return FetchResponse {
+                    throttle_time_ms: call.throttle_time_ms(),
+                    ..FetchResponse::default()
+                };
+            }
+            Err(error) => call.fail(&error, Operation::Read).code,
+        };
+        reader.results.extend(part.iter().map(|_| failed(code)));
+    }
+    let mut results = reader.results.into_iter();
+    let answer = |topic: &Topic<FetchPartition>| {
+        let partitions = topic.partitions.iter().zip(&mut results);
+        let partitions =
+            partitions.map(|(partition, result)| FetchResult { index: partition.index, ..result });
+        Topic { name: topic.name.clone(), partitions: partitions.collect() }
+    };
+    let topics = request.topics.iter().map(answer).collect();
+    FetchResponse { throttle_time_ms: call.throttle_time_ms(), topics, ..FetchResponse::default() }
+}
+
+fn drop_repeats(topics: &mut Vec<Topic<FetchPartition>>) {
+    let mut seen = BTreeSet::new();
+    for Topic { name, partitions } in topics.iter_mut() {
+        let name = bounded(name);
+        partitions.retain(|partition| seen.insert((name, partition.index)));
+    }
+    topics.retain(|topic| !topic.partitions.is_empty());
+}
+
+/// Replaces a name that is too long for a topic with another that cannot exist, because it is copied and compared for
+/// each partition.
+pub(crate) fn bounded(topic: &str) -> &str {
+    if topic.len() <= NAME_BYTES_MAX { topic } else { "" }
+}
+
+/// Returns a partition as `LogService` names it. A negative index becomes a number that cannot exist either.
+pub(crate) fn native_partition(topic: &str, index: i32) -> (String, u32) {
+    (bounded(topic).to_owned(), index.try_into().unwrap_or(u32::MAX))
+}
+
+/// Returns the offset of the message `id`.
+pub(crate) fn offset_of(id: u64) -> i64 {
+    id.cast_signed() - 1
+}
+
+/// The error of every request for a partition in a datacenter that is not the client's leader.
+pub(crate) fn not_leader() -> Status {
+    status::unavailable(status::reason::REFUSED, "another datacenter is the leader for this client")
+}
+
+fn failed(error_code: ErrorCode) -> FetchResult {
+    FetchResult { error_code, ..FetchResult::default() }
+}
+
+/// Collects the results of one request, in its order.
+struct Reader<'a> {
+    call: &'a Call,
+    request: &'a FetchRequest,
+    /// The size of the batches so far.
+    bytes: u64,
+    /// A response has at most one large message.
+    has_large: bool,
+    results: Vec<FetchResult>,
+    /// Counts the results until the connection counts the response.
+    held: Vec<Reservation>,
+}
+
+impl Reader<'_> {
+    /// Adds a result for each of `entries`, or none. Only the last call of a request waits.
+    async fn read(&mut self, entries: &[Entry<'_>], is_last: bool) -> Result<(), Status> {
+        let (call, request) = (self.call, self.request);
+        if !call.view.is_leader {
+            return Err(not_leader());
+        }
+        let size = |bytes: i32| u64::try_from(bytes).unwrap_or(0);
+        let mut partitions = Vec::with_capacity(entries.len());
+        for &(name, entry) in entries {
+            let (topic, partition) = native_partition(name, entry.index);
+            // A negative offset is out of range.
+            let from = u64::try_from(entry.fetch_offset).map_or(u64::MAX, |offset| offset + 1);
+            partitions.push(v1::PartitionRead { topic, partition, from, max_bytes: size(entry.max_bytes) });
+        }
+        let wait = if is_last { millis(request.max_wait_ms).min(WAIT_MAX) } else { Duration::ZERO };
+        let read = v1::ReadBatchesRequest {
+            partitions,
+            max_bytes: size(request.max_bytes).saturating_sub(self.bytes),
+            min_bytes: size(request.min_bytes).saturating_sub(self.bytes),
+            wait: wait.try_into().ok(),
+        };
+        let response = call.native_within(wait + DEADLINE_DEFAULT, log_service::READ_BATCHES, read).await?;
+        self.held.extend(call.context.reserve_response(&response));
+        call.throttle(response.throttle.and_then(|delay| Duration::try_from(delay).ok()).unwrap_or_default());
+        for (entry, read) in entries.iter().zip(response.results) {
+            let result = self.convert(*entry, read).await.unwrap_or_else(failed);
+            self.results.push(result);
+        }
+        Ok(())
+    }
+
+    async fn convert(
+        &mut self,
+        (topic, entry): Entry<'_>,
+        read: v1::PartitionBatches,
+    ) -> Result<FetchResult, ErrorCode> {
+        let call = self.call;
+        if let Some(error) = &read.error {
+            return Err(call.fail(&status::from_message(error), Operation::Read).code);
+        }
+        let mut chunks = Vec::with_capacity(2 * read.batches.len());
+        for batch in read.batches {
+            let (id, mut records) = (batch.first_id, batch.records);
+            if let Some(large) = batch.large {
+                if !chunks.is_empty() || std::mem::replace(&mut self.has_large, true) {
+                    break;
+                }
+                let (topic, partition) = native_partition(topic, entry.index);
+                let request = v1::FetchRequest {
+                    topic,
+                    partition: Some(partition),
+                    message_id: id,
+                    ..Default::default()
+                };
+                let completed = large::complete(call, request, records, large.bytes, &mut self.held).await;
+                records = completed.map_err(|error| call.fail(&error, Operation::Read).code)?;
+            } else if call.version < ZSTD_VERSION && is_zstd(&records) {
+                if chunks.is_empty() {
+                    return Err(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE);
+                }
+                break;
+            }
+            self.bytes += records.len() as u64;
+            chunks.extend([prefix(id, &records), records.slice(PREFIX_BYTES..)]);
+        }
+        let end = offset_of(read.watermark + 1);
+        Ok(FetchResult {
+            high_watermark: end,
+            last_stable_offset: end,
+            log_start_offset: offset_of(read.earliest),
+            aborted_transactions: (self.request.isolation_level == READ_COMMITTED).then(Vec::new),
+            records: Records(chunks),
+            ..FetchResult::default()
+        })
+    }
+}
+
+fn is_zstd(records: &Bytes) -> bool {
+    RecordBatch::parse(records.clone()).is_ok_and(|batch| batch.compression() == v1::Compression::Zstd)
+}
+
+/// Returns the first [`PREFIX_BYTES`] of a batch whose first message is `id`.
+fn prefix(id: u64, records: &[u8]) -> Bytes {
+    let mut prefix = Vec::with_capacity(PREFIX_BYTES);
+    prefix.put_i64(offset_of(id));
+    prefix.put_slice(&records[8..12]);
+    prefix.put_i32(-1);
+    prefix.into()
+}

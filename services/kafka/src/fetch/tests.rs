@@ -1,0 +1,116 @@
+//! Fetch against a scripted `LogService`.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use trunkline_api::batch::header_timestamp_ms;
+use trunkline_api::v1::pop_service;
+use trunkline_rpc::{Receiver, Responder, Router};
+
+use super::*;
+use crate::call::ClusterView;
+
+const PUSH_TIME_MS: u64 = 1_000;
+
+fn batch(first_id: u64, payload: &[u8], compression: v1::Compression) -> v1::LogBatch {
+    let message = v1::Message { payload: payload.to_vec().into(), key: "k".to_owned(), ..Default::default() };
+    let records = RecordBatch::encode([&message], PUSH_TIME_MS).compress(compression).into_bytes();
+    v1::LogBatch { first_id, records, large: None }
+}
+
+fn large(bytes: u64) -> v1::LogBatch {
+    v1::LogBatch {
+        large: Some(v1::LargePayload { bytes, checksum: 0 }),
+        ..batch(5, b"", v1::Compression::Unspecified)
+    }
+}
+
+/// Serves these batches for the partitions of a request. Offset 4 is the only valid one. Every large payload is "abcd".
+fn call(version: i16, partitions: Vec<Vec<v1::LogBatch>>) -> Call {
+    let read = move |_, request: v1::ReadBatchesRequest| {
+        let result = |read: &v1::PartitionRead| v1::PartitionBatches {
+            error: (read.from != 5).then(|| status::to_message(&Status::out_of_range(""))),
+            batches: partitions[read.partition as usize].clone(),
+            watermark: 9,
+            earliest: 3,
+        };
+        let results = request.partitions.iter().map(result).collect();
+        ready(Ok(v1::ReadBatchesResponse { results, throttle: None }))
+    };
+    let download = |_, _: Receiver<v1::FetchRequest>, responses: Responder<v1::FetchResponse>| async move {
+        for data in ["", "ab", "cd"] {
+            let _ = responses.send(&v1::FetchResponse { data: data.into(), ..Default::default() }).await;
+        }
+        Ok(())
+    };
+    let router = Router::new().unary(log_service::READ_BATCHES, read).streaming(pop_service::FETCH, download);
+    Call::for_test(router, version)
+}
+
+/// Returns a request for the partitions from 0 on, at these offsets.
+fn request(offsets: &[i64]) -> FetchRequest {
+    let partition =
+        |(index, &fetch_offset): (i32, &i64)| FetchPartition { index, fetch_offset, ..Default::default() };
+    let partitions = (0..).zip(offsets).map(partition).collect();
+    FetchRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], ..Default::default() }
+}
+
+async fn results(call: &Call, offsets: &[i64]) -> Vec<FetchResult> {
+    fetch(call, request(offsets)).await.topics.remove(0).partitions
+}
+
+fn only_batch(result: &FetchResult) -> RecordBatch {
+    RecordBatch::parse(result.records.0.concat().into()).unwrap()
+}
+
+#[tokio::test]
+async fn batch_gets_its_offset_and_is_not_copied() {
+    let stored = batch(5, b"value", v1::Compression::Unspecified);
+    let results = results(&call(11, vec![vec![stored.clone()]; 2]), &[4, -1]).await;
+    let read = &results[0];
+    assert_eq!((read.log_start_offset, read.high_watermark, read.last_stable_offset), (2, 9, 9));
+    assert_eq!(read.records.0[0], [&4_i64.to_be_bytes()[..], &stored.records[8..12], &[0xff; 4]].concat());
+    assert_eq!(read.records.0[1].as_ptr(), stored.records[PREFIX_BYTES..].as_ptr());
+    assert_eq!(results[1], FetchResult { index: 1, ..failed(ErrorCode::OFFSET_OUT_OF_RANGE) });
+}
+
+#[tokio::test]
+async fn old_client_gets_the_batches_before_zstd() {
+    let (plain, zstd) =
+        (batch(5, b"", v1::Compression::Unspecified), batch(6, &[0; 999], v1::Compression::Zstd));
+    let partitions = vec![vec![plain, zstd.clone()], vec![zstd]];
+    let old = results(&call(9, partitions.clone()), &[4, 4]).await;
+    assert_eq!((old[0].records.0.len(), old[1].error_code), (2, ErrorCode::UNSUPPORTED_COMPRESSION_TYPE));
+    assert_eq!(results(&call(10, partitions), &[4, 4]).await[0].records.0.len(), 4);
+}
+
+#[tokio::test]
+async fn response_has_one_large_message_with_its_payload_or_its_size() {
+    let both = results(&call(11, vec![vec![large(4)]; 2]), &[4, 4]).await;
+    let completed = only_batch(&both[0]);
+    let message = completed.open().unwrap().message(0);
+    assert_eq!((&message.payload[..], message.key.as_str()), (&b"abcd"[..], "k"));
+    assert_eq!(header_timestamp_ms(completed.as_bytes()), Some(PUSH_TIME_MS));
+    assert_eq!((both[1].error_code, both[1].records.0.len()), (ErrorCode::NONE, 0));
+
+    let huge = results(&call(11, vec![vec![large(60_000_000)]]), &[4]).await;
+    let records = only_batch(&huge[0]).open().unwrap();
+    assert_eq!(records.get(0).attribute("trunkline-large-payload-bytes"), Some("60000000"));
+}
+
+#[tokio::test]
+async fn throttled_client_gets_no_partitions() {
+    let throttled = status::throttled("", Duration::from_secs(2));
+    let router = Router::new().unary(log_service::READ_BATCHES, move |_, _| ready(Err(throttled.clone())));
+    let response = fetch(&Call::for_test(router, 11), request(&[4])).await;
+    assert_eq!(response, FetchResponse { throttle_time_ms: 2_000, ..FetchResponse::default() });
+}
+
+#[tokio::test]
+async fn sessions_and_followers_are_rejected() {
+    let mut call = call(11, vec![Vec::new()]);
+    let response = fetch(&call, FetchRequest { session_id: 7, session_epoch: 1, ..request(&[4]) }).await;
+    assert_eq!(response.error_code, ErrorCode::FETCH_SESSION_ID_NOT_FOUND);
+    call.view = Arc::new(ClusterView { is_leader: false, ..ClusterView::clone(&call.view) });
+    assert_eq!(results(&call, &[4]).await, [failed(ErrorCode::NOT_LEADER_OR_FOLLOWER)]);
+}

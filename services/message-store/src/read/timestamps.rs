@@ -1,0 +1,169 @@
+//! Finds batches by the timestamps of their records, which producers choose and which need not ascend.
+//!
+//! A row has the highest timestamp of a block of IDs. The worker writes it from the cache, as messages become readable. A
+//! lookup reads the IDs that have no row, and adds their rows. An ID always refers to the same batch (I3), so rows may
+//! overlap or be missing, and stores do not copy them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use trunkline_api::batch::header_timestamp_ms;
+use trunkline_types::limits::READ_RESPONSE_BYTES_MAX;
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{FindTimestampRequest, FindTimestampResponse, ReadRequest, ReadResponse};
+
+use crate::disk::keys;
+use crate::disk::rows::{self, RowScanner};
+use crate::disk::timestamps::TimestampBlock;
+use crate::error::StoreError;
+use crate::read::input::ReadInput;
+use crate::rpc_context::RpcContext;
+use crate::state::StoreState;
+
+/// The incomplete last block of each topic that has had new messages since the store started.
+#[derive(Debug, Default)]
+pub(super) struct OpenBlocks(BTreeMap<TopicId, TimestampBlock>);
+
+impl OpenBlocks {
+    /// Adds the messages that have become readable. If they are not cached, it starts a block after them.
+    pub(super) fn on_readable(&mut self, store: &mut StoreState, id: TopicId) {
+        let Some(topic) = store.catalog.topic(id).filter(|_| !id.is_delay_log()) else { return };
+        let (end, mut full) = (topic.watermark() + 1, Vec::new());
+        let block = self.0.entry(id).or_insert_with(|| TimestampBlock::new(end));
+        while block.ids.end < end {
+            match store.select_cached(topic, block.ids.end) {
+                Some(selection) => block.add(selection.end(), selection.records(), selection.read_bytes()),
+                None => *block = TimestampBlock::new(end),
+            }
+            full.extend(block.take_full());
+        }
+        full.iter().for_each(|block| save(store, id, block));
+    }
+
+    pub(super) fn forget(&mut self, id: TopicId) {
+        self.0.remove(&id);
+    }
+}
+
+/// Adds the row of `block` to the next write, unless no purge would delete it any more.
+pub(super) fn save(store: &mut StoreState, id: TopicId, block: &TimestampBlock) {
+    if store.catalog.topic(id).is_some_and(|topic| !topic.deleted && topic.earliest() < block.ids.end) {
+        store.batcher.edit_batch(|batch| block.put(id, batch));
+    }
+}
+
+/// Handles a `FIND_TIMESTAMP` call.
+pub(crate) async fn find(
+    rpc: &RpcContext,
+    request: &FindTimestampRequest,
+) -> Result<FindTimestampResponse, StoreError> {
+    let topic = TopicId(request.topic_id);
+    let earliest = rpc.handle.request(|reply| ReadInput::Earliest { topic, reply }).await?;
+    let ids = MessageId(request.from).max(earliest.unwrap_or(MessageId::FIRST))..MessageId(request.to);
+    let mut search = Search { rpc, topic, at_least_ms: request.at_least_ms, highest_ms: None };
+    let mut found = search.run(ids.clone()).await?;
+    if search.at_least_ms.is_none() && search.highest_ms.is_some() {
+        search.at_least_ms = search.highest_ms;
+        // The batch can have expired since the first pass.
+        found = Some(search.run(ids.clone()).await?.ok_or(StoreError::NotIndexed(ids.start))?);
+    }
+    Ok(FindTimestampResponse { id: found.map_or(0, |id| id.0) })
+}
+
+/// The rows that a read of some IDs adds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewRows {
+    /// The IDs have a row.
+    None,
+    /// The IDs are the last ones, so their last block can still grow.
+    FullBlocks,
+    All,
+}
+
+/// A pass over a range of IDs.
+struct Search<'a> {
+    rpc: &'a RpcContext,
+    topic: TopicId,
+    /// The timestamp at which the pass ends. Without one, it only finds `highest_ms`.
+    at_least_ms: Option<u64>,
+    highest_ms: Option<u64>,
+}
+
+impl Search<'_> {
+    fn matches(&self, highest_ms: Option<u64>) -> bool {
+        self.at_least_ms.is_some() && highest_ms >= self.at_least_ms
+    }
+
+    /// Returns the first of `ids` whose batch matches.
+    async fn run(&mut self, ids: Range<MessageId>) -> Result<Option<MessageId>, StoreError> {
+        let (from, to) = (keys::id_key(self.topic, ids.start), keys::topic_end_key(self.topic));
+        let (mut scanner, mut next) = (RowScanner::within(keys::TIMESTAMPS, from, to), ids.start);
+        while next < ids.end {
+            let Some((key, value)) = scanner.next(&*self.rpc.storage).await? else {
+                return self.read(next..ids.end, NewRows::FullBlocks).await;
+            };
+            let block = TimestampBlock::decode(&key, &value).ok_or_else(|| rows::corrupt("timestamps"))?;
+            let covered = block.ids.start.clamp(next, ids.end)..block.ids.end.clamp(next, ids.end);
+            if let Some(id) = self.read(next..covered.start, NewRows::All).await? {
+                return Ok(Some(id));
+            }
+            // The highest timestamp of a block that is partly in the range is only an upper bound.
+            let must_read = match self.at_least_ms {
+                Some(_) => self.matches(block.highest_ms),
+                None => covered != block.ids,
+            };
+            if !must_read {
+                self.highest_ms = self.highest_ms.max(block.highest_ms);
+            } else if let Some(id) = self.read(covered.clone(), NewRows::None).await? {
+                return Ok(Some(id));
+            }
+            next = covered.end;
+        }
+        Ok(None)
+    }
+
+    /// Like [`Self::run`], but reads every batch.
+    async fn read(
+        &mut self,
+        ids: Range<MessageId>,
+        new_rows: NewRows,
+    ) -> Result<Option<MessageId>, StoreError> {
+        let mut block = TimestampBlock::new(ids.start);
+        while block.ids.end < ids.end {
+            let from = block.ids.end;
+            let response = self.read_page(from..ids.end).await?;
+            block.ids.end = from.max(MessageId(response.first_id)) + u64::from(response.lost);
+            for selected in &response.batches {
+                let first = block.ids.end;
+                let Some(batch) = selected.batch.as_ref().filter(|_| first < ids.end) else { break };
+                if self.matches(header_timestamp_ms(&batch.records)) {
+                    return Ok(Some(first));
+                }
+                block.add(first + selected.count(), &batch.records, batch.uncompressed_bytes as usize);
+            }
+            if block.ids.end == from {
+                return Err(StoreError::NotIndexed(from));
+            }
+            self.highest_ms = self.highest_ms.max(block.highest_ms);
+            let is_last = new_rows == NewRows::All && block.ids.end >= ids.end;
+            let complete = if is_last { Some(block.clone()) } else { block.take_full() };
+            if let Some(block) = complete.filter(|_| new_rows != NewRows::None) {
+                self.rpc.handle.send(ReadInput::SaveTimestamps { topic: self.topic, block }).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_page(&self, ids: Range<MessageId>) -> Result<ReadResponse, StoreError> {
+        let request = ReadRequest {
+            envelope: None,
+            topic_id: self.topic.0,
+            from: ids.start.0,
+            max_messages: u32::try_from(ids.end - ids.start).unwrap_or(u32::MAX),
+            max_bytes: READ_RESPONSE_BYTES_MAX,
+        };
+        let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
+        let response = self.rpc.complete_read(&request, lookup).await?;
+        if response.topic_deleted { Err(StoreError::TopicDeleted) } else { Ok(response) }
+    }
+}

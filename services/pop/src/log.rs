@@ -1,0 +1,156 @@
+//! `LogService`: reads many partitions in one call, in the form in which they are stored.
+
+mod batches;
+mod ids;
+mod targets;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use trunkline_api::{Status, status, v1};
+use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::services::LogService;
+use trunkline_rpc::{
+    Audit, Backpressure, CallClass, CallContext, Caller, Declaration, Limits, Needs, Peer, TrafficClass,
+    trace,
+};
+use trunkline_types::access::Permission;
+use trunkline_types::limits::LOG_PARTITIONS_MAX;
+use trunkline_types::{Role, TopicName};
+use trunkline_wire::internal::ExchangeGatewaysRequest;
+use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
+
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
+use crate::error::{AccessError, PopError, invalid};
+use crate::reading::ReadHandler;
+use crate::stores::StoreClient;
+use batches::BatchReader;
+use ids::IdFinder;
+
+/// How long `ListSlowProducers` waits for a datacenter.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+const SLOW_PRODUCERS_MAX: usize = 100;
+
+/// Serves the calls of the Kafka gateway and of other clients.
+pub(crate) struct LogServer {
+    access: Arc<AccessControl>,
+    topics: Arc<TopicResolver>,
+    stores: Arc<StoreClient>,
+    peers: PeerSelector,
+}
+
+impl LogServer {
+    pub(crate) fn new(access: &Arc<AccessControl>, reader: &ReadHandler, peers: &PeerSelector) -> Arc<Self> {
+        let (topics, stores) = (reader.topics.clone(), reader.stores.clone());
+        Arc::new(Self { access: access.clone(), topics, stores, peers: peers.clone() })
+    }
+
+    /// Checks that `caller` has any permission on `topic`.
+    fn check_visible(&self, caller: &Caller, topic: &TopicName) -> Result<(), AccessError> {
+        let check = |permission| self.access.check(caller, permission, topic);
+        check(Permission::Push).or_else(|_| check(Permission::Manage)).or_else(|_| check(Permission::Consume))
+    }
+}
+
+impl LogService for LogServer {
+    type Error = PopError;
+
+    const READ_BATCHES: Declaration<v1::ReadBatchesRequest> =
+        Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::CONSUME, Audit::Denials);
+    const FIND_IDS: Declaration<v1::FindIdsRequest> =
+        Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
+    const LIST_SLOW_PRODUCERS: Declaration<v1::ListSlowProducersRequest> =
+        Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
+
+    async fn read_batches(
+        &self,
+        context: CallContext,
+        request: v1::ReadBatchesRequest,
+    ) -> Result<v1::ReadBatchesResponse, PopError> {
+        check_count("partitions", request.partitions.len())?;
+        if let Some(index) = request.partitions.iter().position(|read| read.from == 0) {
+            return Err(invalid(format!("partitions[{index}].from"), "must be at least 1"));
+        }
+        let (access, topics, stores) = (&*self.access, &*self.topics, &*self.stores);
+        let deadline = validate::deadline(&context);
+        BatchReader { access, topics, stores, context: &context, deadline }.read(&request).await
+    }
+
+    async fn find_ids(
+        &self,
+        context: CallContext,
+        request: v1::FindIdsRequest,
+    ) -> Result<v1::FindIdsResponse, PopError> {
+        let (queries, caller, deadline) = (&request.queries, &context.caller, validate::deadline(&context));
+        check_count("queries", queries.len())?;
+        if let Some(index) = queries.iter().position(|query| query.kind() == v1::IdQueryKind::Unspecified) {
+            return Err(invalid(format!("queries[{index}].kind"), "must be set"));
+        }
+        let named = Vec::from_iter(queries.iter().map(|query| (query.topic.as_str(), query.partition)));
+        let check = |topic: &TopicName| self.check_visible(caller, topic);
+        let mut targets = targets::resolve(&self.topics, &named, &check, deadline).await;
+        for (query, target) in queries.iter().zip(&mut targets) {
+            if matches!(query.kind(), v1::IdQueryKind::Timestamp | v1::IdQueryKind::HighestTimestamp)
+                && let Ok(found) = &*target
+                && let Err(denied) = self.access.check(caller, Permission::Consume, &found.name)
+            {
+                *target = Err(PopError::from(denied).into());
+            }
+        }
+        let finder = IdFinder {
+            topics: &self.topics,
+            stores: &self.stores,
+            principal: caller.principal_tag(),
+            deadline,
+        };
+        let failed =
+            |error: Status| v1::FoundId { error: Some(status::to_message(&error)), ..Default::default() };
+        let results = finder.find_all(queries, &targets).await;
+        Ok(v1::FindIdsResponse {
+            results: results.into_iter().map(|found| found.unwrap_or_else(failed)).collect(),
+        })
+    }
+
+    async fn list_slow_producers(
+        &self,
+        context: CallContext,
+        request: v1::ListSlowProducersRequest,
+    ) -> Result<v1::ListSlowProducersResponse, PopError> {
+        self.check_visible(&context.caller, &validate::topic(&request.topic)?)?;
+        let (ctx, until) =
+            (self.peers.ctx(), validate::deadline(&context).min(Instant::now() + EXCHANGE_TIMEOUT));
+        let map = ctx.map();
+        let nodes = map.nodes_of(Role::MessageId);
+        let nodes = Vec::from_iter(nodes.map(|node| Peer::new(node.address.as_str(), TrafficClass::Calls)));
+        let exchange =
+            ExchangeGatewaysRequest { envelope: Some(ctx.envelope()), state: None, topic: request.topic };
+        let mut calls = Vec::new();
+        for node in &nodes {
+            calls.push(ctx.network.call(node, EXCHANGE_GATEWAYS, &exchange, trace::call_options(until)));
+        }
+        let responses = join_all(calls).await;
+        // Each gateway reports to every datacenter.
+        let mut distinct = BTreeMap::new();
+        for gateway in responses.into_iter().flatten().flat_map(|response| response.gateways) {
+            for producer in gateway.slow_producers {
+                let producer = v1::SlowProducer { datacenter: gateway.datacenter.clone(), ..producer };
+                distinct.insert((producer.datacenter.clone(), producer.client_id.clone()), producer);
+            }
+        }
+        Ok(v1::ListSlowProducersResponse {
+            producers: distinct.into_values().take(SLOW_PRODUCERS_MAX).collect(),
+        })
+    }
+}
+
+fn check_count(field: &str, count: usize) -> Result<(), PopError> {
+    if (1..=LOG_PARTITIONS_MAX).contains(&count) {
+        return Ok(());
+    }
+    Err(invalid(field, format!("has {count} entries, 1 to {LOG_PARTITIONS_MAX} are allowed")))
+}
