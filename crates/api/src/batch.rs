@@ -22,6 +22,7 @@
 mod compression;
 mod records;
 mod rewrite;
+mod selection;
 mod summary;
 #[cfg(test)]
 mod tests;
@@ -31,6 +32,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records};
+pub use self::selection::header_timestamp_ms;
 pub use self::summary::Summary;
 use crate::content;
 use crate::v1::{Compression, Message};
