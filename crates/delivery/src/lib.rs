@@ -1,7 +1,7 @@
 //! Pure state machines for subscriptions. They perform no I/O, and use no clock, task or randomness.
 //!
 //! - [`position`]: the replicated state of a position group, which records each subscription's
-//!   acknowledgements and its dispatcher.
+//!   acknowledgements and its dispatcher, and each consumer group's members and offsets.
 //! - [`dispatcher`]: the in-memory state of one subscription on a pop server, which decides deliveries and
 //!   redeliveries.
 //! - [`filter`]: the expressions with which a subscription selects messages.

@@ -7,12 +7,14 @@
 //!
 //! - [`entry`]: the commands in the Raft log.
 //! - [`apply_result`]: the results that proposers receive.
+//! - [`consumer_groups`]: the memberships and offsets of consumer groups.
 //! - [`subscription`]: the state of one subscription.
 //! - [`Progress`]: its state in one partition.
 //! - [`idle`]: decides when an idle subscription is deleted.
 //! - [`History`]: the part of that state that outlasts a seek, with [`FilterHistory`] and [`Redrives`].
 
 pub mod apply_result;
+pub mod consumer_groups;
 pub mod entry;
 pub mod idle;
 pub mod subscription;
@@ -36,6 +38,7 @@ use trunkline_types::limits::{DELETED_WITH_REDRIVES_MAX, SUBSCRIPTIONS_PER_GROUP
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionCount, TopicId, TopicName};
 
 pub use apply_result::ApplyResult;
+use consumer_groups::ConsumerGroups;
 pub use entry::{Acquire, Commit, Create, Delete, DeleteIdle, Entry, RecordRedrives, Seek, Update};
 pub(crate) use errors::ERROR_OVERHEAD_BYTES;
 pub use errors::StoredErrors;
@@ -58,7 +61,7 @@ const SCAN_MAX: usize = 10_000;
 /// The estimated encoded size of one subscription.
 const SUBSCRIPTION_BYTES: usize = 256;
 
-/// The replicated state of a position group: all of its subscriptions.
+/// The replicated state of a position group: all of its subscriptions and consumer groups.
 #[derive(Debug)]
 pub struct Positions {
     subscriptions: BTreeMap<SubscriptionKey, Subscription>,
@@ -71,6 +74,7 @@ pub struct Positions {
     /// The redrives of deleted subscriptions. The next subscription with the same name inherits them.
     orphaned: BTreeMap<SubscriptionKey, BTreeMap<Partition, Redrives>>,
     subscriptions_max: usize,
+    consumer_groups: ConsumerGroups,
 }
 
 impl Default for Positions {
@@ -99,7 +103,13 @@ impl Positions {
             with_idle_limit: BTreeSet::new(),
             orphaned: BTreeMap::new(),
             subscriptions_max,
+            consumer_groups: ConsumerGroups::default(),
         }
+    }
+
+    /// Returns the consumer groups.
+    pub fn consumer_groups(&self) -> &ConsumerGroups {
+        &self.consumer_groups
     }
 
     /// Returns the number of subscriptions.
@@ -159,10 +169,11 @@ impl Positions {
         Page { subscriptions, next_after: None }
     }
 
-    /// Returns the lowest position in `partition` among this group's subscriptions to `topic`, or `None` if there is no
-    /// subscription. A position is the highest ID up to which all messages are acknowledged.
+    /// Returns the lowest position in `partition` among this group's subscriptions to `topic` and its committed offsets, or
+    /// `None` if there are none. A position is the highest ID up to which all messages are acknowledged.
     pub fn lowest_position(&self, topic: TopicId, partition: Partition) -> Option<MessageId> {
-        self.of_topic(topic).map(|(_, subscription)| subscription.position(partition)).min()
+        let positions = self.of_topic(topic).map(|(_, subscription)| subscription.position(partition));
+        positions.chain(self.consumer_groups.lowest_position(topic, partition)).min()
     }
 
     /// Applies the entry committed at Raft log index `index`. The result depends only on the arguments and
@@ -175,16 +186,23 @@ impl Positions {
             Entry::Seek(seek) => self.seek(seek),
             Entry::Update(update) => self.update(update),
             Entry::Delete(delete) => self.delete(delete),
-            Entry::TopicDeleted(topic) => self.topic_deleted(topic),
+            Entry::TopicDeleted(topic) => self.topic_deleted(index, topic),
             Entry::DeleteIdle(idle) => self.delete_idle(idle),
             Entry::RecordRedrives(record) => self.record_redrives(record),
+            Entry::ConsumerGroup(change) => {
+                ApplyResult::ConsumerGroup(self.consumer_groups.apply(index, *change))
+            }
+            Entry::HourPassed { hour_seen } => {
+                ApplyResult::ConsumerGroup(self.consumer_groups.pass_hour(index, hour_seen))
+            }
         }
     }
 
-    /// Encodes all subscriptions in key order, for a Raft snapshot.
+    /// Encodes all subscriptions and consumer groups in key order, for a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
         let subscriptions: Vec<&Subscription> = self.subscriptions.values().collect();
-        format::encode_large(&(&subscriptions, &self.orphaned), subscriptions.len() * SUBSCRIPTION_BYTES)
+        let bytes = subscriptions.len() * SUBSCRIPTION_BYTES + self.consumer_groups.counted_bytes();
+        format::encode_large(&(&subscriptions, &self.orphaned, self.consumer_groups.snapshot()), bytes)
     }
 
     /// Replaces the state with the output of [`Self::snapshot`].
@@ -192,8 +210,9 @@ impl Positions {
     /// # Errors
     /// [`DecodeError`] if the bytes are malformed or have an unsupported format version. The state is then unchanged.
     pub fn restore(&mut self, bytes: &[u8]) -> Result<(), DecodeError> {
-        let (subscriptions, orphaned): (Vec<Subscription>, _) = format::decode(bytes)?;
-        let mut restored = Self { orphaned, ..Self::new(self.subscriptions_max) };
+        let (subscriptions, orphaned, groups): (Vec<Subscription>, _, _) = format::decode(bytes)?;
+        let consumer_groups = ConsumerGroups::restore(groups);
+        let mut restored = Self { orphaned, consumer_groups, ..Self::new(self.subscriptions_max) };
         for subscription in subscriptions {
             restored.insert(subscription);
         }
@@ -354,7 +373,8 @@ impl Positions {
         self.with_idle_limit.iter().filter_map(|key| self.subscriptions.get(key))
     }
 
-    fn topic_deleted(&mut self, topic: TopicId) -> ApplyResult {
+    fn topic_deleted(&mut self, index: u64, topic: TopicId) -> ApplyResult {
+        self.consumer_groups.topic_deleted(index, topic);
         let removed: Vec<SubscriptionKey> = self.of_topic(topic).map(|(key, _)| key.clone()).collect();
         for key in &removed {
             self.remove(key);
@@ -378,7 +398,8 @@ impl Positions {
             let subscribed =
                 self.subscriptions.range((next, least_consumer())..).next().map(|(key, _)| key.0);
             let orphaned = self.orphaned.range((next, least_consumer())..).next().map(|(key, _)| key.0);
-            let found = subscribed.into_iter().chain(orphaned).min()?;
+            let found =
+                subscribed.into_iter().chain(orphaned).chain(self.consumer_groups.next_topic(next)).min()?;
             next = TopicId(found.0.saturating_add(1));
             Some(found)
         })

@@ -64,7 +64,7 @@ impl PositionGroups {
             let machine = PositionStateMachine::new(
                 state.clone(),
                 ctx.process.clone(),
-                metrics.subscriptions.clone(),
+                metrics.clone(),
                 id,
                 feed.clone(),
             );

@@ -1,20 +1,24 @@
 //! The subscription-position service: Raft groups that store each subscription's acknowledgements and its
-//! current dispatcher.
+//! current dispatcher, and each consumer group's members and offsets.
 //!
 //! The logic is in the state machine [`trunkline_delivery::position`], which every voter runs. This service
 //! never sees messages. The path of a commit: `service` decodes it, `groups` proposes it, `machine` applies it
 //! on every voter, and `service` returns the result.
 //!
 //! - `groups`: this node's members of the position groups.
+//! - `hours`: counts the hours after which offsets expire.
 //! - `idle`: deletes the subscriptions that have been idle for too long.
-//! - `sweep`: removes the subscriptions of deleted topics.
+//! - `offsets`: serves the calls that concern consumer groups.
+//! - `sweep`: removes the subscriptions and offsets of deleted topics.
 
 mod convert;
 mod error;
 mod groups;
+mod hours;
 mod idle;
 mod machine;
 mod metrics;
+mod offsets;
 mod service;
 mod sweep;
 #[cfg(test)]
@@ -23,7 +27,7 @@ mod tests;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
-use trunkline_ports::services::PositionService as _;
+use trunkline_ports::services::{OffsetService as _, PositionService as _};
 use trunkline_ports::{Consensus, NodeContext};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, replaced};
@@ -32,6 +36,7 @@ pub use error::StartError;
 
 use groups::PositionGroups;
 use metrics::Metrics;
+use offsets::OffsetServer;
 use service::PositionServer;
 
 /// Starts the subscription-position service, which runs each position group of which this node is a voter.
@@ -47,12 +52,14 @@ pub async fn start(
     let groups = Arc::new(PositionGroups::start(&ctx, consensus.as_ref(), metrics).await?);
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let (status, ready) = (groups.clone(), groups.clone());
+    ctx.process.spawn("hours", hours::run(groups.clone()));
     ctx.process.spawn("idle", idle::run(ctx.clone(), groups.clone()));
     ctx.process.spawn("sweep", sweep::run(ctx.clone(), groups.clone()));
     Ok(Service {
         internal: groups
             .feed
             .router(&ctx)
+            .merge(Arc::new(OffsetServer::new(ctx.clone(), groups.clone())).into_router())
             .merge(Arc::new(PositionServer::new(ctx.clone(), groups)).into_router()),
         public: Router::new(),
         status: Arc::new(move || status.status()),

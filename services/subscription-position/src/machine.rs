@@ -3,7 +3,6 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
-use prometheus_client::metrics::gauge::Gauge;
 use trunkline_cluster::metadata::Feed;
 use trunkline_delivery::position::{DeleteIdle, Entry, Positions};
 use trunkline_ports::StateMachine;
@@ -11,6 +10,8 @@ use trunkline_ports::consensus::EntryValidator;
 use trunkline_rpc::Process;
 use trunkline_types::GroupId;
 use trunkline_wire::internal::MetadataChange;
+
+use crate::metrics::Metrics;
 
 /// One group's applied state. Only the state machine writes it; request handlers read it.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +27,7 @@ impl SharedState {
 pub(crate) struct PositionStateMachine {
     state: SharedState,
     process: Process,
-    subscriptions: Gauge,
+    metrics: Metrics,
     group: GroupId,
     feed: Feed,
 }
@@ -35,21 +36,27 @@ impl PositionStateMachine {
     pub(crate) fn new(
         state: SharedState,
         process: Process,
-        subscriptions: Gauge,
+        metrics: Metrics,
         group: GroupId,
         feed: Feed,
     ) -> Self {
-        Self { state, process, subscriptions, group, feed }
+        Self { state, process, metrics, group, feed }
     }
 
-    /// Runs `change` on the state and updates the gauge of subscriptions.
+    /// Runs `change` on the state and updates the gauges.
     fn change(&self, change: impl FnOnce(&mut Positions) -> Bytes) -> Bytes {
         let mut positions = self.state.read();
-        let before = positions.len();
+        let sizes = |positions: &Positions| {
+            let groups = positions.consumer_groups();
+            [positions.len(), groups.len(), groups.counted_bytes()]
+                .map(|size| i64::try_from(size).unwrap_or(i64::MAX))
+        };
+        let before = sizes(&positions);
         let result = change(&mut positions);
-        let difference =
-            i64::try_from(positions.len()).unwrap_or(i64::MAX) - i64::try_from(before).unwrap_or(0);
-        self.subscriptions.inc_by(difference);
+        let after = sizes(&positions);
+        self.metrics.subscriptions.inc_by(after[0] - before[0]);
+        self.metrics.consumer_groups.inc_by(after[1] - before[1]);
+        self.metrics.consumer_group_bytes.inc_by(after[2] - before[2]);
         result
     }
 }

@@ -18,6 +18,8 @@ pub(crate) struct ProposalLabels {
 pub(crate) struct Metrics {
     pub(crate) proposals: Family<ProposalLabels, Counter>,
     pub(crate) subscriptions: Gauge,
+    pub(crate) consumer_groups: Gauge,
+    pub(crate) consumer_group_bytes: Gauge,
     pub(crate) idle_deletions: Counter,
 }
 
@@ -35,6 +37,12 @@ impl Metrics {
             "delete_idle",
             "topic_deleted",
             "record_redrives",
+            "acquire_consumer_group",
+            "save_membership",
+            "commit_offsets",
+            "delete_offsets",
+            "delete_consumer_group",
+            "hour_passed",
         ] {
             for outcome in ["applied", "existing", "conflict", "rejected", "failed"] {
                 metrics.proposals.get_or_create(&ProposalLabels { call, outcome }).inc_by(0);
@@ -43,13 +51,23 @@ impl Metrics {
         let registry = registry.sub_registry_with_prefix("position");
         registry.register(
             "proposals",
-            "Raft proposals. `conflict` means that another change to the subscription came first",
+            "Raft proposals. `conflict` means that another change to the subscription or consumer group came first",
             metrics.proposals.clone(),
         );
         registry.register(
             "subscriptions",
             "Subscriptions in this node's groups",
             metrics.subscriptions.clone(),
+        );
+        registry.register(
+            "consumer_groups",
+            "Consumer groups in this node's position groups",
+            metrics.consumer_groups.clone(),
+        );
+        registry.register(
+            "consumer_group_bytes",
+            "The size of those consumer groups, as it counts toward their limits",
+            metrics.consumer_group_bytes.clone(),
         );
         registry.register(
             "idle_deletions",

@@ -336,10 +336,8 @@ impl PositionServer {
         Self { ctx, groups }
     }
 
-    /// Checks the caller's envelope, and returns the time by which the handler must respond.
     fn admit(&self, context: &CallContext, envelope: Option<&Envelope>) -> Result<Instant, PositionError> {
-        self.ctx.check_sender(envelope).map(drop).map_err(PositionError::Envelope)?;
-        Ok(context.deadline - RESPONSE_MARGIN)
+        admit(&self.ctx, context, envelope)
     }
 
     /// Frees the global name `consumer` if the topic `holder` is deleted, because the sweep can take minutes to remove
@@ -396,7 +394,17 @@ impl PositionServer {
     }
 }
 
-fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
+/// Checks the caller's envelope, and returns the time by which the handler must respond.
+pub(crate) fn admit(
+    ctx: &NodeContext,
+    context: &CallContext,
+    envelope: Option<&Envelope>,
+) -> Result<Instant, PositionError> {
+    ctx.check_sender(envelope).map(drop).map_err(PositionError::Envelope)?;
+    Ok(context.deadline - RESPONSE_MARGIN)
+}
+
+pub(crate) fn at_most(field: &'static str, count: usize, max: usize) -> Result<(), PositionError> {
     if count > max { Err(PositionError::TooMany { field, count, max }) } else { Ok(()) }
 }
 

@@ -1,4 +1,4 @@
-//! Removes the subscriptions of deleted topics in the background.
+//! Removes the subscriptions and offsets of deleted topics in the background.
 //!
 //! Pop servers detect a topic's deletion on their own, so this only frees state. Subscriptions are removed
 //! once a voter of the topic's ordering group reports the deletion, which is final.

@@ -1,3 +1,4 @@
+mod offsets;
 mod partitions;
 
 use std::time::Duration;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use trunkline_types::TopicId;
 
+use super::consumer_groups::Outcome;
 use super::format::{self, DecodeError};
 use super::subscription::{DispatcherNode, Subscription};
 
@@ -51,6 +52,8 @@ pub enum ApplyResult {
     TopicDeleted(usize),
     /// The consumer name is global, and a subscription to this other topic has it. Nothing has changed.
     NameTaken(TopicId),
+    /// The outcome of an entry that concerns consumer groups.
+    ConsumerGroup(Outcome),
 }
 
 impl ApplyResult {

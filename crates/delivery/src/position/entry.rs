@@ -8,6 +8,7 @@ use trunkline_types::{
     ConsumerName, FencingToken, Generation, IntervalSet, MessageId, Partition, TopicId, TopicName,
 };
 
+use super::consumer_groups::Change;
 use super::errors::StoredErrors;
 use super::format::{self, DecodeError};
 use super::history::History;
@@ -33,12 +34,19 @@ pub enum Entry {
     Update(Update),
     /// Deletes a subscription.
     Delete(Delete),
-    /// Deletes all subscriptions of a deleted topic.
+    /// Deletes all subscriptions and offsets of a deleted topic.
     TopicDeleted(TopicId),
     /// Deletes a subscription that has been idle for too long.
     DeleteIdle(DeleteIdle),
     /// Records the IDs of redriven messages.
     RecordRedrives(RecordRedrives),
+    /// Changes a consumer group.
+    ConsumerGroup(Box<Change>),
+    /// Counts an hour toward the expiry of offsets and consumer groups.
+    HourPassed {
+        /// Must equal the current count, so that a repeated entry has no effect.
+        hour_seen: u64,
+    },
 }
 
 /// A Raft command that creates a subscription unless it already exists. Idempotent.

@@ -1,0 +1,293 @@
+//! The state of one consumer group, and the rules for changing it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use trunkline_api::consumer_groups::CONSUMER_PROTOCOL_TYPE;
+use trunkline_api::v1::{CommittedOffset, ConsumerGroupState, GroupError, MemberIdentity, Membership};
+use trunkline_types::limits::{
+    CONSUMER_GROUP_OVERHEAD_BYTES, MEMBERSHIP_BYTES_MAX, OFFSET_EXPIRY_HOURS, OFFSET_RENEWAL_HOURS,
+    OFFSETS_BYTES_MAX,
+};
+use trunkline_types::{ConsumerGroupName, FencingToken, Partition, TopicId};
+
+use super::change::{Action, Change, Decision, Header, Offset, Offsets, Outcome, PartitionsByTopic};
+
+/// The offsets of all consumer groups: topic, partition, offset, and the name of the consumer group. The names are shared,
+/// because they can be long.
+pub(super) type OffsetIndex = BTreeSet<(TopicId, Partition, i64, Arc<str>)>;
+
+type OffsetKey = (TopicId, Partition);
+
+/// The committed state of a consumer group.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct ConsumerGroup {
+    #[serde(skip)]
+    name: Arc<str>,
+    header: Header,
+    /// The number of the latest save under the current fencing token, or 0.
+    save_number: u64,
+    offsets: BTreeMap<OffsetKey, StoredOffset>,
+    /// The counted size of `offsets`.
+    #[serde(skip)]
+    offsets_bytes: usize,
+    /// The Raft index of the latest [`Change`] that had an effect.
+    written_index: u64,
+    /// The hour of that change.
+    written_hour: u64,
+    /// The Raft index at which an absent offset counts as written. No offset under this name was deleted later.
+    deletion_index: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct StoredOffset {
+    value: Offset,
+    written_index: u64,
+    /// The latest hour in which the offset was written, or at whose start a member subscribed to its topic.
+    used_hour: u64,
+    /// The hour in which a client that is no member committed this value, if one did.
+    outside_hour: Option<u64>,
+}
+
+impl ConsumerGroup {
+    /// `deletion_index` is at least the Raft index at which an earlier consumer group with this name was deleted.
+    pub(super) fn new(name: &ConsumerGroupName, owner: u64, deletion_index: u64) -> Self {
+        let header = Header { owner, ..Header::default() };
+        Self { name: name.as_str().into(), header, deletion_index, ..Self::default() }
+    }
+
+    /// Sets the fields that a snapshot omits, and adds the offsets to `by_offset`.
+    pub(super) fn restore(&mut self, name: &ConsumerGroupName, by_offset: &mut OffsetIndex) {
+        self.name = name.as_str().into();
+        for (key, stored) in std::mem::take(&mut self.offsets) {
+            self.insert(key, stored, by_offset);
+        }
+    }
+
+    /// Returns the name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn shared_name(&self) -> Arc<str> {
+        self.name.clone()
+    }
+
+    /// Returns the owner, the group coordinator and the membership.
+    pub fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// Returns whether the saved membership has members.
+    pub fn has_members(&self) -> bool {
+        !self.header.membership.members.is_empty()
+    }
+
+    /// Returns whether there is an offset in `topic`.
+    pub fn has_offsets_in(&self, topic: TopicId) -> bool {
+        self.keys_in(topic).next().is_some()
+    }
+
+    /// Returns the offsets by topic ID and partition, each with whether it is active: a member subscribes to its topic, or a
+    /// client that is no member has changed it in `hour` or the previous one.
+    pub fn offsets(&self, hour: u64) -> impl Iterator<Item = (TopicId, &CommittedOffset, bool)> {
+        let is_subscribed = subscribed(&self.header.membership);
+        self.offsets.iter().map(move |((topic, _), stored)| {
+            let is_recent = stored.outside_hour.is_some_and(|changed| hour.saturating_sub(changed) <= 1);
+            (*topic, &stored.value.0, is_recent || is_subscribed(&stored.value.0.topic))
+        })
+    }
+
+    pub(super) fn counted_bytes(&self) -> usize {
+        CONSUMER_GROUP_OVERHEAD_BYTES + self.name.len() + self.header.membership.size() + self.offsets_bytes
+    }
+
+    /// Decides on `change`, without regard to the limits that several consumer groups share.
+    pub(super) fn decide(&self, change: &Change, hour: u64) -> Decision {
+        let Header { coordinator, fencing_token, membership: saved, .. } = &self.header;
+        let fenced = || Decision::Answer(Outcome::Fenced(Box::new(self.header.clone())));
+        match &change.action {
+            Action::Acquire { token_seen, .. } if token_seen != fencing_token => fenced(),
+            Action::Acquire { .. } => Decision::Write { added_bytes: 0 },
+            Action::Save { token, .. } if token != fencing_token || coordinator.is_none() => fenced(),
+            Action::Save { number, .. } if *number <= self.save_number => Decision::Answer(Outcome::Done),
+            Action::Save { membership, .. } if membership.size() > MEMBERSHIP_BYTES_MAX => {
+                rejected(GroupError::GroupMaxSizeReached)
+            }
+            Action::Save { membership, .. } => {
+                Decision::Write { added_bytes: membership.size().saturating_sub(saved.size()) }
+            }
+            Action::Commit { member, offsets } => match self.check_committer(member) {
+                Ok(()) => self.decide_offsets(offsets, change.index_seen, hour),
+                Err(error) => rejected(error),
+            },
+            Action::Restore(offsets) => self.decide_offsets(offsets, change.index_seen, hour),
+            Action::DeleteOffsets(topics) => self.decide_deletion(topics, change.index_seen),
+            Action::Delete if self.has_members() => rejected(GroupError::NonEmptyGroup),
+            Action::Delete if self.written_index > change.index_seen => Decision::Answer(Outcome::Conflict),
+            Action::Delete => Decision::Write { added_bytes: 0 },
+        }
+    }
+
+    fn check_committer(&self, member: &MemberIdentity) -> Result<(), GroupError> {
+        if member.generation < 0 && !self.has_members() {
+            return Ok(());
+        }
+        self.header.membership.current_member(member)?;
+        if self.header.membership.state() == ConsumerGroupState::CompletingRebalance {
+            return Err(GroupError::RebalanceInProgress);
+        }
+        Ok(())
+    }
+
+    fn decide_offsets(&self, offsets: &Offsets, index_seen: u64, hour: u64) -> Decision {
+        let (mut has_effect, mut written_index, mut bytes) = (false, 0, self.offsets_bytes);
+        for (key, offset) in offsets {
+            let stored = self.offsets.get(key);
+            has_effect |= stored.is_none_or(|stored| {
+                stored.value != *offset || hour.saturating_sub(stored.used_hour) >= OFFSET_RENEWAL_HOURS
+            });
+            written_index =
+                written_index.max(stored.map_or(self.deletion_index, |stored| stored.written_index));
+            bytes =
+                bytes + offset.0.counted_bytes() - stored.map_or(0, |stored| stored.value.0.counted_bytes());
+        }
+        if !has_effect {
+            Decision::Answer(Outcome::Done)
+        } else if written_index > index_seen {
+            Decision::Answer(Outcome::Conflict)
+        } else if bytes > OFFSETS_BYTES_MAX {
+            rejected(GroupError::InvalidCommitOffsetSize)
+        } else {
+            Decision::Write { added_bytes: bytes.saturating_sub(self.offsets_bytes) }
+        }
+    }
+
+    fn decide_deletion(&self, topics: &PartitionsByTopic, index_seen: u64) -> Decision {
+        if self.has_members() && self.header.membership.protocol_type != CONSUMER_PROTOCOL_TYPE {
+            return rejected(GroupError::NonEmptyGroup);
+        }
+        let (keys, kept) = self.deletable(topics);
+        match keys.iter().map(|key| self.offsets[key].written_index).max() {
+            None => Decision::Answer(Outcome::OffsetsDeleted(kept)),
+            Some(written_index) if written_index > index_seen => Decision::Answer(Outcome::Conflict),
+            Some(_) => Decision::Write { added_bytes: 0 },
+        }
+    }
+
+    /// Returns the existing offsets in `topics` that may be deleted, and the topics to which a member subscribes.
+    fn deletable(&self, topics: &PartitionsByTopic) -> (Vec<OffsetKey>, Vec<TopicId>) {
+        let is_subscribed = subscribed(&self.header.membership);
+        let (mut keys, mut kept) = (Vec::new(), Vec::new());
+        for (&topic, (name, partitions)) in topics {
+            if is_subscribed(name.as_str()) {
+                kept.push(topic);
+            } else {
+                keys.extend(self.keys_in(topic).filter(|(_, partition)| partitions.contains(partition)));
+            }
+        }
+        (keys, kept)
+    }
+
+    /// Makes a change for which the decision is [`Decision::Write`]. After [`Action::Delete`], the caller drops `self`.
+    pub(super) fn write(
+        &mut self,
+        index: u64,
+        hour: u64,
+        action: Action,
+        by_offset: &mut OffsetIndex,
+    ) -> Outcome {
+        (self.written_index, self.written_hour) = (index, hour);
+        match action {
+            Action::Acquire { coordinator, .. } => {
+                self.header.coordinator = Some(coordinator);
+                (self.header.fencing_token, self.save_number) = (FencingToken(index), 0);
+                return Outcome::Acquired(Box::new(self.header.clone()));
+            }
+            Action::Save { number, membership, .. } => {
+                (self.header.membership, self.save_number) = (membership, number);
+            }
+            Action::Commit { member, offsets } => self.store(offsets, member.generation < 0, by_offset),
+            Action::Restore(offsets) => self.store(offsets, false, by_offset),
+            Action::DeleteOffsets(topics) => {
+                let (keys, kept) = self.deletable(&topics);
+                self.delete(index, keys, by_offset);
+                return Outcome::OffsetsDeleted(kept);
+            }
+            Action::Delete => self.delete(index, self.offsets.keys().copied().collect(), by_offset),
+        }
+        Outcome::Done
+    }
+
+    /// Renews the offsets in subscribed topics at the start of `hour`, and deletes those that have expired (KIP-211).
+    pub(super) fn expire_offsets(&mut self, index: u64, hour: u64, by_offset: &mut OffsetIndex) {
+        let mut expired = Vec::new();
+        {
+            let is_subscribed = subscribed(&self.header.membership);
+            for (key, stored) in &mut self.offsets {
+                if is_subscribed(&stored.value.0.topic) {
+                    stored.used_hour = hour;
+                } else if hour.saturating_sub(stored.used_hour) > OFFSET_EXPIRY_HOURS {
+                    expired.push(*key);
+                }
+            }
+        }
+        self.delete(index, expired, by_offset);
+    }
+
+    /// Returns whether the consumer group has no members, no offsets, and no change in `hour` or the previous one.
+    pub(super) fn is_abandoned(&self, hour: u64) -> bool {
+        !self.has_members() && self.offsets.is_empty() && hour.saturating_sub(self.written_hour) > 1
+    }
+
+    pub(super) fn remove_topic(&mut self, index: u64, topic: TopicId, by_offset: &mut OffsetIndex) {
+        let keys = self.keys_in(topic).collect();
+        self.delete(index, keys, by_offset);
+    }
+
+    fn keys_in(&self, topic: TopicId) -> impl Iterator<Item = OffsetKey> {
+        let keys = self.offsets.range((topic, Partition::FIRST)..).map(|(key, _)| *key);
+        keys.take_while(move |(id, _)| *id == topic)
+    }
+
+    /// Stores the offsets of the change that is being written.
+    fn store(&mut self, offsets: Offsets, is_outside: bool, by_offset: &mut OffsetIndex) {
+        let (written_index, hour) = (self.written_index, self.written_hour);
+        for (key, value) in offsets {
+            let unchanged = self.remove(key, by_offset).filter(|previous| previous.value == value);
+            let outside_hour = unchanged.map_or(is_outside.then_some(hour), |previous| previous.outside_hour);
+            self.insert(key, StoredOffset { value, written_index, used_hour: hour, outside_hour }, by_offset);
+        }
+    }
+
+    fn delete(&mut self, index: u64, keys: Vec<OffsetKey>, by_offset: &mut OffsetIndex) {
+        for key in keys {
+            self.remove(key, by_offset);
+            self.deletion_index = index;
+        }
+    }
+
+    fn insert(&mut self, key: OffsetKey, stored: StoredOffset, by_offset: &mut OffsetIndex) {
+        self.offsets_bytes += stored.value.0.counted_bytes();
+        by_offset.insert((key.0, key.1, stored.value.0.offset, self.shared_name()));
+        assert!(self.offsets.insert(key, stored).is_none(), "the previous offset was removed");
+    }
+
+    fn remove(&mut self, key: OffsetKey, by_offset: &mut OffsetIndex) -> Option<StoredOffset> {
+        let stored = self.offsets.remove(&key)?;
+        self.offsets_bytes -= stored.value.0.counted_bytes();
+        by_offset.remove(&(key.0, key.1, stored.value.0.offset, self.shared_name()));
+        Some(stored)
+    }
+}
+
+/// Returns a function that tells whether a member subscribes to the topic with a given name.
+fn subscribed(membership: &Membership) -> impl Fn(&str) -> bool {
+    let topics = membership.subscribed_topics();
+    move |topic: &str| topics.as_ref().is_none_or(|topics| topics.contains(topic))
+}
+
+fn rejected(error: GroupError) -> Decision {
+    Decision::Answer(Outcome::Rejected(error))
+}
