@@ -4,8 +4,8 @@
 //! Otherwise this server acquires the subscription.
 
 pub(crate) mod forwarding;
-mod liveness;
-mod route_cache;
+pub(crate) mod liveness;
+pub(crate) mod route_cache;
 pub(crate) mod webhook_scan;
 
 use std::sync::Arc;

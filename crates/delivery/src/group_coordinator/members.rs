@@ -1,0 +1,125 @@
+//! Queries on the members of a consumer group, and the choice of their protocol.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trunkline_api::v1::{
+    GroupError, JoinConsumerGroupRequest, JoinConsumerGroupResponse, Member, MemberProtocol, Membership,
+};
+use trunkline_types::limits::{NAME_BYTES_MAX, SESSION_TIMEOUT_MAX, SESSION_TIMEOUT_MIN};
+
+/// Returns the index of a member, or else the index at which to insert it.
+pub(super) fn position(membership: &Membership, member_id: &str) -> Result<usize, usize> {
+    membership.members.binary_search_by(|member| member.member_id.as_str().cmp(member_id))
+}
+
+/// Returns a member that is known to exist.
+pub(super) fn find<'a>(membership: &'a Membership, member_id: &str) -> &'a Member {
+    &membership.members[position(membership, member_id).expect("every session has a member")]
+}
+
+pub(super) fn find_instance<'a>(membership: &'a Membership, instance_id: &str) -> Option<&'a Member> {
+    membership.members.iter().find(|member| member.instance_id() == Some(instance_id))
+}
+
+pub(super) fn session_timeout_ms(member: &Member) -> u64 {
+    member.properties.as_ref().map_or(0, |properties| properties.session_timeout_ms.into())
+}
+
+/// Returns the greatest rebalance timeout of the members.
+pub(super) fn rebalance_timeout_ms(membership: &Membership) -> u64 {
+    let properties = membership.members.iter().filter_map(|member| member.properties.as_ref());
+    properties.map(|properties| u64::from(properties.rebalance_timeout_ms)).max().unwrap_or(0)
+}
+
+/// Checks the session timeout and the protocols of a join.
+pub(super) fn check_join(
+    membership: &Membership,
+    request: &JoinConsumerGroupRequest,
+) -> Result<(), GroupError> {
+    let properties = request.properties.as_ref().ok_or(GroupError::InvalidSessionTimeout)?;
+    let session_timeout = Duration::from_millis(properties.session_timeout_ms.into());
+    if !(SESSION_TIMEOUT_MIN..=SESSION_TIMEOUT_MAX).contains(&session_timeout) {
+        return Err(GroupError::InvalidSessionTimeout);
+    }
+    let is_consistent = if membership.members.is_empty() {
+        !request.protocol_type.is_empty() && !properties.protocols.is_empty()
+    } else {
+        let common = common_protocols(membership);
+        request.protocol_type == membership.protocol_type
+            && names(&properties.protocols).any(|name| common.contains(name))
+    };
+    if is_consistent { Ok(()) } else { Err(GroupError::InconsistentGroupProtocol) }
+}
+
+/// Returns the member that a join describes. It inherits the instance ID and the assignment of `previous`.
+pub(super) fn from_join(
+    request: &JoinConsumerGroupRequest,
+    previous: Option<&Member>,
+    random: u128,
+) -> Member {
+    let mut properties = request.properties.clone().unwrap_or_default();
+    for protocol in &mut properties.protocols {
+        // A slice would keep the whole request in memory.
+        protocol.metadata = protocol.metadata.to_vec().into();
+    }
+    if let Some(previous) = previous {
+        properties.instance_id = previous.instance_id().map(str::to_owned);
+    }
+    let member_id = if request.member_id.is_empty() {
+        let name = properties.instance_id.as_deref().unwrap_or(&properties.client_id);
+        format!("{}-{random:032x}", &name[..name.floor_char_boundary(NAME_BYTES_MAX)])
+    } else {
+        request.member_id.clone()
+    };
+    let assignment = previous.map(|previous| previous.assignment.clone()).unwrap_or_default();
+    Member { member_id, properties: Some(properties), assignment }
+}
+
+/// Returns the response to a successful join of `member_id` in the current generation.
+pub(super) fn join_result(
+    membership: &Membership,
+    member_id: &str,
+    leader_id: &str,
+) -> JoinConsumerGroupResponse {
+    let for_leader = |member: &Member| {
+        let mut properties = member.properties.clone().unwrap_or_default();
+        properties.protocols.retain(|protocol| protocol.name == membership.protocol);
+        properties.protocols.truncate(1);
+        Member { member_id: member.member_id.clone(), properties: Some(properties), ..Default::default() }
+    };
+    let members =
+        if member_id == leader_id { membership.members.iter().map(for_leader).collect() } else { Vec::new() };
+    JoinConsumerGroupResponse {
+        member_id: member_id.to_owned(),
+        generation: membership.generation,
+        protocol: membership.protocol.clone(),
+        leader_id: leader_id.to_owned(),
+        members,
+        ..Default::default()
+    }
+}
+
+/// Returns the protocol that most members prefer, of those that all support. In a tie, the current protocol wins, and then the
+/// first name. The result is empty if there are no members.
+pub(super) fn choose_protocol(membership: &Membership) -> String {
+    let (common, mut votes) = (common_protocols(membership), BTreeMap::<&str, usize>::new());
+    for member in &membership.members {
+        if let Some(name) = names(member.protocols()).find(|name| common.contains(name)) {
+            *votes.entry(name).or_default() += 1;
+        }
+    }
+    let current = membership.protocol.as_str();
+    let winner = votes.into_iter().max_by_key(|&(name, count)| (count, name == current, Reverse(name)));
+    winner.map(|(name, _)| name.to_owned()).unwrap_or_default()
+}
+
+fn common_protocols(membership: &Membership) -> BTreeSet<&str> {
+    let sets = membership.members.iter().map(|member| names(member.protocols()).collect::<BTreeSet<_>>());
+    sets.reduce(|common, set| &common & &set).unwrap_or_default()
+}
+
+fn names(protocols: &[MemberProtocol]) -> impl Iterator<Item = &str> {
+    protocols.iter().map(|protocol| protocol.name.as_str())
+}

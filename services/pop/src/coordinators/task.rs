@@ -1,0 +1,247 @@
+//! The task that acquires one consumer group and drives its [`GroupCoordinator`].
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use trunkline_cluster::datacenter::wait_for_service;
+use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Budget, Reservation};
+use trunkline_runtime::Shutdown;
+use trunkline_types::ConsumerGroupName;
+use trunkline_types::limits::CLOCK_JUMP_MAX;
+use trunkline_wire::internal::forward_member_call_request::Call;
+
+use super::calls::{ReplySender, Unanswered, WaitingCalls};
+use super::ownership::{Acquisition, Ownership};
+use crate::positions::offsets::OffsetClient;
+
+pub(super) const INBOX_MAX: usize = 64;
+/// While there are calls, the fencing token is confirmed again after this time.
+const CONFIRM_AFTER: Duration = Duration::from_secs(2);
+/// No response is sent if the last confirmation is older than this, because another server may have taken over.
+const CONFIRMED_FOR: Duration = Duration::from_secs(5);
+/// The bytes that a task counts in addition to the name and the membership.
+const TASK_OVERHEAD_BYTES: usize = 16 * 1_024;
+
+pub(super) type Command = (Call, ReplySender);
+
+/// The state that all tasks share.
+pub(super) struct TaskContext {
+    pub(super) ctx: NodeContext,
+    pub(super) offsets: OffsetClient,
+    pub(super) memory: Budget,
+    pub(super) shutdown: Shutdown,
+    pub(super) running: Gauge,
+    rebalances: Counter,
+    expired_members: Counter,
+}
+
+impl TaskContext {
+    pub(super) fn new(
+        ctx: NodeContext,
+        offsets: OffsetClient,
+        memory: Budget,
+        shutdown: Shutdown,
+        registry: &mut Registry,
+    ) -> Self {
+        let (running, rebalances, expired_members) = Default::default();
+        let context = Self { ctx, offsets, memory, shutdown, running, rebalances, expired_members };
+        let to = registry.sub_registry_with_prefix("pop");
+        to.register(
+            "coordinated_consumer_groups",
+            "Consumer groups whose group coordinator is this server",
+            context.running.clone(),
+        );
+        to.register(
+            "rebalances",
+            "Generations of consumer groups that have begun",
+            context.rebalances.clone(),
+        );
+        to.register(
+            "expired_members",
+            "Members of consumer groups that were removed because they did not send a heartbeat, join or sync in time",
+            context.expired_members.clone(),
+        );
+        context
+    }
+}
+
+/// Coordinates a consumer group until it is idle, a request to its position group fails, or this server leaves service.
+/// Returns the outcome for the calls that are left in `inbox` and `calls`.
+pub(super) async fn run(
+    context: &TaskContext,
+    name: &ConsumerGroupName,
+    acquisition: Acquisition,
+    inbox: &mut mpsc::Receiver<Command>,
+    calls: &mut WaitingCalls,
+) -> Unanswered {
+    let coordinate = async { Task::acquire(context, name, acquisition).await?.run(inbox, calls).await };
+    tokio::select! {
+        biased;
+        () = context.shutdown.draining() => Unanswered::Retry(None),
+        () = wait_for_service(&context.ctx, false) => Unanswered::Retry(None),
+        result = coordinate => result.err().unwrap_or(Unanswered::Retry(None)),
+    }
+}
+
+/// A save or a confirmation that has succeeded. Both prove that the fencing token was current at `started`.
+struct Completed {
+    started: Instant,
+    is_save: bool,
+}
+
+struct Task<'a> {
+    context: &'a TaskContext,
+    ownership: Ownership<'a>,
+    machine: GroupCoordinator,
+    /// Time 0 of `machine`.
+    origin: Instant,
+    saves: u64,
+    confirmed_at: Instant,
+    /// At most one save and one confirmation.
+    requests: FuturesUnordered<BoxFuture<'a, Result<Completed, Unanswered>>>,
+    /// The responses that wait for a confirmation.
+    responses: Vec<(CallId, Response)>,
+    memory: Option<Reservation>,
+}
+
+impl<'a> Task<'a> {
+    async fn acquire(
+        context: &'a TaskContext,
+        name: &'a ConsumerGroupName,
+        acquisition: Acquisition,
+    ) -> Result<Self, Unanswered> {
+        let confirmed_at = Instant::now();
+        let (ownership, membership) =
+            Ownership::acquire(&context.ctx, &context.offsets, name, acquisition).await?;
+        tracing::debug!(consumer_group = %name, "acquired the consumer group");
+        Ok(Self {
+            context,
+            ownership,
+            machine: GroupCoordinator::new(membership, 0),
+            origin: Instant::now(),
+            saves: 0,
+            confirmed_at,
+            requests: FuturesUnordered::new(),
+            responses: Vec::new(),
+            memory: None,
+        })
+    }
+
+    async fn run(
+        mut self,
+        inbox: &mut mpsc::Receiver<Command>,
+        calls: &mut WaitingCalls,
+    ) -> Result<(), Unanswered> {
+        let mut commands = Vec::new();
+        loop {
+            let (slept_at, wake_at) = (Instant::now(), self.wake_at(calls));
+            let completed = tokio::select! {
+                biased;
+                Some(result) = self.requests.next() => Some(result?),
+                _ = inbox.recv_many(&mut commands, INBOX_MAX) => None,
+                () = sleep_until(wake_at) => None,
+            };
+            // Members must not expire because the clock has jumped. The successor restarts their sessions.
+            if slept_at.elapsed() > CLOCK_JUMP_MAX {
+                return Ok(());
+            }
+            let now_ms = u64::try_from(self.origin.elapsed().as_millis()).unwrap_or(u64::MAX);
+            let mut may_have_resized = self.memory.is_none() || completed.is_some();
+            if let Some(Completed { started, is_save }) = completed {
+                self.confirmed_at = self.confirmed_at.max(started);
+                if is_save {
+                    self.machine.saved(now_ms);
+                }
+            }
+            for (request, sender) in commands.drain(..) {
+                may_have_resized |= !matches!(request, Call::Heartbeat(_));
+                self.handle(now_ms, calls.add(sender), request);
+            }
+            self.machine.tick(now_ms);
+            for call in calls.take_due() {
+                self.machine.time_out(now_ms, call);
+            }
+            if may_have_resized {
+                self.count_memory();
+            }
+            self.apply_effects(calls);
+            if self.machine.is_idle() && calls.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn wake_at(&self, calls: &WaitingCalls) -> Instant {
+        let tick_at = self.machine.next_tick_ms().map(|ms| self.origin + Duration::from_millis(ms));
+        let confirm_at = self.may_confirm(calls).then_some(self.confirmed_at + CONFIRM_AFTER);
+        let times = [tick_at, confirm_at, calls.next_pending_at()].into_iter().flatten();
+        times.fold(Instant::now() + CLOCK_JUMP_MAX / 2, Instant::min)
+    }
+
+    fn may_confirm(&self, calls: &WaitingCalls) -> bool {
+        !calls.is_empty() && self.requests.is_empty()
+    }
+
+    fn handle(&mut self, now_ms: u64, call: CallId, request: Call) {
+        match request {
+            Call::Join(request) => {
+                let process = &self.context.ctx.process;
+                let random = (u128::from(process.random()) << 64) | u128::from(process.random());
+                self.machine.join(now_ms, call, request, random);
+            }
+            Call::Sync(request) => self.machine.sync(now_ms, call, request),
+            Call::Heartbeat(request) => {
+                self.machine.heartbeat(now_ms, call, &request.member.unwrap_or_default())
+            }
+            Call::Leave(request) => self.machine.leave(now_ms, call, &request.members),
+        }
+    }
+
+    /// The reservation cannot fail, because the memory is already in use. It makes further calls fail instead.
+    fn count_memory(&mut self) {
+        let bytes = TASK_OVERHEAD_BYTES + self.ownership.name.as_str().len() + self.machine.counted_bytes();
+        self.memory = Some(self.context.memory.force_reserve(self.ownership.owner, 0, bytes));
+    }
+
+    fn apply_effects(&mut self, calls: &mut WaitingCalls) {
+        let ownership = self.ownership;
+        for effect in self.machine.take_effects() {
+            match effect {
+                Effect::Respond(call, response) => self.responses.push((call, response)),
+                Effect::Save(membership) => {
+                    self.saves += 1;
+                    self.start(ownership.save(self.saves, membership), true);
+                }
+                Effect::GenerationStarted => {
+                    self.context.rebalances.inc();
+                }
+                Effect::MemberExpired(member_id) => {
+                    tracing::info!(consumer_group = %ownership.name, ?member_id, "a member has expired");
+                    self.context.expired_members.inc();
+                }
+            }
+        }
+        if self.may_confirm(calls) && self.confirmed_at.elapsed() >= CONFIRM_AFTER {
+            self.start(ownership.confirm(), false);
+        }
+        if self.confirmed_at.elapsed() <= CONFIRMED_FOR {
+            for (call, response) in self.responses.drain(..) {
+                calls.respond(call, response);
+            }
+        }
+    }
+
+    fn start(&self, request: impl Future<Output = Result<(), Unanswered>> + Send + 'a, is_save: bool) {
+        let started = Instant::now();
+        self.requests.push(async move { request.await.map(|()| Completed { started, is_save }) }.boxed());
+    }
+}
