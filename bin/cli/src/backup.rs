@@ -87,7 +87,7 @@ pub struct RestoreArgs {
     /// The backup's number [default: the newest; with --topic, the newest that has the topic, unless several topics had that name]
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
-    /// Restore only this topic with its subscriptions, and no grants or quotas
+    /// Restore only this topic with its subscriptions and offsets, and no grants or quotas
     #[arg(long)]
     topic: Option<String>,
     /// Restore the topic under this name
@@ -348,7 +348,7 @@ fn print_restore(context: &mut Context, dry_run: bool, report: &RestoreReport) -
     let topics = count(changed.len() as u64, "topic");
     context.out.summarize(&format!("{verb} {topics}{policy} from backup {}", report.backup))?;
     let started = humantime::format_rfc3339_seconds(report.started);
-    if changed.iter().any(|topic| topic.subscriptions > 0) {
+    if changed.iter().any(|topic| topic.subscriptions + topic.consumer_groups > 0) {
         context
             .out
             .summarize(&format!("messages that were acknowledged after {started} may be delivered again"))?;
@@ -362,7 +362,12 @@ fn print_restore(context: &mut Context, dry_run: bool, report: &RestoreReport) -
 /// Prints everything that a restore has left out to standard error.
 fn note_omissions(context: &mut Context, report: &RestoreReport) {
     let number = report.backup;
-    for RestoredTopic { name, skipped_consumers, .. } in &report.topics {
+    for RestoredTopic { name, skipped_consumers, skipped_consumer_groups, .. } in &report.topics {
+        for consumer_group in skipped_consumer_groups {
+            context.note(&format!(
+                "warning: {name}: skipped the offsets of consumer group {consumer_group:?}, because they would exceed a size limit"
+            ));
+        }
         for consumer in skipped_consumers {
             context.note(&format!(
                 "{name}: skipped the subscription {consumer}, because another topic has that global name"
@@ -405,6 +410,8 @@ struct RestoredLine<'a> {
     has_delayed: bool,
     subscriptions: u64,
     skipped_consumers: &'a [String],
+    consumer_groups: u64,
+    skipped_consumer_groups: &'a [String],
     already_restored: bool,
 }
 
@@ -419,6 +426,8 @@ impl<'a> RestoredLine<'a> {
             has_delayed: topic.has_delayed,
             subscriptions: topic.subscriptions,
             skipped_consumers: &topic.skipped_consumers,
+            consumer_groups: topic.consumer_groups,
+            skipped_consumer_groups: &topic.skipped_consumer_groups,
             already_restored: topic.already_restored,
         }
     }
@@ -435,7 +444,11 @@ impl<'a> RestoredLine<'a> {
             (true, false) => messages + " and delayed messages",
             (false, _) => messages,
         };
-        writeln!(out, "{name}: {messages}, {}{identity}", count(self.subscriptions, "subscription"))
+        let offsets = match self.consumer_groups {
+            0 => String::new(),
+            number => format!(", offsets of {}", count(number, "consumer group")),
+        };
+        writeln!(out, "{name}: {messages}, {}{offsets}{identity}", count(self.subscriptions, "subscription"))
     }
 }
 

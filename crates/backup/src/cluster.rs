@@ -45,6 +45,12 @@ pub trait Cluster {
         request: v1::ListSavedSubscriptionsRequest,
     ) -> Result<v1::ListSavedSubscriptionsResponse, Status>;
 
+    /// Calls `BackupService.ListSavedOffsets`.
+    async fn list_saved_offsets(
+        &self,
+        request: v1::ListSavedOffsetsRequest,
+    ) -> Result<v1::ListSavedOffsetsResponse, Status>;
+
     /// Calls `BackupService.ListSavedProducers`.
     async fn list_saved_producers(
         &self,
@@ -74,6 +80,12 @@ pub trait Cluster {
         &self,
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, Status>;
+
+    /// Calls `BackupService.RestoreOffsets`.
+    async fn restore_offsets(
+        &self,
+        request: v1::RestoreOffsetsRequest,
+    ) -> Result<v1::RestoreOffsetsResponse, Status>;
 
     /// Calls `BackupService.RestoreProducers`.
     async fn restore_producers(

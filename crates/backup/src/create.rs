@@ -5,7 +5,8 @@
 //! these steps for all topics before it starts the next:
 //!
 //! 1. The producer state and the waiting delayed messages.
-//! 2. The subscriptions. Steps 1 and 2 are repeated once, for the topics that have appeared meanwhile.
+//! 2. The subscriptions, and the offsets of consumer groups. Steps 1 and 2 are repeated once, for the topics that have
+//!    appeared meanwhile.
 //! 3. The last IDs. Steps 2 and 3 copy no messages, so few messages can move between them and be saved in both places.
 //! 4. The messages.
 //!
@@ -40,7 +41,7 @@ use crate::format::{
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
 use crate::producers::Producers;
-use crate::reader::{Item, Reader, fetch_payload, reference_to, subscriptions, topic_range};
+use crate::reader::{Item, Reader, fetch_payload, offsets, reference_to, subscriptions, topic_range};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer, pause};
 
 /// The size limit of a message object, apart from a few bytes of framing per message.
@@ -389,6 +390,7 @@ impl<C: Cluster> Run<'_, C> {
 
     async fn read_subscriptions(&self, mut draft: Draft) -> Result<Draft, Error> {
         draft.index.subscriptions = subscriptions(self.cluster, &draft.topic).await?;
+        draft.index.offsets = offsets(self.cluster, &draft.topic).await?;
         draft.lowest_position = lowest_position(&draft.index.subscriptions, 0);
         Ok(draft)
     }

@@ -133,7 +133,7 @@ impl IdRange {
 }
 
 /// A `.topic` object: everything about one partition except its messages. Only that of partition 0 has the topic's
-/// options and subscriptions.
+/// options, subscriptions and offsets.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TopicIndex {
     #[prost(fixed64, tag = "1")]
@@ -160,6 +160,9 @@ pub(crate) struct TopicIndex {
     pub(crate) released: Vec<u64>,
     #[prost(uint32, tag = "16")]
     pub(crate) partition: u32,
+    /// Sorted by consumer group.
+    #[prost(message, repeated, tag = "17")]
+    pub(crate) offsets: Vec<v1::SavedOffsets>,
 }
 
 impl TopicIndex {

@@ -167,6 +167,23 @@ pub(crate) async fn subscriptions(
     }
 }
 
+/// Returns the offsets of all consumer groups in `topic`, sorted by consumer group.
+pub(crate) async fn offsets(
+    cluster: &impl Cluster,
+    topic: &v1::TopicReference,
+) -> Result<Vec<v1::SavedOffsets>, Status> {
+    let (mut offsets, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let request = v1::ListSavedOffsetsRequest { topic: Some(topic.clone()), page_token };
+        let page = cluster.list_saved_offsets(request).await?;
+        offsets.extend(page.consumer_groups);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(offsets);
+        }
+    }
+}
+
 /// Returns the ID below which the messages of a partition are declared lost.
 pub(crate) fn lost_below(options: &v1::TopicOptions, partition: u32) -> u64 {
     match partition {

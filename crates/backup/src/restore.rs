@@ -14,7 +14,7 @@ use crate::format::{MessageRange, Messages, PartitionEntry, TopicEntry, TopicInd
 use crate::location::Location;
 use crate::manifest::Gap;
 use crate::policy::{self, PolicyPlan};
-use crate::reader::{reference_to, subscriptions, topic_range};
+use crate::reader::{offsets, reference_to, subscriptions, topic_range};
 use crate::selection::Selection;
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
 use crate::verify::verify_topics;
@@ -62,8 +62,8 @@ pub struct RestoreReport {
     pub absent_dead_letter_topics: Vec<String>,
 }
 
-/// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions and producer state, and
-/// adds the saved grants and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
+/// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions, offsets and producer state,
+/// and adds the saved grants and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
 ///
 /// An incomplete backup is restored too. The caller must check [`RestoreReport::missing`].
 ///
@@ -195,10 +195,12 @@ async fn check_repetition(
 ) -> Result<(), Error> {
     let complete: Option<Vec<&v1::Topic>> = topics.iter().map(|entry| completed(entry, existing)).collect();
     for (entry, topic) in topics.iter().zip(complete.unwrap_or_default()) {
-        let saved = location.decode::<TopicIndex>(&entry.index).await?.subscriptions;
-        let current = subscriptions(cluster, &reference_to(topic, 0)).await?;
+        let index = location.decode::<TopicIndex>(&entry.index).await?;
+        let (saved, current) = (index.subscriptions, subscriptions(cluster, &reference_to(topic, 0)).await?);
+        let current_offsets = offsets(cluster, &reference_to(topic, 0)).await?;
         let mut is_same = topic.partition_count().get() as usize == entry.further_partitions.len() + 1
-            && saved.iter().map(|one| &one.consumer).eq(current.iter().map(|one| &one.consumer));
+            && saved.iter().map(|one| &one.consumer).eq(current.iter().map(|one| &one.consumer))
+            && restored_offsets(&index.offsets, entry) == restored_offsets(&current_offsets, entry);
         for (partition, entry) in entry.partitions() {
             let range = topic_range(cluster, &reference_to(topic, partition)).await?;
             is_same &= (range.first_id, range.last_id) == (entry.first_id, entry.last_id)
@@ -212,6 +214,18 @@ async fn check_repetition(
         }
     }
     Ok(())
+}
+
+/// Returns the consumer group, partition and value of each offset, which a restore lowers to the partition's last ID.
+fn restored_offsets<'a>(saved: &'a [v1::SavedOffsets], entry: &TopicEntry) -> Vec<(&'a str, u32, i64)> {
+    let (ranges, mut values) = (entry.ranges(), Vec::new());
+    for one in saved {
+        for offset in &one.offsets {
+            let end = ranges.get(offset.partition as usize).map_or(0, |range| range.last_id.cast_signed());
+            values.push((one.consumer_group.as_str(), offset.partition, offset.offset.min(end)));
+        }
+    }
+    values
 }
 
 /// Returns whether an earlier attempt has restored a message or completed a topic. It has then added the policy too.
@@ -283,6 +297,7 @@ async fn summary(location: &Location, entry: &TopicEntry) -> Result<RestoredTopi
     );
     while let Some(index) = indexes.try_next().await? {
         topic.subscriptions += index.subscriptions.len() as u64;
+        topic.consumer_groups += index.offsets.len() as u64;
         topic.has_delayed |= index.waiting_count() > 0;
     }
     Ok(topic)
@@ -296,7 +311,8 @@ async fn fill<C: Cluster>(
     entry: &TopicEntry,
     writer: TopicWriter<'_, C>,
 ) -> Result<RestoredTopic, Error> {
-    let TopicIndex { topic, mut subscriptions, .. } = location.decode::<TopicIndex>(&entry.index).await?;
+    let TopicIndex { topic, mut subscriptions, offsets, .. } =
+        location.decode::<TopicIndex>(&entry.index).await?;
     if topic.name != entry.name {
         // A copy under another name must not send old messages to the endpoints of the original.
         for options in subscriptions.iter_mut().filter_map(|saved| saved.options.as_mut()) {
@@ -309,8 +325,12 @@ async fn fill<C: Cluster>(
     let have_delayed: Vec<bool> = fills.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
     // Repeating a creation counts as use, so that `delete_after_idle` starts when clients can reach the topic.
     let (saved, skipped_consumers) = (subscriptions.len(), writer.add_subscriptions(subscriptions).await?);
+    // The offsets come last, because a read of all offsets of a consumer group fails while one is in a hidden topic.
+    let (consumer_groups, skipped_consumer_groups) = (offsets.len(), writer.add_offsets(offsets).await?);
     Ok(RestoredTopic {
         subscriptions: (saved - skipped_consumers.len()) as u64,
+        consumer_groups: (consumer_groups - skipped_consumer_groups.len()) as u64,
+        skipped_consumer_groups,
         has_delayed: have_delayed.contains(&true),
         skipped_consumers,
         already_restored: writer.is_complete(),

@@ -3,6 +3,7 @@
 mod cluster;
 mod completeness;
 mod formats;
+mod offsets;
 mod partitions;
 mod store;
 

@@ -36,10 +36,14 @@ pub struct RestoredTopic {
     pub partitions: Vec<IdRange>,
     /// The number of subscriptions.
     pub subscriptions: u64,
+    /// The number of consumer groups that have offsets in the topic.
+    pub consumer_groups: u64,
     /// Whether the topic also has delayed messages, which have no IDs yet.
     pub has_delayed: bool,
     /// Subscriptions that were not restored because another topic has taken their global name.
     pub skipped_consumers: Vec<String>,
+    /// Consumer groups whose offsets were not restored because they would exceed a size limit.
+    pub skipped_consumer_groups: Vec<String>,
     /// Whether an earlier attempt had completed the topic, so that this one has not changed it.
     pub already_restored: bool,
 }
@@ -62,8 +66,10 @@ impl RestoredTopic {
             source_topic_id,
             partitions,
             subscriptions: 0,
+            consumer_groups: 0,
             has_delayed: false,
             skipped_consumers: Vec::new(),
+            skipped_consumer_groups: Vec::new(),
             already_restored: false,
         }
     }
@@ -161,6 +167,24 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
             };
             match self.cluster.restore_subscription(request).await {
                 Err(error) if error.code() == Code::AlreadyExists => skipped.push(consumer),
+                restored => _ = restored?,
+            }
+        }
+        Ok(skipped)
+    }
+
+    /// Stores the offsets. Returns the consumer groups that were skipped because of a size limit, which must not keep the
+    /// topic hidden.
+    pub(crate) async fn add_offsets(&self, offsets: Vec<v1::SavedOffsets>) -> Result<Vec<String>, Error> {
+        let mut skipped = Vec::new();
+        if self.is_complete {
+            return Ok(skipped);
+        }
+        for saved in offsets {
+            let name = saved.consumer_group.clone();
+            let request = v1::RestoreOffsetsRequest { topic: Some(self.topic.clone()), offsets: Some(saved) };
+            match self.cluster.restore_offsets(request).await {
+                Err(error) if error.code() == Code::OutOfRange => skipped.push(name),
                 restored => _ = restored?,
             }
         }

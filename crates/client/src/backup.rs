@@ -47,6 +47,17 @@ impl Backup {
         self.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, request).await
     }
 
+    /// Returns one page of the offsets of consumer groups in a topic.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn list_saved_offsets(
+        &self,
+        request: &v1::ListSavedOffsetsRequest,
+    ) -> Result<v1::ListSavedOffsetsResponse, Status> {
+        self.call(backup_service::LIST_SAVED_OFFSETS, request).await
+    }
+
     /// Returns one page of the sequence numbers that producers have used in a partition.
     ///
     /// # Errors
@@ -100,6 +111,17 @@ impl Backup {
         request: &v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, Status> {
         self.call(backup_service::RESTORE_SUBSCRIPTION, request).await
+    }
+
+    /// Stores the saved offsets of one consumer group.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `OUT_OF_RANGE` if they would exceed a size limit of consumer groups.
+    pub async fn restore_offsets(
+        &self,
+        request: &v1::RestoreOffsetsRequest,
+    ) -> Result<v1::RestoreOffsetsResponse, Status> {
+        self.call(backup_service::RESTORE_OFFSETS, request).await
     }
 
     /// Adds sequence numbers to those that the topic treats as duplicates.

@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::Permission;
-use trunkline_types::{ClusterMap, TopicName};
+use trunkline_types::limits::NAME_BYTES_MAX;
+use trunkline_types::{ClusterMap, ConsumerGroupName, TopicName};
 
 pub use per_principal::PerPrincipal;
 pub use usage::{QuotaExceeded, QuotaTracker, StreamPermit};
@@ -70,6 +71,26 @@ impl Authorizer {
         Err(PermissionDenied { caller: caller.authentication.clone(), permission, topic: topic.clone() })
     }
 
+    /// Checks that `caller` has the group permission on a consumer group.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`. Its `ErrorInfo` metadata `consumer_group` has up to 255 bytes of the name, for the audit record.
+    pub fn check_consumer_group(&self, caller: &Caller, name: &ConsumerGroupName) -> Result<(), Status> {
+        if self.allows(caller, Permission::Group, name.as_str()) {
+            return Ok(());
+        }
+        let denial = status::permission_denied(format!(
+            "{} does not have the group permission on consumer group \"{name}\"; see `trunkline acl grant`",
+            caller.authentication
+        ));
+        let name = name.as_str();
+        Err(status::with_metadata(
+            &denial,
+            "consumer_group",
+            &name[..name.floor_char_boundary(NAME_BYTES_MAX)],
+        ))
+    }
+
     /// Checks that `caller` has the admin permission.
     ///
     /// # Errors
@@ -89,11 +110,12 @@ impl Authorizer {
         self.allows(caller, permission, "")
     }
 
-    fn allows(&self, caller: &Caller, permission: Permission, topic: &str) -> bool {
+    /// Returns whether `caller` has `permission` on `name`, which need not be a valid name.
+    pub fn allows(&self, caller: &Caller, permission: Permission, name: &str) -> bool {
         match &caller.authentication {
             Authentication::Disabled => true,
             Authentication::Principal(principal) => {
-                self.map.borrow().policy.allows(principal, permission, topic)
+                self.map.borrow().policy.allows(principal, permission, name)
             }
             Authentication::Anonymous | Authentication::Node(_) => false,
         }

@@ -5,8 +5,10 @@
 //!
 //! - `save` reads subscriptions, producer state and messages.
 //! - `restore` writes them to a new topic.
+//! - `offsets` does both for the offsets of consumer groups.
 //! - `record` converts between saved messages and records.
 
+mod offsets;
 mod record;
 mod restore;
 mod save;
@@ -21,12 +23,14 @@ use trunkline_ports::services::BackupService;
 use trunkline_rpc::declaration::{new_subscription_target, target};
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
 
+use self::offsets::OffsetCopier;
 use self::restore::Restorer;
 use self::save::Saver;
 use crate::calls::access::AccessControl;
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::positions::PositionClient;
+use crate::positions::offsets::OffsetClient;
 use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
 
@@ -35,6 +39,7 @@ pub(crate) struct BackupServer {
     access: Arc<AccessControl>,
     saver: Saver,
     restorer: Restorer,
+    offsets: OffsetCopier,
 }
 
 impl BackupServer {
@@ -43,6 +48,7 @@ impl BackupServer {
         peers: &PeerSelector,
         topics: &Arc<TopicResolver>,
         positions: &Arc<PositionClient>,
+        offsets: &OffsetClient,
         stores: &Arc<StoreClient>,
         dispatch: &Arc<DispatchRouter>,
     ) -> Self {
@@ -50,6 +56,7 @@ impl BackupServer {
             (peers.ctx().clone(), topics.clone(), positions.clone(), stores.clone());
         Self {
             access: access.clone(),
+            offsets: OffsetCopier { topics: topics.clone(), client: offsets.clone() },
             saver: Saver {
                 ctx,
                 topics: topics.clone(),
@@ -84,6 +91,11 @@ fn restore_subscription_target(request: &v1::RestoreSubscriptionRequest) -> Stri
     fields.join(" ")
 }
 
+fn restore_offsets_target(request: &v1::RestoreOffsetsRequest) -> String {
+    let name = request.offsets.as_ref().map_or("", |saved| &saved.consumer_group);
+    format!("{} {}", target("topic", name_of(request.topic.as_ref())), target("consumer_group", name))
+}
+
 const fn admin<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
     Declaration::new(limits, Needs::Admin, audit)
 }
@@ -92,6 +104,8 @@ impl BackupService for BackupServer {
     type Error = PopError;
 
     const LIST_SAVED_SUBSCRIPTIONS: Declaration<v1::ListSavedSubscriptionsRequest> =
+        admin(Limits::BULK_READ, Audit::Denials);
+    const LIST_SAVED_OFFSETS: Declaration<v1::ListSavedOffsetsRequest> =
         admin(Limits::BULK_READ, Audit::Denials);
     const LIST_SAVED_PRODUCERS: Declaration<v1::ListSavedProducersRequest> =
         admin(Limits::BULK_READ, Audit::Denials);
@@ -103,6 +117,8 @@ impl BackupService for BackupServer {
         admin(Limits::SHORT, Audit::Target(begin_restore_target));
     const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> =
         admin(Limits::SHORT, Audit::Target(restore_subscription_target));
+    const RESTORE_OFFSETS: Declaration<v1::RestoreOffsetsRequest> =
+        admin(Limits::SHORT, Audit::Target(restore_offsets_target));
     const RESTORE_PRODUCERS: Declaration<v1::RestoreProducersRequest> = admin(Limits::SHORT, Audit::Denials);
     const RESTORE_MESSAGES: Declaration<v1::RestoreMessagesRequest> = admin(Limits::SHORT, Audit::Denials);
     const RESTORE_LARGE_MESSAGE: Declaration<v1::RestoreLargeMessageRequest> =
@@ -116,6 +132,14 @@ impl BackupService for BackupServer {
         request: v1::ListSavedSubscriptionsRequest,
     ) -> Result<v1::ListSavedSubscriptionsResponse, PopError> {
         self.saver.subscriptions(request, validate::deadline(&context)).await
+    }
+
+    async fn list_saved_offsets(
+        &self,
+        context: CallContext,
+        request: v1::ListSavedOffsetsRequest,
+    ) -> Result<v1::ListSavedOffsetsResponse, PopError> {
+        self.offsets.list(request, validate::deadline(&context)).await
     }
 
     async fn list_saved_producers(
@@ -156,6 +180,14 @@ impl BackupService for BackupServer {
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, PopError> {
         self.restorer.subscription(&context.caller, request, validate::deadline(&context)).await
+    }
+
+    async fn restore_offsets(
+        &self,
+        context: CallContext,
+        request: v1::RestoreOffsetsRequest,
+    ) -> Result<v1::RestoreOffsetsResponse, PopError> {
+        self.offsets.restore(request, validate::deadline(&context)).await
     }
 
     async fn restore_producers(

@@ -10,7 +10,7 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::{Code, Status};
 use trunkline_delivery::dispatcher::{AckRejection, PopRejection, unpack};
 use trunkline_delivery::filter::FilterError;
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::Malformed;
 
 pub(crate) use access::AccessError;
@@ -35,6 +35,8 @@ pub enum StartError {
 }
 
 const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
+/// The suggested delay after [`PopError::ConsumerGroupsFull`].
+const FULL_DELAY: Duration = Duration::from_secs(60);
 
 /// The reason why a call failed. Its `Display` text is the message that the client receives.
 #[derive(Debug, Error)]
@@ -67,6 +69,13 @@ pub(crate) enum PopError {
     NoSubscription(TopicName, ConsumerName),
     #[error("no subscription has the global consumer name {0}")]
     NoGlobalName(ConsumerName),
+    #[error("there is no consumer group \"{0}\"")]
+    NoConsumerGroup(ConsumerGroupName),
+    #[error(
+        "the offsets would exceed a size limit of consumer groups; remove unused ones with \
+         `trunkline consumer-groups delete` or `delete-offsets`"
+    )]
+    ConsumerGroupsFull,
     /// A call that receives or settles messages needs a subscription first.
     #[error(
         "consumer {1} is not subscribed to topic {0}: call Subscribe(topic = \"{0}\", consumer = \"{1}\") first, \
@@ -232,7 +241,9 @@ impl PopError {
             | Self::TopicRecreated(..)
             | Self::NoMessage(_)
             | Self::NoGlobalName(_)
+            | Self::NoConsumerGroup(_)
             | Self::NoSubscription(..) => status::not_found(message),
+            Self::ConsumerGroupsFull => status::quota_exceeded(message, FULL_DELAY),
             Self::NotSubscribed(..) => status::failed_precondition(reason::NOT_SUBSCRIBED, message),
             Self::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
             Self::HasWebhook => status::failed_precondition(reason::HAS_WEBHOOK, message),

@@ -20,6 +20,8 @@
 //! |---|---|
 //! | `service` | Implements the gRPC services for clients and for other pop servers. |
 //! | `backup` | Reads topics for a backup, and restores them. |
+//! | `consumer_groups` | Implements the gRPC service of consumer groups: permissions, offsets and listings. |
+//! | `coordinators` | Runs the group coordinators, and routes the calls of members to them. |
 //! | `subscriptions` | Creates, describes, lists, changes and deletes subscriptions, and measures their lag. |
 //! | `consuming` | Serves Pop, Ack, Nack, Release, ExtendDeadline and the Consume stream. |
 //! | `routing` | Finds or acquires a subscription's dispatcher, and forwards calls to it. |
@@ -34,7 +36,9 @@
 
 mod backup;
 mod calls;
+mod consumer_groups;
 mod consuming;
+mod coordinators;
 mod dead_letters;
 mod delayed;
 mod error;
@@ -60,7 +64,9 @@ use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::{CreationLocks, TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
-use trunkline_ports::services::{BackupService as _, PopPeerService as _, PopService as _};
+use trunkline_ports::services::{
+    BackupService as _, ConsumerGroupService as _, PopPeerService as _, PopService as _,
+};
 use trunkline_ports::webhooks::WebhookPorts;
 use trunkline_runtime::{Service, Shutdown};
 use trunkline_wire::internal::GetStatusResponse;
@@ -70,12 +76,14 @@ pub use options::Options;
 
 use backup::BackupServer;
 use calls::access::AccessControl;
+use consumer_groups::ConsumerGroupServer;
 use consuming::DeliveryHandler;
 use consuming::stream::ConsumeHandler;
 use dead_letters::{DeadLetterPublisher, RedriveHandler};
 use delayed::DelayedHandler;
 use metrics::Metrics;
 use positions::PositionClient;
+use positions::offsets::OffsetClient;
 use reading::ReadHandler;
 use reading::fetching::FetchHandler;
 use reading::starts::StartResolver;
@@ -121,7 +129,8 @@ pub async fn start(
     let WorkerContext { topics, positions, stores, .. } = context.clone();
     let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
-    let backup = BackupServer::new(&access, &peers, &topics, &positions, &stores, &dispatch);
+    let offsets = OffsetClient::new(peers.clone());
+    let backup = BackupServer::new(&access, &peers, &topics, &positions, &offsets, &stores, &dispatch);
     let starts = StartResolver::new(stores.clone(), topics.clone());
     let administration = SubscriptionAdmin {
         access: access.clone(),
@@ -130,7 +139,7 @@ pub async fn start(
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
-    let scanner = LagScanner::new(ctx.clone(), positions.clone(), topics.clone(), webhooks);
+    let scanner = LagScanner::new(ctx.clone(), positions.clone(), offsets.clone(), topics.clone(), webhooks);
     let subscriptions = SubscriptionHandler {
         lag_scans: LagScans::start(scanner, &options, shutdown.clone(), registry),
         ctx: ctx.clone(),
@@ -143,6 +152,9 @@ pub async fn start(
         starts: starts.clone(),
         dispatch: dispatch.clone(),
     };
+    let guard =
+        ClientGuard::new(ctx.map.clone(), ctx.identity.datacenter.clone(), metrics.quota_rejections.clone());
+    let consumer_groups = ConsumerGroupServer::start(&subscriptions, offsets, &guard, &shutdown, registry);
     let deliveries = Arc::new(DeliveryHandler {
         datacenter: ctx.identity.datacenter.clone(),
         process: ctx.process.clone(),
@@ -176,7 +188,7 @@ pub async fn start(
         delayed,
         metrics,
     };
-    Ok(into_service(public, backup, internal, shutdown))
+    Ok(into_service(public, backup, consumer_groups, internal, guard, shutdown))
 }
 
 /// Creates the clients of the other services, and the state that all workers share.
@@ -218,21 +230,21 @@ fn worker_context(
 fn into_service(
     public: PopServer,
     backup: BackupServer,
+    consumer_groups: ConsumerGroupServer,
     internal: PeerServer,
+    guard: Arc<ClientGuard>,
     shutdown: Shutdown,
 ) -> Service {
     let (ready, dispatch) = (shutdown.clone(), internal.dispatch.clone());
     let ctx = internal.ctx.clone();
     ctx.process.spawn("release-when-removed", dispatch.clone().release_when_removed());
     WebhookScanner::start(&dispatch);
-    let guard = ClientGuard::new(
-        ctx.map.clone(),
-        ctx.identity.datacenter.clone(),
-        public.metrics.quota_rejections.clone(),
-    );
     Service {
-        internal: Arc::new(internal).into_router(),
-        public: Arc::new(public).into_router(guard.clone()).merge(Arc::new(backup).into_router(guard)),
+        internal: Arc::new(internal).into_router().merge(consumer_groups.internal_router()),
+        public: Arc::new(public)
+            .into_router(guard.clone())
+            .merge(Arc::new(backup).into_router(guard.clone()))
+            .merge(Arc::new(consumer_groups).into_router(guard)),
         status: Arc::new(GetStatusResponse::default),
         ready: Arc::new(move || !ready.is_draining() && is_in_service(&ctx)),
         drained: Box::pin(async move {

@@ -36,7 +36,7 @@ pub struct Options {
     pub lag_refresh_interval: Duration,
     /// The maximum number of subscriptions for which this server exports a metric with `topic` and `consumer` labels.
     /// Those with the greatest lag, or the most dead letters and redeliveries, are exported. With 0, no metric names a
-    /// subscription. Default: 500.
+    /// subscription. The same limit applies separately to the pairs of consumer group and topic. Default: 500.
     pub metrics_subscriptions_max: usize,
     /// The addresses to which webhooks may connect, after name resolution. An entry is an IP address, a network such as
     /// `10.1.0.0/16`, `loopback`, or `public` for all addresses of the internet. It may end with a port, as in

@@ -1,10 +1,11 @@
 //! The client of the subscription-position service.
 //!
 //! Seeks, updates and deletions are conditional on the state that the caller last saw. `commits` batches the
-//! commits of acknowledgements.
+//! commits of acknowledgements. `offsets` is the client for consumer groups.
 
 pub(crate) mod change;
 mod commits;
+pub(crate) mod offsets;
 pub(crate) mod ownership;
 pub(crate) mod route;
 

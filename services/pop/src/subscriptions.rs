@@ -1,7 +1,7 @@
 //! Subscribe, GetSubscription and ListSubscriptions.
 
 pub(crate) mod administration;
-mod backlog;
+pub(crate) mod backlog;
 pub(crate) mod lag_scan;
 pub(crate) mod options_update;
 pub(crate) mod requested_options;

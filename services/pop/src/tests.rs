@@ -5,6 +5,8 @@ mod batches;
 mod cluster;
 mod commits;
 mod consume;
+mod consumer_groups;
+mod coordinators;
 mod cut_off;
 mod dead_letters;
 mod diagnosis;

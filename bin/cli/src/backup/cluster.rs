@@ -221,6 +221,13 @@ impl Cluster for RemoteCluster {
         self.backup.list_saved_subscriptions(&request).await
     }
 
+    async fn list_saved_offsets(
+        &self,
+        request: api::ListSavedOffsetsRequest,
+    ) -> Result<api::ListSavedOffsetsResponse, Status> {
+        self.backup.list_saved_offsets(&request).await
+    }
+
     async fn list_saved_producers(
         &self,
         request: api::ListSavedProducersRequest,
@@ -254,6 +261,13 @@ impl Cluster for RemoteCluster {
         request: api::RestoreSubscriptionRequest,
     ) -> Result<api::RestoreSubscriptionResponse, Status> {
         self.backup.restore_subscription(&request).await
+    }
+
+    async fn restore_offsets(
+        &self,
+        request: api::RestoreOffsetsRequest,
+    ) -> Result<api::RestoreOffsetsResponse, Status> {
+        self.backup.restore_offsets(&request).await
     }
 
     async fn restore_producers(

@@ -35,21 +35,27 @@ fn page(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Page
     Page { status, content_type, body: body.into() }
 }
 
-/// Removes the series that name a topic, consumer or topic prefix which `viewer` may not list. Only a viewer of all
-/// metrics gets the series that name a principal.
+/// Removes the series that name a topic, consumer, consumer group or topic prefix which `viewer` may not list. Only a
+/// viewer of all metrics gets the series that name a principal.
 fn visible_series(text: String, viewer: &Authentication, policy: &AccessPolicy) -> String {
-    let (topics, subscriptions) = match viewer {
+    let (topics, subscriptions, consumer_groups) = match viewer {
         Authentication::Disabled => return text,
         Authentication::Principal(principal) if policy.allows_all_metrics(principal) => return text,
-        Authentication::Principal(principal) => {
-            (policy.visible_prefixes(principal), policy.subscription_prefixes(principal))
-        }
-        Authentication::Anonymous | Authentication::Node(_) => (Vec::new(), Vec::new()),
+        Authentication::Principal(principal) => (
+            policy.visible_prefixes(principal),
+            policy.subscription_prefixes(principal),
+            policy.consumer_group_prefixes(principal),
+        ),
+        Authentication::Anonymous | Authentication::Node(_) => (Vec::new(), Vec::new(), Vec::new()),
     };
     let is_visible = |line: &str| {
-        let prefixes = if label(line, "consumer").is_some() { &subscriptions } else { &topics };
+        let consumer_group = label(line, "consumer_group");
+        let prefixes =
+            if label(line, "consumer").or(consumer_group).is_some() { &subscriptions } else { &topics };
         let name = label(line, "topic").or_else(|| label(line, "prefix"));
         label(line, "principal").is_none()
+            && consumer_group
+                .is_none_or(|name| consumer_groups.iter().any(|prefix| name.starts_with(*prefix)))
             && name.is_none_or(|name| prefixes.iter().any(|prefix| name.starts_with(*prefix)))
     };
     text.split_inclusive('\n').filter(|line| is_visible(line)).collect()
@@ -158,6 +164,21 @@ mod tests {
                 "{viewer}"
             );
         }
+    }
+
+    #[test]
+    fn lag_of_a_consumer_group_needs_permissions_on_both_names() {
+        let lines = [
+            "lag{topic=\"shop.a\",consumer_group=\"app.a\"} 1\n",
+            "lag{topic=\"shop.a\",consumer_group=\"payroll\"} 1\n",
+            "lag{topic=\"payroll\",consumer_group=\"app.a,topic=\"} 1\n",
+        ];
+        let grants = [(Permission::Consume, "shop."), (Permission::Group, "app."), (Permission::Push, "")]
+            .map(|(permission, prefix)| Grant { permission, prefix: prefix.parse().unwrap() });
+        let mut policy = AccessPolicy::default();
+        policy.grants.insert("reader".parse().unwrap(), grants.into());
+        let viewer = Authentication::Principal(Principal::new("reader".parse().unwrap(), false).into());
+        assert_eq!(visible_series(lines.concat(), &viewer, &policy), lines[0]);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub(super) struct Content {
     pub(super) messages: BTreeMap<u64, v1::SavedMessage>,
     pub(super) payloads: BTreeMap<u64, Bytes>,
     pub(super) subscriptions: Vec<v1::SavedSubscription>,
+    pub(super) offsets: Vec<v1::SavedOffsets>,
     pub(super) producers: Vec<v1::SavedProducer>,
     /// The delay log, with the large payloads. A message that has got its ID is `None`.
     pub(super) waiting: Vec<Option<(v1::SavedMessage, Option<Bytes>)>>,
@@ -290,6 +291,16 @@ impl Cluster for FakeCluster {
         Ok(v1::ListSavedSubscriptionsResponse { subscriptions, next_page_token })
     }
 
+    async fn list_saved_offsets(
+        &self,
+        request: v1::ListSavedOffsetsRequest,
+    ) -> Result<v1::ListSavedOffsetsResponse, Status> {
+        // A backup reads both in the same step.
+        let topic = self.find("subscriptions", request.topic.as_ref())?;
+        let (consumer_groups, next_page_token) = page(&topic.content.offsets, &request.page_token);
+        Ok(v1::ListSavedOffsetsResponse { consumer_groups, next_page_token })
+    }
+
     async fn list_saved_producers(
         &self,
         request: v1::ListSavedProducersRequest,
@@ -379,6 +390,21 @@ impl Cluster for FakeCluster {
             topic.content.subscriptions.push(subscription);
         }
         Ok(v1::RestoreSubscriptionResponse { instance })
+    }
+
+    async fn restore_offsets(
+        &self,
+        request: v1::RestoreOffsetsRequest,
+    ) -> Result<v1::RestoreOffsetsResponse, Status> {
+        let mut topic = self.find_incomplete(request.topic.as_ref())?;
+        let saved = request.offsets.unwrap();
+        if saved.consumer_group == "full" {
+            return Err(Status::out_of_range("full"));
+        }
+        if !topic.content.offsets.contains(&saved) {
+            topic.content.offsets.push(saved);
+        }
+        Ok(v1::RestoreOffsetsResponse {})
     }
 
     async fn restore_producers(

@@ -248,7 +248,11 @@ impl CallRecord {
         let denied_topic = denial
             .and_then(|error| status::metadata_of(error, "topic"))
             .map(|topic| format!("topic={topic}"));
-        let resource = target.or(denied_topic.as_deref()).unwrap_or_default();
+        let denied_consumer_group = denial
+            .and_then(|error| status::metadata_of(error, "consumer_group"))
+            .map(|name| trunkline_rpc::declaration::target("consumer_group", &name));
+        let resource =
+            target.or(denied_topic.as_deref()).or(denied_consumer_group.as_deref()).unwrap_or_default();
         let is_limited = match denial {
             Some(error) => {
                 self.log.count_denial(error);

@@ -390,7 +390,7 @@ fn check_progress(
 }
 
 /// Returns the restored IDs of each of the topic's partitions. Fails if the topic has no restore, or it is complete.
-fn restored_ranges(found: &FoundTopic) -> Result<Vec<v1::RestoredPartition>, PopError> {
+pub(super) fn restored_ranges(found: &FoundTopic) -> Result<Vec<v1::RestoredPartition>, PopError> {
     let options = found.topic.options.as_ref().filter(|options| options.is_restoring());
     let ranges = options.ok_or_else(|| PopError::NotRestoring(found.name.clone()))?.restored_ranges();
     if ranges.len() != found.topic.partition_count().get() as usize {

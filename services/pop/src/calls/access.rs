@@ -11,7 +11,7 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::{Permission, Principal, PrincipalName, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
-use trunkline_types::{TopicId, TopicName};
+use trunkline_types::{ConsumerGroupName, TopicId, TopicName};
 
 use crate::error::{AccessError, PopError};
 use crate::stores::sizes::{content_bytes, message_sizes};
@@ -49,6 +49,47 @@ impl AccessControl {
         self.authorizer
             .check(caller, permission, topic)
             .map_err(|denied| AccessError::Denied(Box::new(denied)))
+    }
+
+    /// Checks that `caller` has the group permission on a consumer group.
+    pub(crate) fn check_consumer_group(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+    ) -> Result<(), PopError> {
+        Ok(self.authorizer.check_consumer_group(caller, name)?)
+    }
+
+    /// Returns whether `caller` may read and change offsets in the topic named `topic`.
+    pub(crate) fn allows_offsets(&self, caller: &Caller, topic: &str) -> bool {
+        [Permission::Consume, Permission::Manage]
+            .into_iter()
+            .any(|permission| self.authorizer.allows(caller, permission, topic))
+    }
+
+    /// Fails unless [`Self::allows_offsets`] is true.
+    pub(crate) fn check_offsets(&self, caller: &Caller, topic: &TopicName) -> Result<(), AccessError> {
+        if self.allows_offsets(caller, topic.as_str()) {
+            return Ok(());
+        }
+        self.check(caller, Permission::Consume, topic)
+    }
+
+    /// Returns the prefixes of the consumer groups that `caller` may use. They are sorted, and none starts with another.
+    ///
+    /// # Errors
+    /// [`AccessError::NoConsumerGroupGrants`] if there are none.
+    pub(crate) fn consumer_group_prefixes(&self, caller: &Caller) -> Result<Vec<String>, AccessError> {
+        let policy = &self.ctx.map().policy;
+        let prefixes = match &caller.authentication {
+            Authentication::Disabled => vec![""],
+            Authentication::Principal(principal) => policy.consumer_group_prefixes(principal),
+            Authentication::Anonymous | Authentication::Node(_) => Vec::new(),
+        };
+        if prefixes.is_empty() {
+            return Err(AccessError::NoConsumerGroupGrants(caller.authentication.clone()));
+        }
+        Ok(prefixes.into_iter().map(String::from).collect())
     }
 
     /// Checks that `caller` has the admin permission.
@@ -203,6 +244,11 @@ impl AccessControl {
         self.quota_rejections.inc();
         AccessError::QuotaExceeded(Box::new(exceeded))
     }
+}
+
+/// Returns the tag of the principal of `caller`, or 0 if it has none.
+pub(crate) fn principal_tag(caller: &Caller) -> u64 {
+    caller.principal_tag().map_or(0, u64::from)
 }
 
 /// Returns the bytes that a single message counts toward a rate when it is received. A large payload counts when it is downloaded.

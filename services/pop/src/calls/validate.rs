@@ -17,7 +17,7 @@ use trunkline_types::limits::{
     POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
     RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX, UNACKNOWLEDGED_MAX,
 };
-use trunkline_types::{ConsumerName, MessageId, TopicId, TopicName};
+use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
 
 use crate::calls::decoded::PopCall;
@@ -30,6 +30,10 @@ pub(crate) fn topic(name: &str) -> Result<TopicName, PopError> {
 
 pub(crate) fn consumer(name: &str) -> Result<ConsumerName, PopError> {
     ConsumerName::new(name).map_err(|problem| invalid("consumer", problem.to_string()))
+}
+
+pub(crate) fn consumer_group(field: &str, name: &str) -> Result<ConsumerGroupName, PopError> {
+    ConsumerGroupName::new(name).map_err(|problem| invalid(field, problem.to_string()))
 }
 
 /// Returns the time by which the response must be sent to meet the client's deadline.
@@ -204,10 +208,13 @@ pub(crate) fn seek(
 ) -> Result<(TopicName, ConsumerName, v1::start_position::At), PopError> {
     let (topic, consumer) = (topic(&request.topic)?, consumer(&request.consumer)?);
     at_most("seek_id", request.seek_id.len(), SEEK_ID_BYTES_MAX, "bytes")?;
-    match request.to.unwrap_or_default().normalize("to")? {
-        Some(at) => Ok((topic, consumer, at)),
-        None => Err(invalid("to", "must be set to latest, earliest, a message ID or a time")),
-    }
+    Ok((topic, consumer, seek_target(request.to)?))
+}
+
+/// Validates the field `to` of a Seek or a ResetOffsets.
+pub(crate) fn seek_target(to: Option<v1::StartPosition>) -> Result<v1::start_position::At, PopError> {
+    let at = to.unwrap_or_default().normalize("to")?;
+    at.ok_or_else(|| invalid("to", "must be set to latest, earliest, a message ID or a time"))
 }
 
 pub(crate) fn invalid_time(field: &str) -> PopError {

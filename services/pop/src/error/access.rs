@@ -27,6 +27,8 @@ pub(crate) enum AccessError {
     Revoked(Box<PermissionDenied>),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
+    #[error("{0} does not have the group permission on any consumer group; see `trunkline acl grant`")]
+    NoConsumerGroupGrants(Authentication),
     #[error(transparent)]
     QuotaExceeded(Box<QuotaExceeded>),
     #[error(
@@ -41,7 +43,9 @@ impl AccessError {
         let message = self.to_string();
         match self {
             Self::Denied(denied) => topic_denial(&denied.topic, message),
-            Self::NoGrants(_) | Self::GlobalNameDenied(..) => status::permission_denied(message),
+            Self::NoGrants(_) | Self::NoConsumerGroupGrants(_) | Self::GlobalNameDenied(..) => {
+                status::permission_denied(message)
+            }
             Self::Revoked(denied) => status::maybe_stored(&topic_denial(&denied.topic, message)),
             Self::QuotaExceeded(exceeded) => QuotaExceeded::clone(exceeded).into(),
             Self::SubscriptionQuota { .. } => status::quota_exceeded(message, SUBSCRIPTION_QUOTA_DELAY),

@@ -1,8 +1,9 @@
-//! The definition of a subscription's lag, which the API and the metrics share.
+//! The definition of the lag of subscriptions and consumer groups, which the API and the metrics share.
 
 use std::time::Duration;
 
-use trunkline_types::{MessageId, TopicId};
+use trunkline_api::v1;
+use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
 use trunkline_wire::internal::{AckSummary, StoredSubscription};
 
 use crate::positions::position;
@@ -62,6 +63,21 @@ impl PartitionLag {
         }
     }
 
+    /// Returns the state of a consumer group whose offset in `topic` is `offset`, without a backlog. Returns `None` if the
+    /// offset is negative.
+    pub(crate) fn at_offset(
+        layout: PartitionLayout,
+        topic: TopicId,
+        offset: &v1::CommittedOffset,
+    ) -> Option<Self> {
+        Some(Self {
+            id: layout.partition_id(topic, Partition::new(offset.partition)?),
+            position: MessageId(u64::try_from(offset.offset).ok()?),
+            age: Some(Duration::ZERO),
+            ..Self::default()
+        })
+    }
+
     /// Computes the backlog. If there is one, its age is then unknown.
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
         self.backlog = Backlog::new(self.position, self.summary, bounds.earliest, bounds.watermark);
@@ -93,6 +109,12 @@ impl TotalLag {
             oldest: lagging.rev().max_by_key(|lag| lag.age).copied(),
         }
     }
+}
+
+/// Returns the public form of a measured lag of offsets.
+pub(crate) fn offset_lag(messages: u64, age: Option<Duration>) -> v1::OffsetLag {
+    let time = age.filter(|_| messages > 0).and_then(|age| age.try_into().ok());
+    v1::OffsetLag { messages: Some(messages), time }
 }
 
 /// Returns the age of a message from its commit time and the current commit time, both in Unix milliseconds. Returns

@@ -1,4 +1,4 @@
-//! Measures the lag of all subscriptions of the cluster, for the metrics, the history and ranked listings.
+//! Measures the lag of all subscriptions and consumer groups of the cluster, for the metrics, the history and listings.
 //!
 //! A scan uses only committed state, so it also covers subscriptions that have no consumer and no dispatcher. Every
 //! pop server scans by itself, so no exporter has to be elected or replaced. A scan makes these calls, normally
@@ -11,13 +11,15 @@
 //! 4. It asks each ordering group for the current commit time.
 
 mod history;
+mod meter;
+mod offsets;
 mod snapshot;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use prometheus_client::registry::Registry;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -27,15 +29,19 @@ use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_runtime::metrics::collector;
-use trunkline_types::{GroupId, MessageId, PartitionCount, PartitionedId, TopicId};
-use trunkline_wire::internal::{StoredSubscription, TopicQuery};
+use trunkline_types::limits::PAGE_SIZE_MAX;
+use trunkline_types::{GroupId, PartitionCount, PartitionLayout, PartitionedId, TopicId};
+use trunkline_wire::internal::{ScanConsumerGroupsRequest, StoredConsumerGroup, StoredSubscription};
 
 use crate::error::PopError;
 use crate::options::Options;
+use crate::positions::offsets::{OffsetClient, name_of};
 use crate::positions::{ListFilter, PositionClient};
-use crate::subscriptions::backlog::{PartitionLag, TotalLag, age};
+use crate::subscriptions::backlog::{PartitionLag, TotalLag};
 use crate::webhooks::Webhooks;
 pub(crate) use history::{HistoryQuery, MetricsHistory};
+pub(crate) use meter::{LagMeter, Measured};
+use offsets::{ConsumerGroupLag, ConsumerGroupLags};
 pub(crate) use snapshot::{LagSnapshot, SubscriptionLag};
 
 /// Timeout for listing a position group.
@@ -49,6 +55,7 @@ const REUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
 type Latest = Option<Arc<LagSnapshot>>;
 
 /// A handle to the task that scans periodically and on request.
+#[derive(Clone)]
 pub(crate) struct LagScans {
     latest: watch::Receiver<Latest>,
     requested: Arc<Notify>,
@@ -67,7 +74,10 @@ impl LagScans {
         let (exported, subscriptions_max) = (latest.clone(), options.metrics_subscriptions_max);
         registry.register_collector(collector(move |out| {
             let snapshot = exported.borrow().clone();
-            snapshot.map_or(Ok(()), |snapshot| snapshot.write_metrics(out, subscriptions_max))
+            snapshot.map_or(Ok(()), |snapshot| {
+                snapshot.write_metrics(out, subscriptions_max)?;
+                snapshot.offsets().write_metrics(out, subscriptions_max)
+            })
         }));
         let (requested, interval) = (Arc::new(Notify::new()), options.lag_refresh_interval);
         let (process, request) = (scanner.ctx.process.clone(), requested.clone());
@@ -99,7 +109,8 @@ impl LagScans {
         let called_at = Instant::now();
         let is_recent = |latest: &Latest| {
             latest.as_ref().is_some_and(|snapshot| {
-                let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                let count =
+                    u32::try_from(snapshot.lags().len() + snapshot.offsets().count()).unwrap_or(u32::MAX);
                 snapshot.started_at() + REUSE_PER_SUBSCRIPTION * count >= called_at
             })
         };
@@ -112,49 +123,83 @@ impl LagScans {
     }
 }
 
-/// A subscription that a scan is measuring.
-struct Scanned {
-    lag: SubscriptionLag,
-    partitions: Vec<PartitionLag>,
+/// The owner of positions that a scan measures, without its lag.
+enum Subject {
+    Subscription(SubscriptionLag),
+    ConsumerGroup(ConsumerGroupLag),
 }
 
-impl Scanned {
-    fn finish(self) -> SubscriptionLag {
-        let TotalLag { messages, age, oldest } = TotalLag::new(&self.partitions);
-        let watermark = oldest.and_then(|lag| {
-            let id = lag.backlog.oldest?.saturating_add(lag.backlog.messages - 1);
-            Some(PartitionedId { partition: lag.id.partition(), id })
-        });
-        SubscriptionLag { messages, age, watermark: watermark.unwrap_or_default(), ..self.lag }
+/// Adds up the partitions of each subject.
+fn totals(scanned: Vec<Measured<Subject>>) -> (Vec<SubscriptionLag>, Vec<ConsumerGroupLag>) {
+    let (mut subscriptions, mut consumer_groups) = (Vec::new(), Vec::new());
+    for Measured { subject, partitions, is_current } in scanned {
+        let TotalLag { messages, age, oldest } = TotalLag::new(&partitions);
+        match subject {
+            Subject::Subscription(lag) => {
+                let watermark = oldest.and_then(|lag| {
+                    let id = lag.backlog.oldest?.saturating_add(lag.backlog.messages - 1);
+                    Some(PartitionedId { partition: lag.id.partition(), id })
+                });
+                let watermark = watermark.unwrap_or_default();
+                subscriptions.push(SubscriptionLag { messages, age, watermark, is_current, ..lag });
+            }
+            Subject::ConsumerGroup(lag) => {
+                consumer_groups.push(ConsumerGroupLag { messages, age, is_current, ..lag })
+            }
+        }
     }
+    (subscriptions, consumer_groups)
+}
+
+/// Returns one entry for each topic in which `stored` has an offset that is not negative.
+fn positions_of(stored: &StoredConsumerGroup, layout: PartitionLayout) -> Vec<Measured<Subject>> {
+    let (consumer_group, mut entries) = (Arc::<str>::from(name_of(stored)), Vec::new());
+    for offsets in stored.offsets.chunk_by(|a, b| a.topic_id == b.topic_id) {
+        let topic_id = TopicId(offsets[0].topic_id);
+        let committed = offsets.iter().filter_map(|offset| offset.committed.as_ref());
+        let partitions =
+            Vec::from_iter(committed.filter_map(|offset| PartitionLag::at_offset(layout, topic_id, offset)));
+        let Some(first) = offsets[0].committed.as_ref().filter(|_| !partitions.is_empty()) else { continue };
+        let subject = Subject::ConsumerGroup(ConsumerGroupLag {
+            consumer_group: consumer_group.clone(),
+            topic_id,
+            topic: first.topic.clone(),
+            is_active: offsets.iter().any(|offset| offset.active),
+            ..ConsumerGroupLag::default()
+        });
+        entries.push(Measured { subject, partitions, is_current: true });
+    }
+    entries
 }
 
 /// Runs one scan at a time.
 pub(crate) struct LagScanner {
     ctx: NodeContext,
     positions: Arc<PositionClient>,
+    offsets: OffsetClient,
     topics: Arc<TopicResolver>,
     webhooks: Arc<Webhooks>,
     /// The topics that had several partitions when they could last be listed.
     partition_counts: BTreeMap<TopicId, PartitionCount>,
-    /// The commit times of the oldest unacknowledged messages of the last scan, in Unix milliseconds.
-    commit_times: BTreeMap<(TopicId, MessageId), u64>,
+    meter: LagMeter,
 }
 
 impl LagScanner {
     pub(crate) fn new(
         ctx: NodeContext,
         positions: Arc<PositionClient>,
+        offsets: OffsetClient,
         topics: Arc<TopicResolver>,
         webhooks: Arc<Webhooks>,
     ) -> Self {
         Self {
+            meter: LagMeter::new(ctx.clone(), topics.clone()),
             ctx,
             positions,
+            offsets,
             topics,
             webhooks,
             partition_counts: BTreeMap::new(),
-            commit_times: BTreeMap::new(),
         }
     }
 
@@ -165,35 +210,60 @@ impl LagScanner {
             self.partition_counts = partitioned.map(|topic| (topic.id, topic.partitions)).collect();
         }
         let groups = (0..self.ctx.map().position_groups).map(GroupId::position);
-        let listed = join_all(groups.map(|group| self.list(group))).await;
-        let has_all_groups = listed.iter().all(Option::is_some);
-        let mut scanned: Vec<Scanned> = listed.into_iter().flatten().flatten().collect();
-        self.find_backlogs(&mut scanned).await;
-        self.find_ages(&mut scanned).await;
-        LagSnapshot::new(started_at, scanned.into_iter().map(Scanned::finish).collect(), has_all_groups)
+        let listed = join_all(groups.map(|group| join(self.list(group), self.list_offsets(group)))).await;
+        let has_all_groups = listed.iter().all(|(subscriptions, _)| subscriptions.is_some());
+        let has_all_offsets = listed.iter().all(|(_, offsets)| offsets.is_some());
+        let mut scanned = Vec::new();
+        for (subscriptions, offsets) in listed {
+            // The positions of a voter that is cut off stand still, so they would seem to fall behind. Only the listing of
+            // subscriptions reports that, and both come from the nearest voter.
+            let (subscriptions, is_current) = subscriptions.unwrap_or_default();
+            let entries = subscriptions.into_iter().chain(offsets.unwrap_or_default());
+            scanned.extend(entries.map(|entry| Measured { is_current, ..entry }));
+        }
+        self.meter.measure(&mut scanned, Instant::now() + STEP_TIMEOUT * 3).await;
+        let (subscriptions, consumer_groups) = totals(scanned);
+        let offsets = ConsumerGroupLags::new(consumer_groups, has_all_offsets);
+        LagSnapshot::new(started_at, subscriptions, has_all_groups, offsets)
     }
 
-    /// Returns the subscriptions of one group, without their lags. Returns `None` if no voter responds.
-    async fn list(&self, group: GroupId) -> Option<Vec<Scanned>> {
+    /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
+    async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
         let (filter, until) = (ListFilter::default(), Instant::now() + LIST_TIMEOUT);
         let listed = self.positions.list(group, filter, Default::default(), usize::MAX, until).await;
         let listed =
             listed.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
-        // The positions of a voter that is cut off stand still, so its subscriptions would seem to fall behind.
-        let is_current = !listed.is_stale;
-        let scanned = listed.subscriptions.into_iter().map(|stored| Scanned {
+        let scanned = listed.subscriptions.into_iter().map(|stored| Measured {
             partitions: self.committed(&stored),
-            lag: SubscriptionLag {
+            is_current: true,
+            subject: Subject::Subscription(SubscriptionLag {
                 webhook_stall: self.webhook_stall(&stored),
                 topic_id: TopicId(stored.topic_id),
                 topic: stored.topic,
                 consumer: stored.consumer,
                 dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
-                is_current,
                 ..SubscriptionLag::default()
-            },
+            }),
         });
-        Some(scanned.collect())
+        Some((scanned.collect(), !listed.is_stale))
+    }
+
+    /// Returns the offsets of the consumer groups in one position group. Returns `None` if no voter responds.
+    async fn list_offsets(&self, group: GroupId) -> Option<Vec<Measured<Subject>>> {
+        let (layout, until) = (self.topics.client().layout(), Instant::now() + LIST_TIMEOUT);
+        let (mut entries, mut after) = (Vec::new(), String::new());
+        let limit = u32::try_from(PAGE_SIZE_MAX).unwrap_or(u32::MAX);
+        loop {
+            let query = ScanConsumerGroupsRequest { after, limit, with_offsets: true, ..Default::default() };
+            let page = self.offsets.scan(group, query, until).await;
+            let page =
+                page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list offsets")).ok()?;
+            entries.extend(page.consumer_groups.iter().flat_map(|stored| positions_of(stored, layout)));
+            after = page.next_after;
+            if after.is_empty() {
+                return Some(entries);
+            }
+        }
     }
 
     /// Returns the committed state of `stored` in each partition of its topic.
@@ -211,57 +281,6 @@ impl LagScanner {
         let undispatched = Stall { reason: StallReason::NoConsumer.into(), ..Stall::default() };
         let reason = self.webhooks.correct_stall(stored, Some(undispatched))?.reason();
         (reason != StallReason::NoConsumer).then_some(reason)
-    }
-
-    /// Sets the backlogs of each subscription, and removes those of deleted topics.
-    async fn find_backlogs(&self, scanned: &mut Vec<Scanned>) {
-        let client = self.topics.client();
-        let ids: BTreeSet<TopicId> =
-            scanned.iter().flat_map(|one| &one.partitions).map(|lag| lag.id).collect();
-        let queries = Vec::from_iter(ids.iter().map(|id| TopicQuery { topic_id: id.0, message_id: 0 }));
-        let described = client.describe(&queries, Instant::now() + STEP_TIMEOUT).await;
-        let mut described: BTreeMap<_, _> = ids.into_iter().zip(described).collect();
-        described.retain(|id, found| {
-            !found.is_some_and(|found| found.topic_deleted) && !client.is_known_deleted(*id)
-        });
-        scanned.retain_mut(|Scanned { lag, partitions }| {
-            for partition in partitions {
-                match described.get(&partition.id) {
-                    Some(Some(found)) => partition.set_bounds((*found).into()),
-                    Some(None) => lag.is_current = false,
-                    None => return false,
-                }
-            }
-            true
-        });
-    }
-
-    /// Sets the age of each backlog, where it can be determined.
-    async fn find_ages(&mut self, scanned: &mut [Scanned]) {
-        let (client, map) = (self.topics.client(), self.ctx.map());
-        let mut missing: BTreeSet<(TopicId, MessageId)> =
-            scanned.iter().flat_map(|one| &one.partitions).filter_map(PartitionLag::oldest).collect();
-        // Every topic of an ordering group has the same clock, so one topic per group is enough to read it.
-        let clocks: BTreeMap<GroupId, TopicId> =
-            missing.iter().map(|(topic, _)| (map.ordering_group(topic.bucket()), *topic)).collect();
-        self.commit_times.retain(|message, _| missing.remove(message));
-
-        let queries = Vec::from_iter(
-            missing.iter().map(|(topic, id)| TopicQuery { topic_id: topic.0, message_id: id.0 }),
-        );
-        let described = client.describe(&queries, Instant::now() + STEP_TIMEOUT).await;
-        let times = described.into_iter().map(|found| found.map_or(0, |found| found.commit_time_ms));
-        self.commit_times.extend(missing.into_iter().zip(times).filter(|(_, ms)| *ms > 0));
-
-        let until = Instant::now() + STEP_TIMEOUT;
-        let now = join_all(clocks.values().map(|topic| client.commit_time(*topic, until))).await;
-        let now: BTreeMap<GroupId, Option<u64>> = clocks.into_keys().zip(now).collect();
-        for lag in scanned.iter_mut().flat_map(|one| &mut one.partitions) {
-            if let Some(message) = lag.oldest() {
-                lag.age =
-                    age(self.commit_times.get(&message).copied(), now[&map.ordering_group(lag.id.bucket())]);
-            }
-        }
     }
 }
 

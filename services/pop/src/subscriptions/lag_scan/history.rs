@@ -69,7 +69,7 @@ struct SampleTime {
 struct TopicSeries {
     messages_per_second: Series,
     bytes_per_second: Series,
-    /// By consumer name.
+    /// By consumer name. The empty name has the total of the active offsets of consumer groups.
     lags: BTreeMap<String, Series>,
 }
 
@@ -120,7 +120,9 @@ impl MetricsHistory {
                 let (scan, due) = (scans.borrow_and_update().clone(), recorder.due());
                 let Some(scan) = scan.filter(|scan| scan.started_at() >= due) else { continue };
                 let traffic = measure_traffic(&ctx, topics.client()).await;
-                recorder.record(scan.started_at(), traffic, scan.has_all_groups().then(|| scan.lags()));
+                let offsets = scan.offsets().by_topic().filter(|_| scan.has_all_groups());
+                let lags = offsets.as_ref().map(|offsets| scan.lags().iter().chain(offsets));
+                recorder.record(scan.started_at(), traffic, lags);
             }
         });
         history
@@ -135,7 +137,12 @@ impl MetricsHistory {
     }
 
     /// Adds a sample. `traffic` or `lags` is `None` if the topics or the subscriptions could not be listed.
-    fn record(&self, at: Instant, traffic: Option<Traffic>, lags: Option<&[SubscriptionLag]>) {
+    fn record<'a>(
+        &self,
+        at: Instant,
+        traffic: Option<Traffic>,
+        lags: Option<impl IntoIterator<Item = &'a SubscriptionLag>>,
+    ) {
         let mut samples = self.lock();
         let Samples { due, first, times, topics } = &mut *samples;
         if at > *due + LATE_AFTER {
@@ -154,7 +161,7 @@ impl MetricsHistory {
                 values += 2;
             }
         }
-        for lag in lags.unwrap_or_default() {
+        for lag in lags.into_iter().flatten() {
             let messages = if lag.is_current { lag.messages as f64 } else { f64::NAN };
             if messages != 0.0 {
                 let topic = topics.entry(lag.topic.clone()).or_default();

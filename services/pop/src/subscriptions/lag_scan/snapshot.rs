@@ -10,6 +10,8 @@ use trunkline_api::v1::StallReason;
 use trunkline_runtime::metrics::MetricWriter;
 use trunkline_types::{PartitionedId, TopicId};
 
+use super::offsets::ConsumerGroupLags;
+
 /// The lag of one subscription.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionLag {
@@ -36,20 +38,26 @@ impl SubscriptionLag {
     }
 }
 
-/// The lags of all subscriptions at about one time.
+/// The lags of all subscriptions and consumer groups at about one time.
 #[derive(Debug)]
 pub(crate) struct LagSnapshot {
     started_at: Instant,
     lags: Vec<SubscriptionLag>,
     has_all_groups: bool,
+    offsets: ConsumerGroupLags,
     stalls: OnceCell<Vec<StallReason>>,
 }
 
 impl LagSnapshot {
-    pub(super) fn new(started_at: Instant, mut lags: Vec<SubscriptionLag>, has_all_groups: bool) -> Self {
+    pub(super) fn new(
+        started_at: Instant,
+        mut lags: Vec<SubscriptionLag>,
+        has_all_groups: bool,
+        offsets: ConsumerGroupLags,
+    ) -> Self {
         let rank = |lag: &SubscriptionLag| Reverse((lag.age.unwrap_or_default(), lag.messages));
         lags.sort_unstable_by(|a, b| (rank(a), &a.topic, &a.consumer).cmp(&(rank(b), &b.topic, &b.consumer)));
-        Self { started_at, lags, has_all_groups, stalls: OnceCell::new() }
+        Self { started_at, lags, has_all_groups, offsets, stalls: OnceCell::new() }
     }
 
     pub(super) fn started_at(&self) -> Instant {
@@ -64,6 +72,10 @@ impl LagSnapshot {
     /// Returns the subscriptions, with the greatest age first. Ties are ordered by backlog and then by name.
     pub(crate) fn lags(&self) -> &[SubscriptionLag] {
         &self.lags
+    }
+
+    pub(crate) fn offsets(&self) -> &ConsumerGroupLags {
+        &self.offsets
     }
 
     /// Returns the cache for the stall reason of each of [`Self::lags`], which the first listing by severity fills.
@@ -98,9 +110,10 @@ impl LagSnapshot {
         out.gauge("subscriptions_omitted", help, omitted.len())?;
         let help = "Greatest lag in seconds among the omitted subscriptions";
         out.gauge("subscriptions_omitted_lag_max_seconds", help, greatest_age(omitted))?;
-        let help = "1 if this server's last scan measured the lag of every subscription, and otherwise 0";
-        let is_complete =
-            self.has_all_groups && self.lags.iter().all(|lag| lag.is_current && lag.age.is_some());
+        let help = "1 if this server's last scan measured the lag of every subscription and consumer group, and otherwise 0";
+        let is_complete = self.has_all_groups
+            && self.offsets.is_complete()
+            && self.lags.iter().all(|lag| lag.is_current && lag.age.is_some());
         out.gauge("subscriptions_lag_complete", help, u32::from(is_complete))
     }
 }
@@ -126,7 +139,9 @@ mod tests {
     }
 
     fn samples(lags: Vec<SubscriptionLag>, subscriptions_max: usize) -> Vec<String> {
-        let (snapshot, mut registry) = (LagSnapshot::new(Instant::now(), lags, true), Registry::default());
+        let offsets = ConsumerGroupLags::new(Vec::new(), true);
+        let (snapshot, mut registry) =
+            (LagSnapshot::new(Instant::now(), lags, true, offsets), Registry::default());
         registry.register_collector(collector(move |out| snapshot.write_metrics(out, subscriptions_max)));
         let mut text = String::new();
         encode(&mut text, &registry).unwrap();

@@ -74,6 +74,13 @@ impl Cluster for SimulatedCluster<'_> {
         page.await
     }
 
+    async fn list_saved_offsets(
+        &self,
+        request: v1::ListSavedOffsetsRequest,
+    ) -> Result<v1::ListSavedOffsetsResponse, Status> {
+        self.clients.call(backup_service::LIST_SAVED_OFFSETS, &request).await
+    }
+
     async fn list_saved_producers(
         &self,
         request: v1::ListSavedProducersRequest,
@@ -100,6 +107,13 @@ impl Cluster for SimulatedCluster<'_> {
         request: v1::RestoreSubscriptionRequest,
     ) -> Result<v1::RestoreSubscriptionResponse, Status> {
         self.clients.call(backup_service::RESTORE_SUBSCRIPTION, &request).await
+    }
+
+    async fn restore_offsets(
+        &self,
+        request: v1::RestoreOffsetsRequest,
+    ) -> Result<v1::RestoreOffsetsResponse, Status> {
+        self.clients.call(backup_service::RESTORE_OFFSETS, &request).await
     }
 
     async fn restore_producers(

@@ -1,0 +1,271 @@
+//! `ConsumerGroupService` (docs/internals/consumer-groups.md). Checks each request and the permission on its consumer
+//! group. The calls of members then go to the group coordinator, and all others to the position groups.
+//!
+//! - `offsets` commits, reads, resets and deletes offsets.
+//! - `listing` describes and lists consumer groups.
+//! - `topics` resolves the topics of offsets.
+//! - `requests` validates the calls of members.
+
+mod listing;
+mod offsets;
+mod requests;
+mod topics;
+
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use trunkline_api::{Message as _, v1};
+use trunkline_cluster::guard::ClientGuard;
+use trunkline_ports::services::ConsumerGroupService;
+use trunkline_rpc::declaration::target;
+use trunkline_rpc::{
+    Audit, Budget, CallContext, Caller, Cost, Declaration, Guard as _, Limits, Needs, Router,
+};
+use trunkline_runtime::Shutdown;
+use trunkline_types::ConsumerGroupName;
+use trunkline_types::limits::COORDINATED_BYTES_MAX;
+
+use self::listing::ListingHandler;
+use self::offsets::OffsetHandler;
+use crate::calls::access::{AccessControl, principal_tag};
+use crate::calls::validate::{self, deadline};
+use crate::coordinators::Coordinators;
+use crate::error::PopError;
+use crate::positions::offsets::OffsetClient;
+use crate::subscriptions::SubscriptionHandler;
+
+/// Maximum number of topics that an audit record names.
+const AUDITED_TOPICS_MAX: usize = 10;
+
+/// Serves the calls of `ConsumerGroupService`.
+pub(crate) struct ConsumerGroupServer {
+    access: Arc<AccessControl>,
+    guard: Arc<ClientGuard>,
+    coordinators: Arc<Coordinators>,
+    offsets: OffsetHandler,
+    listings: ListingHandler,
+}
+
+impl ConsumerGroupServer {
+    /// Starts the group coordinators. The server shares the clients and the lag scans of `subscriptions`.
+    pub(crate) fn start(
+        subscriptions: &SubscriptionHandler,
+        client: OffsetClient,
+        guard: &Arc<ClientGuard>,
+        shutdown: &Shutdown,
+        registry: &mut Registry,
+    ) -> Self {
+        let SubscriptionHandler { ctx, access, topics, starts, lag_scans, .. } = subscriptions;
+        let memory = Budget::new(COORDINATED_BYTES_MAX);
+        Self {
+            access: access.clone(),
+            guard: guard.clone(),
+            coordinators: Coordinators::start(
+                ctx.clone(),
+                client.clone(),
+                memory.clone(),
+                shutdown.clone(),
+                registry,
+            ),
+            offsets: OffsetHandler {
+                ctx: ctx.clone(),
+                access: access.clone(),
+                guard: guard.clone(),
+                topics: topics.clone(),
+                starts: starts.clone(),
+                client: client.clone(),
+                memory,
+            },
+            listings: ListingHandler {
+                access: access.clone(),
+                topics: topics.clone(),
+                lag_scans: lag_scans.clone(),
+                client,
+            },
+        }
+    }
+
+    /// Returns the router for the calls that other pop servers forward.
+    pub(crate) fn internal_router(&self) -> Router {
+        self.coordinators.internal_router()
+    }
+
+    /// Validates the name of a consumer group, and checks that `caller` has the permission on it.
+    fn authorize(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
+        let name = validate::consumer_group("consumer_group", name)?;
+        self.access.check_consumer_group(caller, &name)?;
+        Ok(name)
+    }
+}
+
+fn reset_target(request: &v1::ResetOffsetsRequest) -> String {
+    let names = [target("consumer_group", &request.consumer_group), target("topic", &request.topic)];
+    names.join(" ") + if request.dry_run { " dry_run=true" } else { "" }
+}
+
+fn delete_offsets_target(request: &v1::DeleteOffsetsRequest) -> String {
+    let mut fields = vec![target("consumer_group", &request.consumer_group)];
+    fields.extend(request.topics.iter().take(AUDITED_TOPICS_MAX).map(|one| target("topic", &one.topic)));
+    if request.topics.len() > AUDITED_TOPICS_MAX {
+        fields.push(format!("further_topics={}", request.topics.len() - AUDITED_TOPICS_MAX));
+    }
+    fields.join(" ")
+}
+
+const fn group<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::new(limits, Needs::GROUP, audit)
+}
+
+impl ConsumerGroupService for ConsumerGroupServer {
+    type Error = PopError;
+
+    const JOIN_CONSUMER_GROUP: Declaration<v1::JoinConsumerGroupRequest> =
+        group(Limits::POLL, Audit::Denials);
+    const SYNC_CONSUMER_GROUP: Declaration<v1::SyncConsumerGroupRequest> =
+        group(Limits::POLL, Audit::Denials);
+    // A quota that delayed these two would cause rebalances, or prolong them.
+    const HEARTBEAT_CONSUMER_GROUP: Declaration<v1::HeartbeatConsumerGroupRequest> =
+        Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
+    const LEAVE_CONSUMER_GROUP: Declaration<v1::LeaveConsumerGroupRequest> =
+        Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
+    const COMMIT_OFFSETS: Declaration<v1::CommitOffsetsRequest> = group(Limits::SHORT, Audit::Denials);
+    const GET_OFFSETS: Declaration<v1::GetOffsetsRequest> = group(Limits::BULK_READ, Audit::Denials);
+    const RESET_OFFSETS: Declaration<v1::ResetOffsetsRequest> =
+        group(Limits::SHORT, Audit::Target(reset_target));
+    const DELETE_OFFSETS: Declaration<v1::DeleteOffsetsRequest> =
+        group(Limits::SHORT, Audit::Target(delete_offsets_target));
+    const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> =
+        group(Limits::BULK_READ, Audit::Denials);
+    const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> =
+        group(Limits::BULK_READ, Audit::Denials);
+    const DELETE_CONSUMER_GROUP: Declaration<v1::DeleteConsumerGroupRequest> =
+        group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
+
+    async fn join_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::JoinConsumerGroupRequest,
+    ) -> Result<v1::JoinConsumerGroupResponse, PopError> {
+        let (caller, deadline) = (&context.caller, deadline(&context));
+        let name = self.authorize(caller, &request.consumer_group)?;
+        requests::join(&request)?;
+        self.guard.admit(caller, Cost::Change, request.encoded_len() as u64, deadline).await?;
+        let response = self.coordinators.join(&name, request, principal_tag(caller), deadline).await?;
+        // The permission may have been revoked during the wait.
+        self.access.check_consumer_group(caller, &name)?;
+        Ok(response)
+    }
+
+    async fn sync_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::SyncConsumerGroupRequest,
+    ) -> Result<v1::SyncConsumerGroupResponse, PopError> {
+        let (caller, deadline) = (&context.caller, deadline(&context));
+        let name = self.authorize(caller, &request.consumer_group)?;
+        requests::sync(&request)?;
+        let response = self.coordinators.sync(&name, request, principal_tag(caller), deadline).await?;
+        self.access.check_consumer_group(caller, &name)?;
+        Ok(response)
+    }
+
+    async fn heartbeat_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::HeartbeatConsumerGroupRequest,
+    ) -> Result<v1::HeartbeatConsumerGroupResponse, PopError> {
+        let (caller, deadline) = (&context.caller, deadline(&context));
+        let name = self.authorize(caller, &request.consumer_group)?;
+        requests::member(request.member.as_ref())?;
+        Ok(self.coordinators.heartbeat(&name, request, principal_tag(caller), deadline).await?)
+    }
+
+    async fn leave_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::LeaveConsumerGroupRequest,
+    ) -> Result<v1::LeaveConsumerGroupResponse, PopError> {
+        let (caller, deadline) = (&context.caller, deadline(&context));
+        let name = self.authorize(caller, &request.consumer_group)?;
+        requests::leave(&request)?;
+        Ok(self.coordinators.leave(&name, request, principal_tag(caller), deadline).await?)
+    }
+
+    async fn commit_offsets(
+        &self,
+        context: CallContext,
+        request: v1::CommitOffsetsRequest,
+    ) -> Result<v1::CommitOffsetsResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        if let Some(member) = &request.member {
+            requests::identity("member", member)?;
+        }
+        self.offsets.commit(&context.caller, &name, request, deadline(&context)).await
+    }
+
+    async fn get_offsets(
+        &self,
+        context: CallContext,
+        request: v1::GetOffsetsRequest,
+    ) -> Result<v1::GetOffsetsResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        self.offsets.get(&context.caller, &name, request, deadline(&context)).await
+    }
+
+    async fn reset_offsets(
+        &self,
+        context: CallContext,
+        request: v1::ResetOffsetsRequest,
+    ) -> Result<v1::ResetOffsetsResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        self.offsets.reset(&context.caller, &name, request, deadline(&context)).await
+    }
+
+    async fn delete_offsets(
+        &self,
+        context: CallContext,
+        request: v1::DeleteOffsetsRequest,
+    ) -> Result<v1::DeleteOffsetsResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        self.offsets.delete(&context.caller, &name, request, deadline(&context)).await
+    }
+
+    async fn get_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::GetConsumerGroupRequest,
+    ) -> Result<v1::GetConsumerGroupResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        self.listings.get(name, deadline(&context)).await
+    }
+
+    async fn list_consumer_groups(
+        &self,
+        context: CallContext,
+        request: v1::ListConsumerGroupsRequest,
+    ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
+        self.listings.list(&context.caller, request, deadline(&context)).await
+    }
+
+    async fn delete_consumer_group(
+        &self,
+        context: CallContext,
+        request: v1::DeleteConsumerGroupRequest,
+    ) -> Result<v1::DeleteConsumerGroupResponse, PopError> {
+        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        self.offsets.delete_consumer_group(&context.caller, &name, deadline(&context)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn audit_target_is_quoted_and_bounded() {
+        let topics = vec![v1::TopicPartitions { topic: "t".into(), partitions: vec![0] }; 12];
+        let target =
+            delete_offsets_target(&v1::DeleteOffsetsRequest { consumer_group: "a b".into(), topics });
+        assert_eq!(target, format!("consumer_group=\"a b\"{} further_topics=2", " topic=t".repeat(10)));
+    }
+}

@@ -1,0 +1,121 @@
+//! GetConsumerGroup and ListConsumerGroups. Both are linearizable reads of the position groups.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use trunkline_api::{Message as _, v1};
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_rpc::Caller;
+use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
+use trunkline_types::{ConsumerGroupName, TopicId};
+use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
+
+use crate::calls::access::AccessControl;
+use crate::calls::validate;
+use crate::error::PopError;
+use crate::positions::offsets::OffsetClient;
+use crate::subscriptions::lag_scan::LagScans;
+
+/// Handler of the calls that describe consumer groups.
+pub(super) struct ListingHandler {
+    pub(super) access: Arc<AccessControl>,
+    pub(super) topics: Arc<TopicResolver>,
+    pub(super) lag_scans: LagScans,
+    pub(super) client: OffsetClient,
+}
+
+impl ListingHandler {
+    pub(super) async fn get(
+        &self,
+        name: ConsumerGroupName,
+        deadline: Instant,
+    ) -> Result<v1::GetConsumerGroupResponse, PopError> {
+        let query = FindConsumerGroupRequest { confirmed: true, with_membership: true, ..Default::default() };
+        let found = self.client.find(&name, query, deadline).await?;
+        let stored = found.ok_or(PopError::NoConsumerGroup(name))?;
+        let has_members = stored.membership.as_ref().is_some_and(|membership| !membership.members.is_empty());
+        let coordinator = stored.coordinator.filter(|_| has_members).unwrap_or_default();
+        Ok(v1::GetConsumerGroupResponse {
+            membership: stored.membership,
+            coordinator_datacenter: coordinator.datacenter,
+        })
+    }
+
+    /// Returns one page. The page token is the name after which the next page starts.
+    pub(super) async fn list(
+        &self,
+        caller: &Caller,
+        request: v1::ListConsumerGroupsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
+        let prefixes = self.access.consumer_group_prefixes(caller)?;
+        validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "consumer groups")?;
+        if !request.page_token.is_empty() {
+            validate::consumer_group("page_token", &request.page_token)?;
+        }
+        let mut topic = None;
+        if !request.topic.is_empty() {
+            let name = validate::topic(&request.topic)?;
+            self.access.check_offsets(caller, &name)?;
+            topic = self.topics.confirm(&name, deadline).await?;
+            if topic.is_none() {
+                return Ok(v1::ListConsumerGroupsResponse::default());
+            }
+        }
+        let mut page = self.page(prefixes, topic, &request, deadline).await?;
+        if request.with_lag && !page.consumer_groups.is_empty() {
+            let snapshot = self.lag_scans.recent(deadline).await.ok();
+            for summary in &mut page.consumer_groups {
+                let total = snapshot.as_ref().map(|snapshot| {
+                    snapshot.offsets().total(&summary.name, |lag| match topic {
+                        Some(id) => lag.topic_id == id,
+                        None => self.access.allows_offsets(caller, &lag.topic),
+                    })
+                });
+                summary.lag = Some(total.unwrap_or_default());
+            }
+        }
+        Ok(page)
+    }
+
+    /// Lists the `prefixes` one after another. They are sorted and none starts with another, so the names are in order.
+    async fn page(
+        &self,
+        prefixes: Vec<String>,
+        topic: Option<TopicId>,
+        request: &v1::ListConsumerGroupsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
+        let size = if request.page_size == 0 { PAGE_SIZE_MAX } else { request.page_size as usize };
+        let (mut page, token) = (v1::ListConsumerGroupsResponse::default(), &request.page_token);
+        for prefix in prefixes {
+            let is_resumed = token.starts_with(&prefix);
+            if !is_resumed && *token > prefix {
+                continue;
+            }
+            let room = size.saturating_sub(page.consumer_groups.len());
+            if let Some(last) = page.consumer_groups.last()
+                && (room == 0 || page.encoded_len() >= PAGE_BYTES_MAX)
+            {
+                page.next_page_token = last.name.clone();
+                break;
+            }
+            let query = ScanConsumerGroupsRequest {
+                prefix,
+                after: if is_resumed { token.clone() } else { String::new() },
+                limit: u32::try_from(room).unwrap_or(u32::MAX),
+                confirmed: true,
+                topic_id: topic.map_or(0, |id| id.0),
+                ..Default::default()
+            };
+            let scanned = self.client.scan_all(query, deadline).await?;
+            page.consumer_groups
+                .extend(scanned.consumer_groups.into_iter().filter_map(|stored| stored.summary));
+            page.next_page_token = scanned.next_after;
+            if !page.next_page_token.is_empty() {
+                break;
+            }
+        }
+        Ok(page)
+    }
+}

@@ -1,0 +1,250 @@
+//! The calls that read or change the offsets of a consumer group. The caller has the permission on that consumer group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use trunkline_api::v1::{self, GroupError};
+use trunkline_cluster::guard::ClientGuard;
+use trunkline_cluster::topics::TopicResolver;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Budget, Caller, Cost, Guard as _};
+use trunkline_types::limits::{
+    CONSUMER_GROUP_OVERHEAD_BYTES, OFFSET_METADATA_BYTES_MAX, OFFSET_OVERHEAD_BYTES, OFFSETS_BYTES_MAX,
+};
+use trunkline_types::{ConsumerGroupName, TopicId};
+use trunkline_wire::internal::change_consumer_group_request::Change;
+use trunkline_wire::internal::{
+    ChangeConsumerGroupResponse, ConsumerGroupOutcome, FindConsumerGroupRequest, RemoveConsumerGroup,
+    RemoveOffsets, StoredOffset, WriteOffsets,
+};
+
+use super::topics::{self, TopicOffset};
+use crate::calls::access::{AccessControl, principal_tag};
+use crate::calls::validate;
+use crate::error::PopError;
+use crate::positions::offsets::OffsetClient;
+use crate::reading::starts::StartResolver;
+use crate::subscriptions::backlog::{PartitionLag, offset_lag};
+use crate::subscriptions::lag_scan::{LagMeter, Measured};
+
+/// Handler of the calls that concern offsets.
+pub(super) struct OffsetHandler {
+    pub(super) ctx: NodeContext,
+    pub(super) access: Arc<AccessControl>,
+    pub(super) guard: Arc<ClientGuard>,
+    pub(super) topics: Arc<TopicResolver>,
+    pub(super) starts: Arc<StartResolver>,
+    pub(super) client: OffsetClient,
+    /// Limits the changes in flight. The group coordinators share it.
+    pub(super) memory: Budget,
+}
+
+impl OffsetHandler {
+    pub(super) async fn commit(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        request: v1::CommitOffsetsRequest,
+        deadline: Instant,
+    ) -> Result<v1::CommitOffsetsResponse, PopError> {
+        let mut resolved =
+            topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
+        for (result, offset) in resolved.iter_mut().zip(&request.offsets) {
+            if result.is_ok() && offset.metadata.len() > OFFSET_METADATA_BYTES_MAX {
+                *result = Err(GroupError::OffsetMetadataTooLarge);
+            }
+        }
+        let offsets = distinct(&resolved, request.offsets);
+        let bytes: usize = offsets
+            .iter()
+            .filter_map(|stored| stored.committed.as_ref())
+            .map(v1::CommittedOffset::counted_bytes)
+            .sum();
+        let rejection = if offsets.is_empty() {
+            GroupError::Unspecified
+        } else if bytes > OFFSETS_BYTES_MAX {
+            GroupError::InvalidCommitOffsetSize
+        } else {
+            let change = Change::Commit(WriteOffsets { member: request.member, offsets });
+            let response = self.change(caller, name, change, deadline).await?;
+            if response.proposed {
+                // Only now is it known that the call was more than a lookup, so it is counted and cannot be rejected.
+                let mut admitted = caller.clone();
+                admitted.is_admitted = true;
+                self.guard.admit(&admitted, Cost::Change, bytes as u64, deadline).await?;
+            }
+            response.error()
+        };
+        let errors = resolved.into_iter().map(|result| i32::from(result.err().unwrap_or(rejection)));
+        Ok(v1::CommitOffsetsResponse { errors: errors.collect() })
+    }
+
+    pub(super) async fn get(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        request: v1::GetOffsetsRequest,
+        deadline: Instant,
+    ) -> Result<v1::GetOffsetsResponse, PopError> {
+        let wanted = BTreeSet::from_iter(request.topics);
+        let query = FindConsumerGroupRequest { confirmed: true, with_offsets: true, ..Default::default() };
+        let stored = self.client.find(name, query, deadline).await?.unwrap_or_default().offsets;
+        // One check per topic, so that a concurrent revocation cannot make an offset seem absent.
+        let (allowed, denied): (BTreeSet<String>, BTreeSet<String>) =
+            wanted.into_iter().partition(|topic| self.access.allows_offsets(caller, topic));
+        let wants_all = allowed.is_empty() && denied.is_empty();
+        let mut offsets: Vec<TopicOffset> = stored
+            .into_iter()
+            .filter_map(|stored| Some((TopicId(stored.topic_id), stored.committed?)))
+            .collect();
+        offsets.retain(|(_, offset)| {
+            allowed.contains(&offset.topic)
+                || (wants_all && self.access.allows_offsets(caller, &offset.topic))
+        });
+        topics::remove_deleted(&self.topics, &mut offsets, deadline).await?;
+        offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));
+        let lags = if request.with_lag { self.lags(&offsets, deadline).await } else { Vec::new() };
+        Ok(v1::GetOffsetsResponse {
+            offsets: offsets.into_iter().map(|(_, offset)| offset).collect(),
+            lags,
+            denied_topics: denied.into_iter().collect(),
+        })
+    }
+
+    /// Measures the lag of each of `offsets`.
+    async fn lags(&self, offsets: &[TopicOffset], deadline: Instant) -> Vec<v1::OffsetLag> {
+        let (layout, mut measured) = (self.topics.client().layout(), Vec::new());
+        for (index, (topic, offset)) in offsets.iter().enumerate() {
+            if let Some(lag) = PartitionLag::at_offset(layout, *topic, offset) {
+                measured.push(Measured { subject: index, partitions: vec![lag], is_current: true });
+            }
+        }
+        LagMeter::new(self.ctx.clone(), self.topics.clone()).measure(&mut measured, deadline).await;
+        let mut lags = vec![v1::OffsetLag::default(); offsets.len()];
+        for one in measured.iter().filter(|one| one.is_current) {
+            let lag = &one.partitions[0];
+            lags[one.subject] = offset_lag(lag.backlog.messages, lag.age);
+        }
+        lags
+    }
+
+    pub(super) async fn reset(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        request: v1::ResetOffsetsRequest,
+        deadline: Instant,
+    ) -> Result<v1::ResetOffsetsResponse, PopError> {
+        let (topic, to) = (validate::topic(&request.topic)?, validate::seek_target(request.to)?);
+        self.access.check_offsets(caller, &topic)?;
+        // The read is linearizable, so that a partition which was added in another datacenter is included.
+        let id = self.topics.confirm(&topic, deadline).await?;
+        let id = id.ok_or_else(|| PopError::NoTopic(topic.clone()))?;
+        let starts = self.starts.resolve_seek(&topic, id, request.partition, 0, &to, deadline).await?;
+        let offsets = Vec::from_iter(starts.into_iter().map(|(partition, ids)| v1::CommittedOffset {
+            topic: request.topic.clone(),
+            partition: partition.get(),
+            offset: ids.start.0.saturating_sub(1).cast_signed(),
+            metadata: String::new(),
+        }));
+        let error = if request.dry_run {
+            let query = FindConsumerGroupRequest { confirmed: true, ..Default::default() };
+            let summary = self.client.find(name, query, deadline).await?.and_then(|stored| stored.summary);
+            let has_members = summary.is_some_and(|summary| summary.members > 0);
+            if has_members { GroupError::NonEmptyGroup } else { GroupError::Unspecified }
+        } else {
+            let offsets = offsets.iter().map(|offset| to_stored(id, offset.clone())).collect();
+            let change = Change::Commit(WriteOffsets { member: None, offsets });
+            match self.change(caller, name, change, deadline).await?.error() {
+                GroupError::UnknownMemberId => GroupError::NonEmptyGroup,
+                other => other,
+            }
+        };
+        let offsets = if error == GroupError::Unspecified { offsets } else { Vec::new() };
+        Ok(v1::ResetOffsetsResponse { error: error.into(), offsets })
+    }
+
+    pub(super) async fn delete(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        request: v1::DeleteOffsetsRequest,
+        deadline: Instant,
+    ) -> Result<v1::DeleteOffsetsResponse, PopError> {
+        let bytes =
+            request.topics.iter().map(|one| (one.topic.len() + OFFSET_OVERHEAD_BYTES) * one.partitions.len());
+        validate::at_most("topics", bytes.sum(), OFFSETS_BYTES_MAX, "bytes of offsets")?;
+        let mut offsets = Vec::new();
+        for v1::TopicPartitions { topic, partitions } in request.topics {
+            offsets.extend(partitions.into_iter().map(|partition| v1::CommittedOffset {
+                topic: topic.clone(),
+                partition,
+                ..Default::default()
+            }));
+        }
+        let resolved = topics::resolve(&self.topics, &self.access, caller, &offsets, deadline).await?;
+        let change = Change::DeleteOffsets(RemoveOffsets { offsets: distinct(&resolved, offsets) });
+        let response = self.change(caller, name, change, deadline).await?;
+        if response.error() != GroupError::Unspecified {
+            return Ok(v1::DeleteOffsetsResponse { error: response.error, errors: Vec::new() });
+        }
+        let subscribed = BTreeSet::from_iter(response.subscribed_topic_ids);
+        let errors = resolved.into_iter().map(|result| match result {
+            Ok(id) if subscribed.contains(&id.0) => GroupError::GroupSubscribedToTopic,
+            Ok(_) => GroupError::Unspecified,
+            Err(error) => error,
+        });
+        Ok(v1::DeleteOffsetsResponse { errors: errors.map(i32::from).collect(), ..Default::default() })
+    }
+
+    pub(super) async fn delete_consumer_group(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        deadline: Instant,
+    ) -> Result<v1::DeleteConsumerGroupResponse, PopError> {
+        let response = self.change(caller, name, Change::Delete(RemoveConsumerGroup {}), deadline).await?;
+        Ok(v1::DeleteConsumerGroupResponse { error: response.error })
+    }
+
+    /// Makes a change. It has taken effect unless the response has an `error`.
+    async fn change(
+        &self,
+        caller: &Caller,
+        name: &ConsumerGroupName,
+        change: Change,
+        deadline: Instant,
+    ) -> Result<ChangeConsumerGroupResponse, PopError> {
+        let bytes = change.encoded_len() + name.as_str().len() + CONSUMER_GROUP_OVERHEAD_BYTES;
+        let reserved = self.memory.try_reserve(principal_tag(caller), bytes);
+        let _reserved = reserved.ok_or(PopError::Overloaded("too many changes of offsets are in flight"))?;
+        let response = self.client.change(name, principal_tag(caller), change, deadline).await?;
+        match response.outcome() {
+            ConsumerGroupOutcome::Done => Ok(response),
+            ConsumerGroupOutcome::Rejected if response.error() != GroupError::Unspecified => Ok(response),
+            ConsumerGroupOutcome::NotFound => Err(PopError::NoConsumerGroup(name.clone())),
+            ConsumerGroupOutcome::Full => Err(PopError::ConsumerGroupsFull),
+            _ => Err(PopError::MalformedResponse("outcome")),
+        }
+    }
+}
+
+fn to_stored(topic: TopicId, offset: v1::CommittedOffset) -> StoredOffset {
+    StoredOffset { topic_id: topic.0, committed: Some(offset), active: false }
+}
+
+/// Returns the last of `offsets` for each partition, without those whose entry in `resolved` is an error.
+fn distinct(
+    resolved: &[Result<TopicId, GroupError>],
+    offsets: Vec<v1::CommittedOffset>,
+) -> Vec<StoredOffset> {
+    let mut last = BTreeMap::new();
+    for (result, offset) in resolved.iter().zip(offsets) {
+        if let Ok(id) = *result {
+            let partition = offset.partition;
+            last.insert((id, partition), to_stored(id, offset));
+        }
+    }
+    last.into_values().collect()
+}
