@@ -2,7 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use crate::{Field, messages};
+use bytes::Bytes;
+
+use crate::frame::{Decoded, decode_request, encode_response};
+use crate::{DecodeError, Field, messages};
 
 /// The request of an API.
 pub trait Request: Field {
@@ -37,6 +40,52 @@ macro_rules! apis {
             pub const fn versions(self) -> RangeInclusive<i16> {
                 match self {
                     $(Self::$name => $versions,)*
+                }
+            }
+        }
+
+        /// A request of any API.
+        #[derive(Debug)]
+        #[allow(missing_docs, reason = "each variant has the name of its API")]
+        pub enum AnyRequest {
+            $($name(messages::$request),)*
+        }
+
+        impl AnyRequest {
+            /// Like [`decode_request`], for an API that is known only at run time.
+            ///
+            /// # Errors
+            /// Those of [`decode_request`].
+            pub fn decode(
+                api: ApiKey,
+                version: i16,
+                bytes: Bytes,
+                entries_max: usize,
+            ) -> Result<Decoded<Self>, DecodeError> {
+                match api {
+                    $(ApiKey::$name => {
+                        let Decoded { client_id, request, entries } =
+                            decode_request::<messages::$request>(version, bytes, entries_max)?;
+                        Ok(Decoded { client_id, request: Self::$name(request), entries })
+                    })*
+                }
+            }
+        }
+
+        /// A response of any API.
+        #[derive(Debug)]
+        #[allow(missing_docs, reason = "each variant has the name of its API")]
+        pub enum AnyResponse {
+            $($name(messages::$response),)*
+        }
+
+        impl AnyResponse {
+            /// See [`encode_response`].
+            pub fn encode(&self, version: i16, correlation_id: i32) -> Vec<Bytes> {
+                match self {
+                    $(Self::$name(response) => {
+                        encode_response::<messages::$request>(version, correlation_id, response)
+                    })*
                 }
             }
         }

@@ -17,7 +17,7 @@ pub mod messages;
 #[cfg(test)]
 mod tests;
 
-pub use api::{ApiKey, Request};
+pub use api::{AnyRequest, AnyResponse, ApiKey, Request};
 pub use client::Client;
 pub use codec::{DecodeError, ENTRY_BYTES_MAX, Field, Reader, Records, Topic, Writer};
 pub use error_code::ErrorCode;

@@ -36,7 +36,7 @@ pub use denials::RetryableDenials;
 pub use handler_task::in_process;
 pub use in_process::{InProcessRegistration, InProcessTransport};
 pub use listener::{
-    Accept, Accepted, BindError, BoundSocket, Listener, ListenerKind, Page, Pages, Visitor,
+    Accept, Accepted, BindError, BoundSocket, BoundSockets, Listener, ListenerKind, Page, Pages, Visitor,
     raise_open_files_limit,
 };
 pub use routes::Routes;

@@ -22,6 +22,7 @@ use crate::listener::dispatch::RequestDispatcher;
 use crate::routes::Routes;
 
 mod anonymous;
+mod bound_sockets;
 mod dispatch;
 mod framing;
 mod headers;
@@ -36,6 +37,7 @@ mod request_body;
 mod serving;
 mod visitor;
 
+pub use bound_sockets::BoundSockets;
 pub use kind::{ListenerKind, Page, Pages};
 pub use visitor::Visitor;
 
@@ -57,6 +59,11 @@ pub trait Accept: Send + 'static {
 
     /// Returns how many accepted connections the whole process may keep open; `None` if they need no file descriptors.
     fn connections_max(&self) -> Option<usize> {
+        None
+    }
+
+    /// Returns the port on which the latest connection was accepted, if this source has several.
+    fn latest_port(&self) -> Option<u16> {
         None
     }
 }
@@ -213,6 +220,9 @@ async fn accept<F: Future<Output = ()> + Send + 'static>(
             tracing::debug!("connection refused: the file descriptor limit is reached");
             continue;
         };
+        if let Some(port) = listener.latest_port() {
+            registration.connection.set_local_port(port);
+        }
         let served = serve(socket, registration.connection.clone());
         process.spawn("served connection", async move {
             tokio::select! {

@@ -4,8 +4,23 @@
 //! APIs, with the same caller, so permissions and quotas apply as they do there. All gateways of a datacenter are one
 //! broker. `docs/reference/kafka.md` describes the mapping, and ADR 39 the reasons for it.
 
+mod admin;
 mod call;
+mod configs;
+mod connection;
+mod dispatch;
 mod error;
+mod fetch;
+mod gateway;
+mod groups;
+mod locator;
+mod metadata;
+mod metrics;
+mod offsets;
 mod options;
+mod produce;
+mod settings;
+mod topics;
 
+pub use gateway::Gateway;
 pub use options::{Brokers, Options};

@@ -45,6 +45,7 @@ pub struct Connection {
     all: Arc<Connections>,
     /// Set after the TLS handshake.
     peer: OnceLock<Peer>,
+    local_port: OnceLock<u16>,
     /// See [`Connection::owner`].
     owner: AtomicU64,
     /// The limit on the connections of the process when this one was accepted.
@@ -90,6 +91,7 @@ impl Connections {
             id,
             all: self.clone(),
             peer: OnceLock::new(),
+            local_port: OnceLock::new(),
             owner: AtomicU64::new(if self.is_secured { ANONYMOUS } else { id }),
             process_max: capped(process_max),
             anonymous_calls: Budget::new(ANONYMOUS_CALLS_MAX),
@@ -173,6 +175,16 @@ impl Connection {
     /// Returns the other end of the connection.
     pub fn peer(&self) -> &Peer {
         self.peer.get().expect("calls start after the handshake")
+    }
+
+    pub(crate) fn set_local_port(&self, port: u16) {
+        self.local_port.get_or_init(|| port);
+    }
+
+    /// Returns the port on which the connection was accepted, if its listener serves
+    /// [`BoundSockets`](crate::BoundSockets), and otherwise 0.
+    pub fn local_port(&self) -> u16 {
+        self.local_port.get().copied().unwrap_or(0)
     }
 
     pub(crate) fn process(&self) -> &Process {

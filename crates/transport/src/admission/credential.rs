@@ -49,6 +49,11 @@ impl Credential {
         }
     }
 
+    /// Returns the time until the credential expires, if it is a token.
+    pub fn expires_in(&self) -> Option<Duration> {
+        if let Proof::Token(token) = &self.0 { Some(token.time_left()) } else { None }
+    }
+
     pub(super) fn is_anonymous(&self) -> bool {
         matches!(self.0, Proof::Anonymous)
     }

@@ -110,6 +110,11 @@ impl Peer {
         self.protection.security.as_deref().filter(|security| self.is_tls || !security.allows_plaintext)
     }
 
+    /// Returns the peer's address, if the connection has one.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.address
+    }
+
     /// Returns whether the peer's calls need a credential.
     pub fn is_checked(&self) -> bool {
         self.security().is_some()

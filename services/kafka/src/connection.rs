@@ -1,0 +1,229 @@
+//! Serves one connection.
+//!
+//! Three stages run in the connection's task: [`reader`] admits and decodes requests, their handlers run concurrently, and
+//! the responses are written in request order. Handlers keep running while the socket is blocked.
+//!
+//! Kafka's protocol can report an error that concerns a whole request only by closing the connection. It closes in one of two
+//! ways:
+//!
+//! - **It stops reading** ([`Session::stop`]). The handlers that have started finish, because a producer with `acks=0` does
+//!   not wait for them.
+//! - **All handlers are cancelled together,** when the credential ends or the client must move. Cancelling only one write
+//!   would let the next one overtake it.
+
+use std::io::{self, IoSlice};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::future::{BoxFuture, join3};
+use futures::stream::FuturesOrdered;
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+use trunkline_api::{Status, status};
+use trunkline_kafka_wire::{AnyRequest, AnyResponse};
+use trunkline_rpc::Reservation;
+use trunkline_transport::Socket;
+use trunkline_transport::admission::{Connection, InFlight};
+use trunkline_types::limits::DEADLINE_MAX;
+
+use self::reader::Reader;
+use self::sasl::Sasl;
+use crate::call::{Backend, Call, ClusterView};
+use crate::metrics::Metrics;
+
+mod admit;
+mod reader;
+mod request;
+mod sasl;
+#[cfg(test)]
+mod tests;
+
+/// Maximum number of requests of one connection that have been read, and whose responses are not yet written.
+const IN_FLIGHT_MAX: u16 = 1_024;
+/// The reader yields to the other stages after this many requests.
+const UNSTARTED_MAX: usize = 16;
+/// Maximum number of responses between two flushes, and of chunks in one write.
+const WRITE_BATCH_MAX: usize = 64;
+/// How long a closing connection waits for a fetch or a join, for any request of a client that must move, and for the
+/// client to close its side.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Answers the requests of one connection, except `ApiVersions` and those of SASL.
+pub(crate) trait Handlers: Send + Sync {
+    /// Handles a request. The result is first polled before that of the next request.
+    fn handle<'a>(&'a self, call: &'a Call, request: AnyRequest) -> BoxFuture<'a, AnyResponse>;
+
+    /// Returns whether the connection must read no further request, and close after the pending responses.
+    fn must_close(&self) -> bool;
+}
+
+/// The parts of the gateway that a connection uses.
+pub(crate) struct Service {
+    pub(crate) backend: Arc<Backend>,
+    /// The view for the client's home.
+    pub(crate) view: watch::Receiver<Arc<ClusterView>>,
+    pub(crate) handlers: Box<dyn Handlers>,
+    pub(crate) metrics: Arc<Metrics>,
+}
+
+/// The state that the stages of a connection share.
+struct Session {
+    service: Service,
+    connection: Arc<Connection>,
+    /// Each request in flight holds one permit. A request that runs alone holds all.
+    permits: Arc<Semaphore>,
+    is_stopped: watch::Sender<bool>,
+    /// No request is read before this time (KIP-219).
+    throttled_until: Mutex<Instant>,
+}
+
+/// A response, and the resources that its request holds until it is written.
+struct Reply {
+    /// Empty if the client expects no response. `None` if the connection must close instead.
+    chunks: Option<Vec<Bytes>>,
+    _permit: OwnedSemaphorePermit,
+    _call: Option<InFlight>,
+    _memory: Option<Reservation>,
+}
+
+type PendingReply = BoxFuture<'static, Reply>;
+
+/// Serves a connection until it closes. When `closing` resolves, it reads no further request.
+pub(crate) async fn serve(
+    service: Service,
+    connection: Arc<Connection>,
+    socket: Box<dyn Socket>,
+    closing: oneshot::Receiver<()>,
+) {
+    let sasl = Sasl::new(connection.clone());
+    let credentials = sasl.credentials();
+    let session = Arc::new(Session {
+        service,
+        connection,
+        permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX.into())),
+        is_stopped: watch::Sender::new(false),
+        throttled_until: Mutex::new(Instant::now()),
+    });
+    let (input, output) = tokio::io::split(socket);
+    let mut reader = Reader::new(session.clone(), sasl, input);
+    let stages = async {
+        let (started, pending) = mpsc::channel(UNSTARTED_MAX);
+        let (finished, replies) = mpsc::channel(IN_FLIGHT_MAX.into());
+        let reading = async {
+            tokio::select! {
+                biased;
+                () = session.stopped() => {}
+                _ = closing => session.stop(&status::cancelled()),
+                reason = reader.run(started) => session.stop(&reason),
+            }
+        };
+        join3(reading, run_handlers(pending, finished), write_replies(&session, replies, output)).await;
+        // Closing a socket with unread data resets the connection, and the client could lose the last responses.
+        let _ = timeout(GRACE, reader.discard_input()).await;
+    };
+    tokio::select! {
+        biased;
+        reason = sasl::ended(credentials) => session.stop(&reason),
+        () = session.client_must_move() => {}
+        () = stages => {}
+    }
+}
+
+impl Session {
+    /// Stops reading requests. The first reason is logged.
+    fn stop(&self, reason: &Status) {
+        if !self.is_stopped.send_replace(true) {
+            self.service.metrics.log_close(self.connection.peer().address(), reason);
+        }
+    }
+
+    async fn stopped(&self) {
+        let mut is_stopped = self.is_stopped.subscribe();
+        let _ = is_stopped.wait_for(|is_stopped| *is_stopped).await;
+    }
+
+    fn is_idle(&self) -> bool {
+        self.permits.available_permits() == usize::from(IN_FLIGHT_MAX)
+    }
+
+    fn throttled_until(&self) -> MutexGuard<'_, Instant> {
+        self.throttled_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Resolves [`GRACE`] after this broker has stopped being the leader with requests in flight. These may never end, and
+    /// the client would wait for its own timeout.
+    async fn client_must_move(&self) {
+        let mut view = self.service.view.clone();
+        loop {
+            let has_changed = view.wait_for(|view| view.is_leader).await.is_ok();
+            let has_changed = has_changed && view.wait_for(|view| !view.is_leader).await.is_ok();
+            if !has_changed || !self.is_idle() {
+                break;
+            }
+        }
+        self.stop(&Status::unavailable("another datacenter serves this client now"));
+        sleep(GRACE).await;
+    }
+}
+
+/// Runs the handlers concurrently, and passes their replies on in request order.
+async fn run_handlers(mut pending: mpsc::Receiver<PendingReply>, finished: mpsc::Sender<Reply>) {
+    let mut running = FuturesOrdered::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(reply) = pending.recv() => running.push_back(reply),
+            // The channel has room for all requests in flight.
+            Some(reply) = running.next() => drop(finished.try_send(reply)),
+            else => return,
+        }
+    }
+}
+
+/// Writes responses until one is missing or there is no further one, and then closes the sending side.
+async fn write_replies(
+    session: &Session,
+    mut replies: mpsc::Receiver<Reply>,
+    mut output: impl AsyncWrite + Unpin,
+) {
+    let mut batch = Vec::new();
+    while replies.recv_many(&mut batch, WRITE_BATCH_MAX).await > 0 {
+        let mut slices = Vec::new();
+        for reply in &batch {
+            let Some(chunks) = &reply.chunks else { break };
+            slices.extend(chunks.iter().map(|chunk| IoSlice::new(chunk)));
+        }
+        if let Err(error) = write_all(&mut output, &mut slices).await {
+            return session.stop(&socket_error(error));
+        }
+        if batch.iter().any(|reply| reply.chunks.is_none()) {
+            break;
+        }
+        batch.clear();
+    }
+    let _ = timeout(GRACE, output.shutdown()).await;
+}
+
+/// Writes and flushes `slices`. Fails if the client reads nothing for [`DEADLINE_MAX`].
+async fn write_all(output: &mut (impl AsyncWrite + Unpin), mut slices: &mut [IoSlice<'_>]) -> io::Result<()> {
+    while !slices.is_empty() {
+        let count = slices.len().min(WRITE_BATCH_MAX);
+        let written = timeout(DEADLINE_MAX, output.write_vectored(&slices[..count])).await??;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut slices, written);
+    }
+    timeout(DEADLINE_MAX, output.flush()).await?
+}
+
+/// Converts the error of a socket to a reason for [`Session::stop`].
+fn socket_error(error: io::Error) -> Status {
+    match error.kind() {
+        io::ErrorKind::TimedOut => Status::deadline_exceeded("the connection has stalled"),
+        _ => status::cancelled(),
+    }
+}

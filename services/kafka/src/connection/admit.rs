@@ -1,0 +1,91 @@
+//! The limits of each API, and the admission of a request by the listener.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_api::Status;
+use trunkline_api::status::{self, reason};
+use trunkline_kafka_wire::ApiKey;
+use trunkline_rpc::{Backpressure, CallClass, Limits, Reservation};
+use trunkline_transport::admission::{Call, CallHead, Connection, Credential, InFlight};
+use trunkline_types::limits::OVERLOAD_RETRY;
+
+/// Maximum size of a `Produce` request.
+const PRODUCE_BYTES_MAX: usize = 17 << 20;
+/// How long a request waits for room in a budget. The connection reads nothing meanwhile, and is then closed.
+const OVERLOAD_WAIT: Duration = Duration::from_secs(10);
+
+pub(super) fn limits(api: ApiKey) -> Limits {
+    match api {
+        ApiKey::Produce => Limits {
+            message_bytes_max: PRODUCE_BYTES_MAX,
+            ..Limits::new(CallClass::Push, Backpressure::None)
+        },
+        ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup => Limits::POLL,
+        ApiKey::Metadata
+        | ApiKey::DescribeConfigs
+        | ApiKey::DescribeLogDirs
+        | ApiKey::ListGroups
+        | ApiKey::DescribeGroups
+        | ApiKey::OffsetFetch => Limits::BULK_READ,
+        _ => Limits::SHORT,
+    }
+}
+
+/// Returns whether the API changes topics or deletes state. Each of its requests is audited, and runs alone.
+pub(super) fn is_administrative(api: ApiKey) -> bool {
+    matches!(
+        api,
+        ApiKey::CreateTopics
+            | ApiKey::DeleteTopics
+            | ApiKey::CreatePartitions
+            | ApiKey::DeleteRecords
+            | ApiKey::AlterConfigs
+            | ApiKey::IncrementalAlterConfigs
+            | ApiKey::DeleteGroups
+            | ApiKey::OffsetDelete
+    )
+}
+
+/// Like [`InFlight::admit`], but waits while the listener is overloaded.
+pub(super) async fn admit(
+    connection: &Arc<Connection>,
+    api: ApiKey,
+    credential: Result<Credential, Status>,
+) -> Result<InFlight, Status> {
+    let method = format!("/kafka/{}", api.name());
+    let head = CallHead {
+        method: &method,
+        limits: limits(api),
+        // Handlers check the permissions, so that a denial has Kafka's form.
+        permissions: &[],
+        is_audited: is_administrative(api),
+        forwarded_for: None,
+        is_unary: true,
+        trace: None,
+    };
+    let started = Instant::now();
+    loop {
+        match InFlight::admit(connection.clone(), head, credential.clone()) {
+            Err(error) if may_retry(&error, started) => {}
+            result => return result,
+        }
+        sleep(OVERLOAD_RETRY).await;
+    }
+}
+
+/// Reserves memory for a request, and waits while the budget is full.
+pub(super) async fn reserve(call: &Call, bytes: usize) -> Result<Reservation, Status> {
+    let started = Instant::now();
+    loop {
+        match call.reserve_request(bytes, true).await {
+            Err(error) if may_retry(&error, started) => {}
+            result => return result,
+        }
+    }
+}
+
+fn may_retry(error: &Status, started: Instant) -> bool {
+    status::reason_of(error).as_deref() == Some(reason::OVERLOADED) && started.elapsed() < OVERLOAD_WAIT
+}

@@ -1,0 +1,152 @@
+//! Runs the handler of one request, and records its outcome.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::select;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::{Instant, sleep};
+use trunkline_api::{Code, Status, status};
+use trunkline_kafka_wire::frame::{Decoded, RequestHead};
+use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ErrorCode};
+use trunkline_rpc::{Backpressure, CallClass, Reservation};
+use trunkline_transport::admission::InFlight;
+
+use super::admit::limits;
+use super::{GRACE, Reply, Session};
+use crate::call::{Call, Outcome};
+
+/// The deadline of the native calls that do not wait. It is below the request timeout of clients, which is 30 s.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest time for which one response stops its connection from reading.
+const THROTTLE_MAX: Duration = Duration::from_secs(30);
+
+/// The reservations of a request in the listener's budget.
+pub(super) struct Memory {
+    pub(super) _encoded: Arc<Reservation>,
+    pub(super) _entries: Option<Reservation>,
+}
+
+/// A request that is ready for its handler.
+pub(super) struct AdmittedRequest {
+    pub(super) api: ApiKey,
+    pub(super) head: RequestHead,
+    pub(super) decoded: Decoded<AnyRequest>,
+    pub(super) in_flight: InFlight,
+    pub(super) memory: Memory,
+    pub(super) permit: OwnedSemaphorePermit,
+}
+
+impl AdmittedRequest {
+    /// Runs the handler. The first poll must reach it, because handlers rely on starting in request order.
+    pub(super) async fn run(self, session: Arc<Session>) -> Reply {
+        let Self { api, head, decoded, in_flight, memory, permit } = self;
+        let (service, started) = (&session.service, Instant::now());
+        let view = service.view.borrow().clone();
+        let context = in_flight.context(started + CALL_TIMEOUT, None);
+        let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id);
+        let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
+
+        let response = in_flight.run(handle(&session, api, &call, decoded.request)).await;
+
+        let Outcome { error, throttle } = call.finish();
+        if !throttle.is_zero() {
+            let mut until = session.throttled_until();
+            *until = (Instant::now() + throttle.min(THROTTLE_MAX)).max(*until);
+        }
+        let error = error.or_else(|| response.as_ref().err().cloned());
+        service.metrics.count_request(api, error.as_ref(), started);
+        let outcome = error.map_or(Ok(()), |error| Err(for_audit(error, response.as_ref().ok())));
+        let _ = in_flight.call().finish(outcome);
+
+        let meter = in_flight.call().meter();
+        let chunks = response.and_then(|response| {
+            if is_silent {
+                check_silent(&response).map(|()| Vec::new())
+            } else if limits(api).backpressure == Backpressure::Discard && meter.headroom() == 0 {
+                Err(Status::resource_exhausted("too many responses of this client are unread"))
+            } else {
+                Ok(response.encode(head.version, head.correlation_id))
+            }
+        });
+        let chunks = chunks.inspect_err(|reason| session.stop(reason)).ok();
+        if service.handlers.must_close() {
+            session.stop(&Status::unavailable("a write has failed, so the client must resend in order"));
+        }
+        let _memory = meter.reserve(chunks.iter().flatten().map(Bytes::len).sum());
+        drop(memory);
+        Reply { chunks, _permit: permit, _call: Some(in_flight), _memory }
+    }
+}
+
+/// Runs a handler. One that waits for records or members is cancelled soon after the connection has stopped reading.
+async fn handle(
+    session: &Session,
+    api: ApiKey,
+    call: &Call,
+    request: AnyRequest,
+) -> Result<AnyResponse, Status> {
+    let handler = session.service.handlers.handle(call, request);
+    if limits(api).class != CallClass::Poll {
+        return Ok(handler.await);
+    }
+    let cancelled = async {
+        session.stopped().await;
+        sleep(GRACE).await;
+        Err(status::cancelled())
+    };
+    // Unlike `tokio::select!`, this never yields before it has polled the handler.
+    select(pin!(async { Ok(handler.await) }), pin!(cancelled)).await.factor_first().0
+}
+
+/// Fails if a write with `acks=0` has. Only a closed connection makes its producer fetch new metadata.
+fn check_silent(response: &AnyResponse) -> Result<(), Status> {
+    let AnyResponse::Produce(response) = response else { return Ok(()) };
+    let mut codes =
+        response.topics.iter().flat_map(|topic| &topic.partitions).map(|result| result.error_code);
+    match codes.find(|code| *code != ErrorCode::NONE) {
+        Some(code) => Err(Status::aborted(format!("a write with acks=0 has failed with {code:?}"))),
+        None => Ok(()),
+    }
+}
+
+/// Returns the form of `error` for the audit log. The log limits the rate of rejections, so a request that has changed some
+/// of its resources must not look like one.
+fn for_audit(error: Status, response: Option<&AnyResponse>) -> Status {
+    match error.code() {
+        _ if !response.is_some_and(may_have_changed) => error,
+        Code::InvalidArgument | Code::Unimplemented => Status::aborted("a part of the request is invalid"),
+        _ => status::maybe_stored(&error),
+    }
+}
+
+/// Returns whether a part of an administrative request has succeeded, or has an unknown outcome.
+fn may_have_changed(response: &AnyResponse) -> bool {
+    let is_possible = |code: ErrorCode| {
+        matches!(
+            code,
+            ErrorCode::NONE
+                | ErrorCode::REQUEST_TIMED_OUT
+                | ErrorCode::NOT_COORDINATOR
+                | ErrorCode::COORDINATOR_NOT_AVAILABLE
+        )
+    };
+    match response {
+        AnyResponse::CreateTopics(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::DeleteTopics(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::CreatePartitions(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::DeleteGroups(all) => all.results.iter().any(|one| is_possible(one.error_code)),
+        AnyResponse::AlterConfigs(all) | AnyResponse::IncrementalAlterConfigs(all) => {
+            all.results.iter().any(|one| is_possible(one.error_code))
+        }
+        AnyResponse::DeleteRecords(all) => {
+            all.topics.iter().flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
+        }
+        AnyResponse::OffsetDelete(all) => {
+            all.topics.iter().flat_map(|topic| &topic.partitions).any(|one| is_possible(one.error_code))
+        }
+        _ => false,
+    }
+}

@@ -1,0 +1,77 @@
+//! Passes each request to the handler of its API.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A};
+
+use crate::call::Call;
+use crate::connection::Handlers;
+use crate::groups::Groups;
+use crate::produce::{self, Producer, SlowProducers};
+use crate::topics::Topics;
+use crate::{admin, configs, fetch, metadata, offsets};
+
+/// The handlers, with the state that they keep for one connection.
+pub(crate) struct ConnectionHandlers {
+    topics: Arc<Topics>,
+    producer: Producer,
+    groups: Groups,
+}
+
+impl ConnectionHandlers {
+    pub(crate) fn new(topics: Arc<Topics>, slow_producers: Arc<SlowProducers>) -> Self {
+        Self { topics, producer: Producer::new(slow_producers), groups: Groups::default() }
+    }
+
+    async fn dispatch(&self, call: &Call, request: Q) -> A {
+        let (topics, groups) = (&*self.topics, &self.groups);
+        match request {
+            Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
+            Q::InitProducerId(request) => A::InitProducerId(produce::init_producer_id(call, request).await),
+            Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
+            Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
+            Q::Metadata(request) => A::Metadata(metadata::metadata(call, topics, request).await),
+            Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),
+            Q::DeleteTopics(request) => A::DeleteTopics(admin::delete_topics(call, topics, request).await),
+            Q::CreatePartitions(request) => {
+                A::CreatePartitions(admin::create_partitions(call, topics, request).await)
+            }
+            Q::DeleteRecords(request) => A::DeleteRecords(admin::delete_records(call, topics, request).await),
+            Q::DescribeLogDirs(request) => {
+                A::DescribeLogDirs(admin::describe_log_dirs(call, topics, request).await)
+            }
+            Q::DescribeConfigs(request) => {
+                A::DescribeConfigs(configs::describe_configs(call, topics, request).await)
+            }
+            Q::AlterConfigs(request) => A::AlterConfigs(configs::alter_configs(call, topics, request).await),
+            Q::IncrementalAlterConfigs(request) => {
+                A::IncrementalAlterConfigs(configs::incremental_alter_configs(call, topics, request).await)
+            }
+            Q::FindCoordinator(request) => A::FindCoordinator(groups.find_coordinator(call, request).await),
+            Q::JoinGroup(request) => A::JoinGroup(groups.join_group(call, request).await),
+            Q::SyncGroup(request) => A::SyncGroup(groups.sync_group(call, request).await),
+            Q::Heartbeat(request) => A::Heartbeat(groups.heartbeat(call, request).await),
+            Q::LeaveGroup(request) => A::LeaveGroup(groups.leave_group(call, request).await),
+            Q::OffsetCommit(request) => A::OffsetCommit(groups.offset_commit(call, request).await),
+            Q::OffsetFetch(request) => A::OffsetFetch(groups.offset_fetch(call, request).await),
+            Q::OffsetDelete(request) => A::OffsetDelete(groups.offset_delete(call, request).await),
+            Q::ListGroups(request) => A::ListGroups(groups.list_groups(call, request).await),
+            Q::DescribeGroups(request) => A::DescribeGroups(groups.describe_groups(call, request).await),
+            Q::DeleteGroups(request) => A::DeleteGroups(groups.delete_groups(call, request).await),
+            Q::ApiVersions(_) | Q::SaslHandshake(_) | Q::SaslAuthenticate(_) => {
+                unreachable!("the connection answers these itself")
+            }
+        }
+    }
+}
+
+impl Handlers for ConnectionHandlers {
+    fn handle<'a>(&'a self, call: &'a Call, request: Q) -> BoxFuture<'a, A> {
+        Box::pin(self.dispatch(call, request))
+    }
+
+    fn must_close(&self) -> bool {
+        self.producer.must_close()
+    }
+}

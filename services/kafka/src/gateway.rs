@@ -1,0 +1,97 @@
+//! The state that the connections of one process share.
+
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
+use tokio::sync::oneshot;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::Router;
+use trunkline_transport::Socket;
+use trunkline_transport::admission::Connection;
+
+use crate::call::Backend;
+use crate::connection::{self, Service};
+use crate::dispatch::ConnectionHandlers;
+use crate::locator::Locator;
+use crate::metrics::Metrics;
+use crate::options::{Brokers, Options};
+use crate::produce::SlowProducers;
+use crate::topics::Topics;
+
+/// The Kafka gateway of one process. Clones share it, and it stops with the last of them.
+#[derive(Clone)]
+pub struct Gateway(Arc<Shared>);
+
+struct Shared {
+    backend: Arc<Backend>,
+    brokers: Brokers,
+    locator: Locator,
+    topics: Arc<Topics>,
+    slow_producers: Arc<SlowProducers>,
+    metrics: Arc<Metrics>,
+}
+
+impl Gateway {
+    /// Starts a gateway, and adds its metrics to `registry`.
+    ///
+    /// `ctx` is the pop node's context. `public` has the typed public methods of the push node and of the pop node, and
+    /// `is_ready` reports whether both accept clients. `auto_create` allows `Metadata` requests to create topics.
+    ///
+    /// # Errors
+    /// Returns a message that names the key, if `options` are invalid or lack this datacenter.
+    pub fn start(
+        ctx: NodeContext,
+        public: Router,
+        is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
+        options: &Options,
+        auto_create: bool,
+        registry: &mut Registry,
+    ) -> Result<Self, String> {
+        options.validate().map_err(|problem| format!("kafka.{problem}"))?;
+        let brokers: Brokers = options.brokers.parse()?;
+        if brokers.position(&ctx.identity.datacenter).is_none() {
+            return Err(format!("kafka.brokers: must name this datacenter, {}", ctx.identity.datacenter));
+        }
+        let backend = Arc::new(Backend { router: public, process: ctx.process.clone() });
+        let slow_producers = Arc::new(SlowProducers::default());
+        let locator = Locator::start(ctx, brokers.clone(), is_ready, slow_producers.clone());
+        let views =
+            (0..).zip(brokers.datacenters()).map(|(home, name)| (name.to_string(), locator.view(home)));
+        let metrics = Arc::new(Metrics::new(registry, views.collect()));
+        let topics = Arc::new(Topics::new(options.default_partitions, auto_create));
+        Ok(Self(Arc::new(Shared { backend, brokers, locator, topics, slow_producers, metrics })))
+    }
+
+    /// Serves a connection of [`Listener::serve_protocol`](trunkline_transport::Listener::serve_protocol) until it
+    /// closes. `home` is the position of the client's datacenter in [`Brokers`].
+    ///
+    /// # Panics
+    /// If there is no such datacenter.
+    pub fn serve(
+        self,
+        home: u16,
+        connection: Arc<Connection>,
+        socket: Box<dyn Socket>,
+        closing: oneshot::Receiver<()>,
+    ) -> impl Future<Output = ()> + Send {
+        let shared = self.0;
+        let name = shared.brokers.datacenters().nth(home.into()).expect("a home is a broker").to_string();
+        let service = Service {
+            backend: shared.backend.clone(),
+            view: shared.locator.view(home),
+            handlers: Box::new(ConnectionHandlers::new(shared.topics.clone(), shared.slow_producers.clone())),
+            metrics: shared.metrics.clone(),
+        };
+        async move {
+            let _open = shared.metrics.count_connection(name);
+            connection::serve(service, connection, socket, closing).await;
+        }
+    }
+}
+
+impl fmt::Debug for Gateway {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Gateway")
+    }
+}
