@@ -18,7 +18,10 @@ services:
 
   mci-pop-1:
     extends: { file: nodes.yml, service: pop }
-    environment: { TRUNKLINE_NODE__NAME: mci-pop-1, TRUNKLINE_ADVERTISE__POP: "mci-pop-1:7103" }
+    environment:
+      TRUNKLINE_NODE__NAME: mci-pop-1
+      TRUNKLINE_ADVERTISE__POP: "mci-pop-1:7103"
+      TRUNKLINE_ADVERTISE__PUSH: "mci-pop-1:7107"
     volumes: ["pop-1:/var/lib/trunkline"]
   mci-pop-2:
     extends: { file: nodes.yml, service: pop }
@@ -27,6 +30,8 @@ services:
       TRUNKLINE_NODE__NAME: mci-pop-2
       TRUNKLINE_LISTEN__POP: "0.0.0.0:7203"
       TRUNKLINE_ADVERTISE__POP: "mci-pop-2:7203"
+      TRUNKLINE_LISTEN__PUSH: "0.0.0.0:7207"
+      TRUNKLINE_ADVERTISE__PUSH: "mci-pop-2:7207"
     volumes: ["pop-2:/var/lib/trunkline"]
 
   mci-message-id-1:

@@ -32,11 +32,15 @@ services:
     mem_limit: 1g
     # The edge proxy discovers all push nodes by this name.
     networks: { datacenter: { aliases: [push] }, wan: {} }
+  # Also runs a push node, because the gateway for Kafka's clients needs both.
   pop:
     <<: *node
-    command: serve pop --config /etc/trunkline/pop.toml
-    volumes: [*config, "${CERTS:-./certs}/pop:/etc/trunkline-certs:ro"]
-    mem_limit: 2g
+    command: serve push,pop --config /etc/trunkline/pop.toml
+    environment:
+      TRUNKLINE_NODE__DATACENTER: "${DATACENTER:?use --env-file}"
+      TRUNKLINE_KAFKA__BROKERS: "${KAFKA_BROKERS:?use --env-file}"
+    volumes: [*config, "${CERTS:-./certs}/push-pop:/etc/trunkline-certs:ro"]
+    mem_limit: 3g
     networks: { datacenter: { aliases: [pop] }, wan: {} }
   message-id:
     <<: *node
@@ -78,11 +82,11 @@ services:
     mem_limit: 256m
     healthcheck: { disable: true }
 
-  # Gives the datacenter one client address and one admin address.
+  # Gives the datacenter one client address, one admin address and one Kafka broker.
   edge:
     <<: *process
     image: "${EDGE_IMAGE:-trunkline-edge}"
     volumes: [*config, "${CERTS:-./certs}/edge:/etc/trunkline-certs:ro"]
     mem_limit: 512m
     stop_grace_period: 30s
-    ports: ["${CLIENTS:?use --env-file}:7101", "${ADMIN:?use --env-file}:7120"]
+    ports: ["${CLIENTS:?use --env-file}:7101", "${ADMIN:?use --env-file}:7120", "${KAFKA:?use --env-file}:9092-9095"]

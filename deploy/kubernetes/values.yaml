@@ -15,7 +15,8 @@ image:
 cluster:
   # The name in the certificates (`trunkline certs init --cluster`).
   name: trunkline
-  # The round-trip time between two datacenters is listed under one of them.
+  # The round-trip time between two datacenters is listed under one of them. Add new datacenters at the end, because the
+  # position of each is its ID as a Kafka broker.
   datacenters:
     - { name: nyc, roundTripMs: { mci: 33, sea: 70 } }
     - { name: mci, roundTripMs: { sea: 72 } }
@@ -36,7 +37,8 @@ cluster:
 # A new pod of a role with a volume waits for `trunkline stores add` or `trunkline cluster apply`.
 roles:
   push: { replicas: 2, cpu: 1, memory: 1Gi }
-  pop: { replicas: 2, cpu: 1, memory: 2Gi }
+  # These pods also run a push node, and serve Kafka's clients.
+  pop: { replicas: 2, cpu: 1, memory: 3Gi }
   message-id: { replicas: 3, cpu: 1, memory: 3Gi, volume: { medium: ssd, size: 20Gi } }
   subscription-position: { replicas: 3, cpu: 1, memory: 3Gi, volume: { medium: ssd, size: 20Gi } }
   message-store: { replicas: 2, cpu: 1, memory: 6Gi, volume: { medium: ssd, size: 500Gi } }

@@ -27,6 +27,8 @@ DATACENTERS = ("nyc", "mci", "sea")
 # The packed ID of the first ordering group.
 ORDERING_GROUP = 1 << 16
 PORTS_PER_CLUSTER = 250
+# The first of a datacenter's four ports for Kafka's clients, from the start of its 100 ports.
+KAFKA_OFFSET = 40
 
 
 def reserve_ports():
@@ -98,12 +100,12 @@ class Cluster:
         self.endpoints, self.admins = {}, {}
         # With TLS: the keys and certificates, and the CA file with which clients verify servers.
         self.certs = self.ca = None
-        # The client address and the admin address of HAProxy, if it runs.
-        self.edge = self.edge_admin = None
+        # The client address, the admin address and the first Kafka address of HAProxy, if it runs.
+        self.edge = self.edge_admin = self.edge_kafka = None
         self.port_lock = reserve_ports()
         self.base_port = self.port_lock.getsockname()[1]
         # `trunkline dev` leaves these ports of the block unused.
-        self.ports = iter(range(self.base_port + 30, self.base_port + 100))
+        self.ports = (self.base_port + offset for offset in range(30, 100) if not KAFKA_OFFSET <= offset < KAFKA_OFFSET + 4)
 
     def __enter__(self):
         return self
@@ -121,6 +123,10 @@ class Cluster:
 
     def free_address(self):
         return f"127.0.0.1:{next(self.ports)}"
+
+    def kafka(self, datacenter="nyc"):
+        """The value of `bootstrap.servers`. A cluster of processes serves it only after `launch(kafka=True)`."""
+        return f"127.0.0.1:{self.base_port + 100 * DATACENTERS.index(datacenter) + KAFKA_OFFSET}"
 
     def spawn(self, name, command, env=None):
         with open(self.directory / f"{name}.log", "a") as log:
@@ -197,11 +203,12 @@ class Cluster:
 
     def start_edge(self, datacenter="nyc", name="edge"):
         """Starts HAProxy with the shipped configuration, adapted to the addresses of this cluster, which must use TLS."""
-        own = {port: self.free_address() for port in ("7101", "7120", "7121")}
+        own = {port: self.free_address() for port in ("7101", "7120", "7121", "9092-9095")}
         servers = {"7101": self.endpoints[datacenter], "7120": self.admins[datacenter]}
         config = (ROOT / "deploy/compose/config/edge.cfg").read_text()
-        config = re.sub(r"bind :(\d+)", lambda match: f"bind {own[match[1]]}", config)
+        config = re.sub(r"bind :([\d-]+)", lambda match: f"bind {own[match[1]]}", config)
         config = re.sub(r"\b(7101|7120)\b", lambda match: servers[match[1]].split(":")[1], config)
+        config = config.replace('"${POP-pop}" ', f"{self.kafka(datacenter)} ")
         if isinstance(self, Dev):
             # `trunkline dev` serves both APIs on one listener, with the certificate of the push role.
             config = config.replace('verifyhost "pop.', 'verifyhost "push.')
@@ -210,7 +217,7 @@ class Cluster:
         env |= {"CLUSTER": self.certs.cluster, "CERTS": str(self.certs.path / "edge")}
         self.spawn(name, [ROOT / "deploy/edge", self.directory / f"{name}.cfg"], env)
         wait_until(lambda: is_healthy(own["7121"]))
-        self.edge, self.edge_admin = own["7101"], own["7120"]
+        self.edge, self.edge_admin, self.edge_kafka = own["7101"], own["7120"], own["9092-9095"]
         return self
 
 
@@ -242,7 +249,7 @@ class Processes(Cluster):
         "store2": "message-store",
     }
 
-    def launch(self, datacenters=DATACENTERS, settings="", secure=False, buckets=16):
+    def launch(self, datacenters=DATACENTERS, settings="", secure=False, buckets=16, kafka=False):
         """Starts the cluster. `settings` is TOML for the configuration file of every process."""
         self.listen, self.flags = {}, {}
         cluster_map = f'name = "test"\nbuckets = {buckets}\nordering-groups = 1\nposition-groups = 1\n'
@@ -259,6 +266,10 @@ class Processes(Cluster):
                     cluster_map += f'address = "{self.address(name)}"\n'
             front = self.listen[f"{datacenter}-front"]
             self.endpoints[datacenter], self.admins[datacenter] = front["clients"], front["admin"]
+            if kafka:
+                front["kafka"] = self.kafka(datacenter)
+        if kafka:
+            settings += '\n[kafka]\nbrokers = "' + ",".join(f"{name}={self.kafka(name)}" for name in datacenters) + '"\n'
         seeds = json.dumps([self.address(f"{datacenter}-id") for datacenter in datacenters])
         self.seeds, self.settings = seeds, settings
         for name in self.listen:
@@ -309,14 +320,12 @@ class Processes(Cluster):
         self.admins = {datacenter: self.listen[f"{datacenter}-id"]["admin"] for datacenter in self.admins}
 
     def certs_command(self, *arguments, env=None):
-        """Runs a `certs` or `token` command. Reissues the one certificate that they do not write: push and pop together."""
+        """Runs a `certs` or `token` command on the directory of this cluster."""
         self.cli(*arguments, "--dir", self.certs.path, credential=PLAINTEXT, env=env)
-        if {"init", "renew"} & {*arguments} or arguments[1:3] == ("rotate-ca", "switch"):
-            self.certs.authority().issue_node(self.certificate("nyc-front"), "test", ["push", "pop"])
 
     def certificate(self, name):
         """The directory with the certificate of a process."""
-        return self.directory / "front" if name.endswith("front") else self.certs.path / self.role(name)
+        return self.certs.path / self.role(name).replace(",", "-")
 
     def operator(self):
         """The credential for internal listeners."""

@@ -150,6 +150,8 @@ def smoke():
     os.environ["SMOKE_TOKEN"] = run("trunkline", "token", "create", "--dir=certs", "--subject=smoke").strip()
     for line in run("sh", ROOT / "deploy/compose/smoke").splitlines():
         check(True, line)
+    for line in run(ROOT / "deploy/compose/smoke-kafka", *(f"{name}-edge:9092" for name in DATACENTERS)).splitlines():
+        check(True, line)
 
 
 def delete_pods():

@@ -3,7 +3,7 @@ image: { repository: trunkline-kubernetes-test/node, edgeRepository: trunkline-k
 cluster: { votersPerDatacenter: 1, buckets: 64 }
 roles:
   push: { replicas: 1, cpu: 10m, memory: 512Mi }
-  pop: { replicas: 1, cpu: 10m, memory: 512Mi }
+  pop: { replicas: 1, cpu: 10m, memory: 768Mi }
   message-id: { replicas: 1, cpu: 10m, memory: 512Mi, volume: { size: 1Gi } }
   subscription-position: { replicas: 1, cpu: 10m, memory: 512Mi, volume: { size: 1Gi } }
   message-store: { replicas: 2, cpu: 10m, memory: 512Mi, volume: { size: 1Gi } }

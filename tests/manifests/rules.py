@@ -135,7 +135,7 @@ def tls(datacenter):
 def certificate(workload):
     """Returns the name of the certificate that a workload needs."""
     name = labels(workload)[COMPONENT]
-    return "operator" if name == "cluster-init" else name
+    return {"cluster-init": "operator", "pop": "push-pop"}.get(name, name)
 
 
 def secrets(pod):
@@ -174,11 +174,11 @@ def ports(datacenter):
         listens = {key: int(address.rsplit(":", 1)[1]) for key, address in config["listen"].items()}
         if set(listens.values()) != open_ports:
             yield f"{named(workload)}: has ports {sorted(open_ports)}, but its configuration has {sorted(listens.values())}"
-        role = container["args"][1]
-        key = f"TRUNKLINE_ADVERTISE__{role.replace('-', '_').upper()}"
-        values = [variable.get("value", "") for variable in container["env"] if variable["name"] == key]
-        if not values or not values[0].endswith(f":{listens.get(role)}"):
-            yield f"{named(workload)}: {key} must name port {listens.get(role)}"
+        for role in container["args"][1].split(","):
+            key = f"TRUNKLINE_ADVERTISE__{role.replace('-', '_').upper()}"
+            values = [variable.get("value", "") for variable in container["env"] if variable["name"] == key]
+            if not values or not values[0].endswith(f":{listens.get(role)}"):
+                yield f"{named(workload)}: {key} must name port {listens.get(role)}"
 
 
 def environment(datacenter):
@@ -284,7 +284,8 @@ def connections(datacenter):
     needed = [(source, target, "nodes") for source in (*nodes, "cluster-init") for target in nodes]
     needed += [("edge", target, port) for target in ("push", "pop") for port in ("clients", "admin")]
     needed += [("edge", "message-id", "admin"), ("probe", "edge", "clients"), ("message-id", "edge", "clients")]
-    forbidden = [("edge", target, "nodes") for target in nodes]
+    needed += [("edge", "pop", "kafka"), ("probe", "edge", "kafka-9092")]
+    forbidden = [("edge", target, "nodes") for target in nodes] + [("edge", "pop", "push")]
     for source, target, port in needed + forbidden:
         wanted = (source, target, port) in needed
         if allows(datacenter, roles[source], roles[target], port) != wanted:

@@ -73,7 +73,7 @@ class Compose(unittest.TestCase):
 
     def test_each_kind_mounts_only_its_own_key(self):
         for name, service in kinds().items():
-            role = "operator" if name == ONE_SHOT else name
+            role = {ONE_SHOT: "operator", "pop": "push-pop"}.get(name, name)
             self.assertEqual(service["volumes"], ["./config:/etc/trunkline:ro", f"${{CERTS:-./certs}}/{role}:{shared.CERTS}:ro"])
         for name, service in yaml.safe_load((FOLDER / "nyc.yml").read_text())["services"].items():
             for volume in service.get("volumes", []):
@@ -92,6 +92,11 @@ class Compose(unittest.TestCase):
         for name, city in (("mci", "Kansas City"), ("sea", "Seattle")):
             text = (FOLDER / f"{name}.yml").read_text().replace(city, "CITY").replace(name, "NAME")
             self.assertEqual(text, of_nyc)
+
+    def test_each_datacenter_publishes_the_kafka_ports_that_all_advertise(self):
+        files = [dict(re.findall(r"^(\w+)=(.*)", (FOLDER / f"{name}.env").read_text(), re.M)) for name in DATACENTERS]
+        published = ",".join(f"{file['DATACENTER']}={file['KAFKA'].split('-')[0]}" for file in files)
+        self.assertEqual({file["KAFKA_BROKERS"] for file in files}, {published})
 
     def test_every_service_extends_a_kind(self):
         for name, service in yaml.safe_load((FOLDER / "nyc.yml").read_text())["services"].items():

@@ -159,6 +159,14 @@ class Manifests(unittest.TestCase):
             self.assertEqual(holders, ["nyc-pop"] if is_on else [])
             self.assertEqual("nyc-webhooks" in map(rules.named, nyc.of_kind("NetworkPolicy")), is_on)
 
+    def test_kafka_has_a_port_for_each_datacenter(self):
+        nyc = render("nyc", "cluster: { datacenters: [{ name: nyc, roundTripMs: { sea: 70 } }, { name: sea }] }")
+        brokers = nyc.config(*workload(nyc, "pop")[1:])["kafka"]["brokers"]
+        self.assertEqual(brokers, "nyc=nyc-edge.trunkline.example:9092,sea=sea-edge.trunkline.example:9092")
+        self.assertIn("bind :9092-9094\n", nyc.files(workload(nyc, "edge")[1])["edge.cfg"])
+        service = next(found for found in nyc.of_kind("Service") if rules.named(found) == "nyc-edge")
+        self.assertEqual([port["port"] for port in service["spec"]["ports"]], [7101, 7120, 9092, 9093, 9094])
+
     def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]
         for workload, _, container in render("nyc").workloads():
@@ -178,12 +186,12 @@ class Manifests(unittest.TestCase):
         self.assertEqual(issued.keys(), {name for name in mounted_secrets(nyc) if name.endswith("-tls")})
         for secret, spec in issued.items():
             role = secret.removesuffix("-tls")
-            wanted = set() if role == "edge" else {f"{name}.trunkline.trunkline.internal" for name in ("node", role)}
+            wanted = set() if role == "edge" else {f"{name}.trunkline.trunkline.internal" for name in ("node", *role.replace("push-pop", "push pop").split())}
             self.assertEqual({name for name in spec["dnsNames"] if name.endswith(".trunkline.internal")}, wanted)
             self.assertEqual("client auth" in spec["usages"], role != "edge", role)
             self.assertEqual(spec["issuerRef"]["name"], rules.named(issuer))
             self.assertGreater(int(spec["renewBefore"].removesuffix("h")), 24 * EXPIRY_ALERT_DAYS)
-        for secret in ("edge-tls", "message-id-tls"):
+        for secret in ("edge-tls", "message-id-tls", "push-pop-tls"):
             self.assertIn("nyc-edge.trunkline.example", issued[secret]["dnsNames"])
 
 
@@ -251,10 +259,11 @@ class Plan(unittest.TestCase):
         nyc = render("nyc", self.plan())
         for found, pod, container in nyc.workloads():
             if container["name"] == "node":
-                role = rules.labels(found)[rules.COMPONENT]
+                roles = container["args"][1]
                 file = self.directory / "node.toml"
-                file.write_text(nyc.files(pod)["node.toml"].replace(rules.CERTS, str(certs / role)))
-                checked = trunkline("config", "check", role, "--config", file, f"--set=advertise.{role}=node:7100")
+                file.write_text(nyc.files(pod)["node.toml"].replace(rules.CERTS, str(certs / rules.certificate(found))))
+                advertise = (f"--set=advertise.{role}=node:7100" for role in roles.split(","))
+                checked = trunkline("config", "check", roles, "--config", file, *advertise)
                 self.assertEqual(checked.returncode, 0, checked.stderr)
 
 

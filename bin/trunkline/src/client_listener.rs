@@ -10,11 +10,15 @@ use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
 use trunkline_runtime::OsProcess;
 use trunkline_transport::{
-    Audience, BindError, BoundSocket, ClientLimits, Listener, ListenerKind, Policies, Routes, in_process,
+    Audience, BoundSocket, ClientLimits, Listener, ListenerKind, Policies, Routes, in_process,
 };
 use trunkline_types::Role;
 
 use crate::environment::Environment;
+use crate::kafka_listener::{KafkaListener, KafkaNodes};
+use crate::options::Clients;
+use crate::startup_error::StartupError;
+use crate::traced::trace_public;
 
 /// The listener for clients. It stays open while a node is starting or stopped; that node's methods then
 /// return `UNAVAILABLE`.
@@ -23,6 +27,7 @@ pub(crate) struct ClientListener {
     client_routes: Arc<ClientRoutes>,
     limits: ClientLimits,
     listener: Listener,
+    kafka: Option<KafkaListener>,
     os_process: OsProcess,
 }
 
@@ -34,6 +39,7 @@ pub(crate) struct ClientRoutes {
     roles: Vec<Role>,
     routers: Mutex<BTreeMap<Role, Router>>,
     ready: Mutex<BTreeMap<Role, ReadyCheck>>,
+    kafka: Option<Arc<KafkaNodes>>,
 }
 
 /// Returns whether a node is ready to serve.
@@ -47,19 +53,27 @@ impl std::fmt::Debug for ReadyCheck {
 }
 
 impl ClientListener {
-    /// Listens at `address` for the public methods of `roles`.
+    /// Listens at `address` for the public methods of `roles`, and at `kafka_address` for Kafka's clients.
     pub(crate) async fn open(
         address: &str,
+        kafka_address: Option<&str>,
         roles: Vec<Role>,
         datacenter: &str,
         env: &Environment,
         os_process: OsProcess,
-    ) -> Result<Self, BindError> {
+    ) -> Result<Self, StartupError> {
         let bound = BoundSocket::bind(address).await?;
         let policies = Policies::default();
         let mut protection = env.protection(roles[0], Audience::Principals(policies.clone()));
         // A call that reaches a node gets the name of that node instead.
         protection.traces = env.tracer.traces(&format!("{datacenter}-clients"));
+        let kafka = match kafka_address {
+            Some(address) => {
+                let process = os_process.process();
+                Some(KafkaListener::open(address, datacenter, env, protection.clone(), &process).await?)
+            }
+            None => None,
+        };
         let labels = [("datacenter".into(), datacenter.to_owned().into())];
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
         let routes = crate::gateways::starting_routes(&mut registry);
@@ -70,6 +84,7 @@ impl ClientListener {
             roles,
             routers: Mutex::default(),
             ready: Mutex::default(),
+            kafka: kafka.as_ref().map(KafkaListener::nodes),
         });
         let health_source = client_routes.clone();
         let healthy = Arc::new(move || health_source.is_ready());
@@ -84,11 +99,21 @@ impl ClientListener {
             healthy,
             &os_process.process(),
         );
-        Ok(Self { client_routes, limits, listener, os_process })
+        Ok(Self { client_routes, limits, listener, kafka, os_process })
     }
 
-    pub(crate) fn limits(&self) -> &ClientLimits {
-        &self.limits
+    /// Replaces the limits. Kafka's clients have their own budgets, of the same size.
+    pub(crate) fn set_limits(&self, clients: &Clients) {
+        for limits in self.kafka.iter().map(KafkaListener::limits).chain([&self.limits]) {
+            limits.configure(clients.listener_options());
+        }
+    }
+
+    /// Stops reading the requests of Kafka's clients, and waits until `deadline` for those in flight.
+    pub(crate) async fn close_kafka(&mut self, deadline: Instant) {
+        if let Some(kafka) = self.kafka.take() {
+            kafka.close(deadline).await;
+        }
     }
 
     pub(crate) fn client_routes(&self) -> Arc<ClientRoutes> {
@@ -105,10 +130,22 @@ impl ClientListener {
 impl ClientRoutes {
     /// Registers the public methods of a node that has started or restarted. The handlers run in the node's
     /// process and are cancelled with it.
-    pub(crate) fn register(&self, node: &NodeContext, public: Router, ready: ReadyCheck) {
+    ///
+    /// # Errors
+    /// Fails if the Kafka gateway cannot start.
+    pub(crate) fn register(
+        &self,
+        node: &NodeContext,
+        public: Router,
+        ready: ReadyCheck,
+    ) -> Result<(), StartupError> {
         assert_eq!(public.undeclared(), None, "a public method needs a declaration");
         let (role, process) = (node.identity.role, &node.process);
         self.policies.follow(role, node.map.clone());
+        if let Some(kafka) = &self.kafka {
+            kafka.register(node, public.clone(), ready.clone())?;
+        }
+        let public = trace_public(public, &node.traces, &node.identity.name);
         self.ready.lock().unwrap_or_else(PoisonError::into_inner).insert(role, ready);
         let mut routers = self.routers.lock().unwrap_or_else(PoisonError::into_inner);
         routers.insert(role, public.map(|_, handler| in_process(handler, process.clone())));
@@ -118,6 +155,7 @@ impl ClientRoutes {
         } else {
             self.routes.replace_partial(merged);
         }
+        Ok(())
     }
 
     fn is_ready(&self) -> bool {

@@ -25,7 +25,7 @@ use trunkline_transport::{AuditLog, InProcessTransport};
 use trunkline_types::{ByteSize, DatacenterName, Role};
 
 use self::embedded::{EmbeddedControls, EmbeddedNodes};
-use self::layout::{CLUSTER, Layout, WanLatency};
+use self::layout::{CLUSTER, LAST_PORT_OFFSET, Layout, USUAL_KAFKA_PORT, WanLatency, kafka_ports_are_free};
 use self::secure::DevCerts;
 use self::welcome::Welcome;
 use crate::admin::{AdminListener, AdminSpec};
@@ -70,9 +70,10 @@ const EXAMPLES: &str = "Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Dev {
     /// The base port of the datacenter nyc. The base ports of mci and sea are 100 and 200 higher. In each
-    /// datacenter, the client port is the base port + 1, and the admin port is the base port + 20.
-    #[arg(long, default_value_t = BASE_PORT)]
-    base_port: u16,
+    /// datacenter, the client port is the base port + 1, the admin port is the base port + 20, and Kafka's port is the
+    /// base port + 40. Without this flag, the base port is 7100, and nyc uses Kafka's usual port 9092 if it is free.
+    #[arg(long)]
+    base_port: Option<u16>,
     /// The data directory.
     #[arg(long, default_value = "./data")]
     data: PathBuf,
@@ -125,7 +126,9 @@ impl Dev {
     pub async fn run(self, out: &mut Printer, json_logs: bool) -> anyhow::Result<()> {
         let (hangups, had_terminal) = (hangups(), has_terminal());
         let layout = Layout {
-            base_port: self.base_port,
+            base_port: self.base_port.unwrap_or(BASE_PORT),
+            kafka_port: Some(USUAL_KAFKA_PORT)
+                .filter(|port| self.base_port.is_none() && kafka_ports_are_free(*port)),
             data: self.data,
             latency: self.wan,
             has_probes: self.probe,
@@ -133,8 +136,8 @@ impl Dev {
         };
         if !layout.ports_fit() {
             return Err(StartupError::new(format!(
-                "--base-port {}: too high; the next 220 ports must also be valid",
-                self.base_port
+                "--base-port {}: too high; the next {LAST_PORT_OFFSET} ports must also be valid",
+                layout.base_port
             ))
             .into());
         }
@@ -159,6 +162,8 @@ impl Dev {
         crate::serve::limit_open_files(&mut options.storage, databases);
         allow_webhooks(&mut options.pop, self.allow_webhooks, &layout.data)?;
         options.probe.endpoints = layout.endpoints();
+        options.kafka.brokers = layout.brokers();
+        options.probe.kafka_endpoints = layout.brokers();
         options.probe.ca = certs.as_ref().map(|certs| certs.probe_file("ca.pem"));
         options.probe.token_file = certs.as_ref().map(|certs| certs.probe_file("token"));
         let cluster = tokio::select! {

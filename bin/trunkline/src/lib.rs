@@ -14,7 +14,7 @@
 //! - [`security`]: the certificates and token keys of a process. `node_credentials` has those of a command.
 //! - `map_voters`: calls to the voters that change the map.
 //! - `client_listener` and `admin`: the listeners for clients and operators. The latter serves `metrics`.
-//! - `gateways`: the other APIs that the client listener serves.
+//! - `gateways`: the other APIs that the client listener serves. `kafka_listener` has Kafka's ports.
 //! - `node_query` and `stateless_nodes`: how `trunkline status` reaches the nodes, also those that are not in the map.
 //! - [`command`]: the command line. [`health`] and [`probe`] check a cluster from outside.
 //! - `certs` and `token`: the commands that issue certificates and tokens.
@@ -35,6 +35,7 @@ mod events;
 mod gateways;
 pub mod health;
 mod help;
+mod kafka_listener;
 mod manual;
 mod map_cache;
 pub mod map_file;

@@ -342,7 +342,10 @@ const STOP_ORDER: [&[Role]; 4] = [
 const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stops the client listeners and the nodes, in reverse dependency order.
-pub(crate) async fn stop_all(listeners: Vec<ClientListener>, nodes: Vec<Node>, deadline: Instant) {
+pub(crate) async fn stop_all(mut listeners: Vec<ClientListener>, nodes: Vec<Node>, deadline: Instant) {
+    // A Kafka request can make several calls, which a draining node would reject.
+    let kafka_deadline = deadline.min(Instant::now() + CLIENT_CLOSE_TIMEOUT);
+    join_all(listeners.iter_mut().map(|listener| listener.close_kafka(kafka_deadline))).await;
     let public = nodes.iter().filter(|node| !node.identity().role.is_stateful());
     join_all(public.map(|node| node.drain(deadline))).await;
     let clients_deadline = deadline.min(Instant::now() + CLIENT_CLOSE_TIMEOUT);

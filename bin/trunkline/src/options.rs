@@ -36,6 +36,8 @@ pub struct Options {
     pub clients: Clients,
     /// The `[pubsub]` section.
     pub pubsub: trunkline_pubsub::Options,
+    /// The `[kafka]` section.
+    pub kafka: trunkline_kafka::Options,
 }
 
 impl Options {
@@ -58,6 +60,7 @@ impl Options {
         self.http.validate().map_err(in_section("http"))?;
         self.consensus.validate().map_err(in_section("consensus"))?;
         self.pubsub.validate().map_err(in_section("pubsub"))?;
+        self.kafka.validate().map_err(in_section("kafka"))?;
         self.clients.validate().map_err(in_section("clients"))
     }
 }

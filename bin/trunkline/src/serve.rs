@@ -183,7 +183,7 @@ impl Server {
 
     fn set_client_limits(&self, clients: &Clients) {
         if let Some(listener) = &self.client_listener {
-            listener.limits().configure(clients.listener_options());
+            listener.set_limits(clients);
         }
     }
 
@@ -222,6 +222,7 @@ fn log_start(config: &Config, roles: &[Role]) {
         datacenter = config.node.datacenter,
         nodes = roles.iter().map(node).collect::<Vec<_>>().join(", "),
         clients = serves_clients(roles).then_some(config.listen.clients.as_str()),
+        kafka = config.kafka_address(roles),
         admin = config.listen.admin,
         "started"
     );
@@ -255,11 +256,12 @@ async fn open_client_listener(
     if !serves_clients(roles) {
         return Ok(None);
     }
-    let roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
+    let client_roles = roles.iter().copied().filter(|role| role.serves_clients()).collect();
     Ok(Some(
         ClientListener::open(
             &config.listen.clients,
-            roles,
+            config.kafka_address(roles),
+            client_roles,
             &config.node.datacenter,
             shared,
             OsProcess::new(|_| ()),
@@ -275,7 +277,8 @@ async fn open_admin(
 ) -> Result<AdminListener, StartupError> {
     let local_nodes: Arc<[NodeInfo]> = nodes.iter().map(NodeInfo::from).collect();
     let node = nodes.iter().find(|node| node.identity().role == Role::MessageId).unwrap_or(&nodes[0]);
-    let readiness: Vec<_> = nodes.iter().map(Node::readiness).collect();
+    let counts = |node: &&Node| config.node.health_role.is_none_or(|role| node.identity().role == role);
+    let readiness: Vec<_> = nodes.iter().filter(counts).map(Node::readiness).collect();
     let roles: Vec<Role> = nodes.iter().map(|node| node.identity().role).collect();
     let spec = AdminSpec {
         address: config.listen.admin.clone(),

@@ -138,6 +138,8 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 pub const STREAM_QUEUE_MAX: usize = 64;
 /// A stream between nodes sends a heartbeat after being idle for this long.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the state that a Kafka gateway has reported stays valid. Clients leave a silent datacenter after this time.
+pub const GATEWAY_STATE_LIFETIME: Duration = Duration::from_secs(3);
 /// The heartbeat interval of a stream between voters that is on standby: it carries nothing now, but is kept open so
 /// that a failover does not wait for a connection.
 pub const STANDBY_INTERVAL: Duration = Duration::from_secs(8);

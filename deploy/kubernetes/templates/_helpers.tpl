@@ -6,14 +6,20 @@
 {{/*
 The roles that are nodes. `port` is the internal listener, and `clients` marks the roles that serve the public API.
 `named` marks the roles whose pods need stable names: those in the cluster map, and pop nodes, which receive forwarded pops.
+`pushPort` marks the role whose pods also run a push node and serve Kafka's clients, and is that node's internal listener.
 */}}
 {{- define "trunkline.nodes" -}}
 push: { port: 7102, clients: true }
-pop: { port: 7103, clients: true, named: true }
+pop: { port: 7103, clients: true, named: true, pushPort: 7107 }
 message-id: { port: 7104, named: true }
 subscription-position: { port: 7105, named: true }
 message-store: { port: 7106, named: true }
 probe: { port: 7108 }
+{{- end }}
+
+{{/* The last port for Kafka's clients. After 9092, there is one for each datacenter. */}}
+{{- define "trunkline.lastKafkaPort" -}}
+{{ add 9092 (len .Values.cluster.datacenters) }}
 {{- end }}
 
 {{/* The metadata of a resource. Arguments: the root context, the name without the prefix, and optionally more labels. */}}
@@ -132,9 +138,15 @@ volumeMounts:
 {{- $datacenter := include "trunkline.datacenter" $root }}
 {{- $seeds := list }}
 {{- $endpoints := list }}
+{{- $kafkaEndpoints := list }}
+{{- $brokers := list }}
+{{- /* Only a load balancer has a record in the domain. */}}
+{{- $domain := ternary (printf ".%s" $root.Values.network.domain) "" $root.Values.loadBalancers.edge }}
 {{- range $root.Values.cluster.datacenters }}
 {{- $seeds = append $seeds (printf "%s-message-id-1:7104" .name) }}
 {{- $endpoints = append $endpoints (printf "%s=%s-edge:7101" .name .name) }}
+{{- $kafkaEndpoints = append $kafkaEndpoints (printf "%s=%s-edge:9092" .name .name) }}
+{{- $brokers = append $brokers (printf "%s=%s-edge%s:9092" .name .name $domain) }}
 {{- end }}
 {{- if $node.clients }}
 {{- /* A new pod has no saved cluster map. In a partition, it needs one of the local voters. */}}
@@ -154,10 +166,16 @@ volumeMounts:
 {{- /* The network policies admit clients only through the edge proxy, which sets this header. */}}
 {{- $_ := set $config.auth "trust-forwarded-for" true }}
 {{- else if eq $role "probe" }}
-{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "token-file" "/etc/trunkline-certs/token") }}
+{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "kafka-endpoints" (join "," $kafkaEndpoints) "token-file" "/etc/trunkline-certs/token") }}
 {{- else if eq $role "message-id" }}
 {{- /* The web console uses the probe's endpoints by default. */}}
 {{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints)) }}
+{{- end }}
+{{- with $node.pushPort }}
+{{- $_ := set $config.listen "push" (printf "0.0.0.0:%v" .) }}
+{{- $_ := set $config.listen "kafka" "0.0.0.0:9092" }}
+{{- $_ := set $config.node "health-role" $role }}
+{{- $_ := set $config "kafka" (dict "brokers" (join "," $brokers)) }}
 {{- end }}
 {{- $webhooks := $root.Values.webhooks }}
 {{- if and (eq $role "pop") $webhooks.allow }}

@@ -6,21 +6,26 @@ kind: Issuer
 metadata: {{- include "trunkline.metadata" (list . "ca") | nindent 2 }}
 spec: { ca: { secretName: ca } }
 {{- range $role := append (keys .Values.roles | sortAlpha) "operator" }}
+{{- /* The pop pods also run a push node. */}}
+{{- $name := ternary "push-pop" $role (eq $role "pop") }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata: {{- include "trunkline.metadata" (list $ $role) | nindent 2 }}
+metadata: {{- include "trunkline.metadata" (list $ $name) | nindent 2 }}
 spec:
-  secretName: {{ $role }}-tls
-  commonName: {{ $role }}
+  secretName: {{ $name }}-tls
+  commonName: {{ $name }}
   dnsNames:
     {{- /* The edge proxy is not a node, so it has a plain server certificate. */}}
     {{- if ne $role "edge" }}
     - node.{{ $.Values.cluster.name }}.trunkline.internal
     - {{ $role }}.{{ $.Values.cluster.name }}.trunkline.internal
     {{- end }}
-    {{- /* Operators reach the message-id nodes under the names of the edge proxy. */}}
-    {{- if has $role (list "edge" "message-id") }}
+    {{- if eq $role "pop" }}
+    - push.{{ $.Values.cluster.name }}.trunkline.internal
+    {{- end }}
+    {{- /* Operators reach the message-id nodes, and Kafka's clients the pop pods, under the names of the edge proxy. */}}
+    {{- if has $role (list "edge" "message-id" "pop") }}
     {{- range $.Values.cluster.datacenters }}
     - {{ .name }}-edge
     - {{ .name }}-edge.{{ $.Values.network.domain }}

@@ -3,6 +3,7 @@
 {{- /* HAProxy has a fixed number of server slots. A rolling upgrade needs slots for old and new pods. */}}
 {{- $slots := max $roles.push.replicas $roles.pop.replicas (get $roles "message-id").replicas 4 | mul 2 }}
 {{- $config := regexReplaceAll "(server-template \\S+) \\d+" (.Files.Get "files/edge.cfg") (printf "${1} %d" $slots) }}
+{{- $config = replace ":9092-9095" (printf ":9092-%s" (include "trunkline.lastKafkaPort" .)) $config }}
 apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "trunkline.metadata" (list . "edge") | nindent 2 }}
@@ -37,6 +38,9 @@ spec:
             # Not named `admin`, because Prometheus scrapes the ports of that name.
             - { name: operators, containerPort: 7120 }
             - { name: health, containerPort: 7121 }
+            {{- range $port := untilStep 9092 (include "trunkline.lastKafkaPort" . | add1 | int) 1 }}
+            - { name: kafka-{{ $port }}, containerPort: {{ $port }} }
+            {{- end }}
           livenessProbe: { tcpSocket: { port: health }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           readinessProbe: { httpGet: { path: /health, port: health }, periodSeconds: 5, timeoutSeconds: 3 }
           # Waits until new connections are no longer routed to this pod.

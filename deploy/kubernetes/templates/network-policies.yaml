@@ -2,6 +2,7 @@
 {{- $namespaces := append .Values.network.namespaces .Release.Namespace | uniq }}
 {{- $selector := dict "matchExpressions" (list (dict "key" "kubernetes.io/metadata.name" "operator" "In" "values" $namespaces)) }}
 {{- $datacenters := list (dict "namespaceSelector" $selector) (dict "ipBlock" (dict "cidr" .Values.network.cidr)) | toJson }}
+{{- $kafka := dict "port" 9092 "endPort" (include "trunkline.lastKafkaPort" . | int) | toJson }}
 # Traffic is denied unless a policy below allows it.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -47,7 +48,7 @@ spec:
   policyTypes: [Egress]
   egress:
     - to: {{ $datacenters }}
-      ports: [{ port: 7101 }]
+      ports: [{ port: 7101 }, { port: 9092 }]
 ---
 # Clients and operators connect through the edge proxy.
 apiVersion: networking.k8s.io/v1
@@ -57,10 +58,10 @@ spec:
   podSelector: { matchLabels: { app.kubernetes.io/name: edge } }
   policyTypes: [Ingress, Egress]
   ingress:
-    - ports: [{ port: clients }, { port: operators }]
+    - ports: [{ port: clients }, { port: operators }, {{ $kafka }}]
   egress:
     - to: [{ podSelector: { matchExpressions: [{ key: app.kubernetes.io/name, operator: In, values: [push, pop, message-id] }] } }]
-      ports: [{ port: clients }, { port: admin }]
+      ports: [{ port: clients }, { port: admin }, {{ $kafka }}]
 ---
 # The edge proxy checks the nodes' health on the admin port, and passes admin connections to the message-id nodes.
 apiVersion: networking.k8s.io/v1
@@ -72,7 +73,7 @@ spec:
   policyTypes: [Ingress]
   ingress:
     - from: [{ podSelector: { matchLabels: { app.kubernetes.io/name: edge } } }]
-      ports: [{ port: clients }, { port: admin }]
+      ports: [{ port: clients }, { port: admin }, {{ $kafka }}]
 {{- if .Values.webhooks.allow }}
 ---
 # The pop nodes connect to the endpoints of webhooks.

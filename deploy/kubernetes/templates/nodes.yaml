@@ -31,7 +31,7 @@ spec:
       # A change of the configuration replaces the pods.
       annotations: { checksum/config: {{ sha256sum $config | quote }} }
     spec:
-      {{- include "trunkline.pod" (list $ $role $role) | nindent 6 }}
+      {{- include "trunkline.pod" (list $ $role (ternary "push-pop" $role (hasKey $node "pushPort"))) | nindent 6 }}
       # No preStop hook is needed. On SIGTERM, a node reports that it is not ready, and gives requests in flight 10 s to
       # finish (node.drain-timeout). A store then closes its database.
       terminationGracePeriodSeconds: 30
@@ -49,16 +49,23 @@ spec:
             {{- if $node.clients }}
             - { name: map, mountPath: /var/lib/trunkline }
             {{- end }}
-          args: [serve, {{ $role }}, --config, /etc/trunkline/node.toml]
+          args: [serve, "{{ if $node.pushPort }}push,{{ end }}{{ $role }}", --config, /etc/trunkline/node.toml]
           env:
             - { name: TRUNKLINE_NODE__NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: HOST, valueFrom: { fieldRef: { fieldPath: {{ if $node.named }}metadata.name{{ else }}status.podIP{{ end }} } } }
             - { name: TRUNKLINE_ADVERTISE__{{ $role | upper | replace "-" "_" }}, value: "$(HOST):{{ $node.port }}" }
+            {{- with $node.pushPort }}
+            - { name: TRUNKLINE_ADVERTISE__PUSH, value: "$(HOST):{{ . }}" }
+            {{- end }}
           ports:
             - { name: nodes, containerPort: {{ $node.port }} }
             - { name: admin, containerPort: 7120 }
             {{- if $node.clients }}
             - { name: clients, containerPort: 7101 }
+            {{- end }}
+            {{- with $node.pushPort }}
+            - { name: push, containerPort: {{ . }} }
+            - { name: kafka, containerPort: 9092 }
             {{- end }}
           # The kubelet's probes are plaintext, which nodes allow for health checks only.
           # A node responds once its database is open. A store may first have to replay 512 MiB of log.
@@ -66,7 +73,7 @@ spec:
           # Checks only that the process responds, regardless of its peers.
           livenessProbe: { grpc: { port: {{ $node.port }}, service: alive }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
           # Checks that the node can serve requests.
-          readinessProbe: { grpc: { port: {{ if $node.clients }}7101{{ else }}{{ $node.port }}{{ end }} }, periodSeconds: 5, timeoutSeconds: 3 }
+          readinessProbe: { grpc: { port: {{ if and $node.clients (not $node.pushPort) }}7101{{ else }}{{ $node.port }}{{ end }} }, periodSeconds: 5, timeoutSeconds: 3 }
   {{- with $values.volume }}
   persistentVolumeClaimRetentionPolicy: { whenDeleted: Retain, whenScaled: Retain }
   volumeClaimTemplates:

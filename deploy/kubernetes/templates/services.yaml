@@ -19,6 +19,9 @@ spec:
   ports:
     - { name: clients, port: 7101, targetPort: clients }
     - { name: admin, port: 7120, targetPort: operators }
+    {{- range $port := untilStep 9092 (include "trunkline.lastKafkaPort" . | add1 | int) 1 }}
+    - { name: kafka-{{ $port }}, port: {{ $port }} }
+    {{- end }}
   selector: { app.kubernetes.io/name: edge }
 ---
 # All nodes, for monitoring.

@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::watch;
 use trunkline_cluster::metadata::Feed;
 use trunkline_placement::all_voters;
-use trunkline_ports::services::{MapService, OrderService};
+use trunkline_ports::services::{BrokerService, MapService, OrderService};
 use trunkline_ports::{Consensus, Group, NodeContext, StateMachine};
 use trunkline_rpc::Router;
 use trunkline_runtime::{Service, Shutdown, replaced};
@@ -15,6 +15,7 @@ use trunkline_types::{ClusterMap, GroupId};
 use crate::clocks::Clocks;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
+use crate::gateways::GatewayServer;
 use crate::grpc::Server;
 use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
@@ -102,6 +103,7 @@ pub async fn start(
     let service = Service {
         internal: OrderService::into_router(server.clone())
             .merge(MapService::into_router(server))
+            .merge(BrokerService::into_router(Arc::new(GatewayServer::new(ctx.clone()))))
             .merge(feed.router(&ctx)),
         public: Router::new(),
         status: Arc::new(move || status::status(&status_members, map_group.as_ref())),

@@ -32,6 +32,7 @@ const LISTENERS: [(&str, u16); 7] = [
     ("message-store", 6),
     ("admin", 20),
 ];
+const DEV_KAFKA_OFFSET: u16 = 40;
 
 /// A cluster on loopback addresses. Dropping it kills its processes and deletes its directory.
 ///
@@ -176,6 +177,11 @@ impl Cluster {
     pub fn address(&self, server: &str, listener: &str) -> String {
         let (_, offset) = LISTENERS.iter().find(|(name, _)| *name == listener).expect("a known listener");
         self.ports.address(self.server(server).port_offset + offset)
+    }
+
+    /// Returns the value of `bootstrap.servers` for Kafka's clients in a datacenter of `trunkline dev`.
+    pub fn kafka_address(&self, datacenter: &str) -> String {
+        self.ports.address(self.server(datacenter).port_offset + DEV_KAFKA_OFFSET)
     }
 
     /// Returns the address of `listener` of each server that has `role`, whether or not it is running.

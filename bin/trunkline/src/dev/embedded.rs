@@ -35,8 +35,9 @@ impl EmbeddedNodes {
         let (mut listeners, mut client_routes) = (Vec::new(), BTreeMap::new());
         for datacenter in layout.datacenters() {
             let (address, roles) = (layout.clients(&datacenter), vec![Role::Push, Role::Pop]);
+            let (kafka, process) = (layout.kafka(&datacenter), OsProcess::new(|_| ()));
             let listener =
-                ClientListener::open(&address, roles, &datacenter.0, &env, OsProcess::new(|_| ())).await?;
+                ClientListener::open(&address, Some(&kafka), roles, &datacenter.0, &env, process).await?;
             client_routes.insert(datacenter, listener.client_routes());
             listeners.push(listener);
         }

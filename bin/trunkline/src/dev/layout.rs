@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -22,6 +23,12 @@ const ROUND_TRIPS_MS: [(&str, &str, u32); 3] = [("nyc", "mci", 33), ("nyc", "sea
 const PORTS_PER_DATACENTER: u16 = 100;
 const CLIENT_PORT_OFFSET: u16 = 1;
 const ADMIN_PORT_OFFSET: u16 = 20;
+const KAFKA_PORT_OFFSET: u16 = 40;
+/// A broker has one more port for each datacenter.
+const FURTHER_KAFKA_PORTS: u16 = 3;
+/// The distance from the base port to the highest port.
+pub(super) const LAST_PORT_OFFSET: u16 = PORTS_PER_DATACENTER * 2 + KAFKA_PORT_OFFSET + FURTHER_KAFKA_PORTS;
+pub(super) const USUAL_KAFKA_PORT: u16 = 9092;
 /// The role, name suffix and port offset of each node in a datacenter.
 const NODES: [(Role, &str, u16); 6] = [
     (Role::Push, "push", 2),
@@ -83,6 +90,8 @@ impl WanLatency {
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) base_port: u16,
+    /// Replaces the first datacenter's port for Kafka's clients.
+    pub(super) kafka_port: Option<u16>,
     pub(super) data: PathBuf,
     pub(super) latency: WanLatency,
     /// Whether the probes start with the cluster.
@@ -97,7 +106,7 @@ impl Layout {
 
     /// Returns whether the highest port fits in 16 bits.
     pub(super) fn ports_fit(&self) -> bool {
-        self.base_port.checked_add(PORTS_PER_DATACENTER * 2 + ADMIN_PORT_OFFSET).is_some()
+        self.base_port.checked_add(LAST_PORT_OFFSET).is_some()
     }
 
     fn address(&self, datacenter: &DatacenterName, offset: u16) -> String {
@@ -114,6 +123,20 @@ impl Layout {
     pub(super) fn endpoints(&self) -> String {
         let endpoint = |datacenter: DatacenterName| format!("{datacenter}={}", self.clients(&datacenter));
         self.datacenters().map(endpoint).collect::<Vec<_>>().join(",")
+    }
+
+    /// Returns the address with which Kafka's clients in `datacenter` start.
+    pub(super) fn kafka(&self, datacenter: &DatacenterName) -> String {
+        match self.kafka_port.filter(|_| datacenter.0 == DATACENTERS[0]) {
+            Some(port) => format!("127.0.0.1:{port}"),
+            None => self.address(datacenter, KAFKA_PORT_OFFSET),
+        }
+    }
+
+    /// Returns the value of the setting `kafka.brokers`.
+    pub(super) fn brokers(&self) -> String {
+        let broker = |datacenter: DatacenterName| format!("{datacenter}={}", self.kafka(&datacenter));
+        self.datacenters().map(broker).collect::<Vec<_>>().join(",")
     }
 
     pub(super) fn admin(&self, datacenter: &DatacenterName) -> String {
@@ -229,6 +252,12 @@ impl Layout {
     }
 }
 
+/// Returns whether a broker can listen at `first` and the following ports.
+pub(super) fn kafka_ports_are_free(first: u16) -> bool {
+    (0..=FURTHER_KAFKA_PORTS)
+        .all(|offset| TcpListener::bind(("127.0.0.1", first.saturating_add(offset))).is_ok())
+}
+
 fn port(address: &str) -> i64 {
     address.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default()
 }
@@ -239,7 +268,14 @@ mod tests {
 
     fn layout(latency: &str) -> Layout {
         let latency = latency.parse().expect("a distance");
-        Layout { base_port: 7100, data: "data".into(), latency, has_probes: false, has_console: true }
+        Layout {
+            base_port: 7100,
+            kafka_port: None,
+            data: "data".into(),
+            latency,
+            has_probes: false,
+            has_console: true,
+        }
     }
 
     #[test]
@@ -258,6 +294,19 @@ mod tests {
         let probed = Layout { has_probes: true, ..layout.clone() }.plans();
         assert_eq!((probed.len(), probed[6].listen.as_str()), (21, "127.0.0.1:7108"));
         assert!(layout.ports_fit() && !Layout { base_port: 65_400, ..layout }.ports_fit());
+    }
+
+    #[test]
+    fn only_nyc_gets_the_usual_kafka_port() {
+        let usual = Layout { kafka_port: Some(USUAL_KAFKA_PORT), ..layout("real") };
+        assert_eq!(usual.brokers(), "nyc=127.0.0.1:9092,mci=127.0.0.1:7240,sea=127.0.0.1:7340");
+        assert_eq!(layout("real").kafka(&"nyc".into()), "127.0.0.1:7140");
+    }
+
+    #[test]
+    fn taken_failover_port_is_detected() {
+        let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        assert!(!kafka_ports_are_free(taken.local_addr().expect("bound").port() - FURTHER_KAFKA_PORTS));
     }
 
     #[test]

@@ -33,6 +33,8 @@ struct Datacenter {
     name: String,
     clients: String,
     admin: String,
+    /// The value of `bootstrap.servers` for Kafka's clients.
+    kafka: String,
 }
 
 impl Welcome {
@@ -40,6 +42,7 @@ impl Welcome {
         let datacenters = layout.datacenters().map(|name| Datacenter {
             clients: layout.clients(&name),
             admin: layout.admin(&name),
+            kafka: layout.kafka(&name),
             name: name.0,
         });
         let datacenters: Vec<Datacenter> = datacenters.collect();
@@ -69,11 +72,12 @@ impl Welcome {
             "clients (gRPC, HTTP)",
             "admin (HTTP, gRPC)",
         ]);
-        for Datacenter { name, clients, admin } in &self.datacenters {
+        for Datacenter { name, clients, admin, .. } in &self.datacenters {
             table.add_row([name, clients, admin]);
         }
         writeln!(out, "Trunkline runs: three datacenters, wan {}, data in {}.", self.wan, self.data)?;
         writeln!(out, "{table}\n")?;
+        self.write_kafka_settings(out)?;
         for node in &self.waiting {
             writeln!(
                 out,
@@ -108,6 +112,21 @@ impl Welcome {
              trunkline cut sea        (and: trunkline heal sea)\n\
              Stop with Ctrl-C; pushed messages are kept across restarts."
         )
+    }
+
+    fn write_kafka_settings(&self, out: &mut dyn Write) -> io::Result<()> {
+        writeln!(out, "Kafka's clients:")?;
+        for Datacenter { name, kafka, .. } in &self.datacenters {
+            writeln!(out, "  {name}  bootstrap.servers={kafka}")?;
+        }
+        if let (Some(ca), Some(token)) = (&self.ca, &self.token) {
+            writeln!(
+                out,
+                "  with security.protocol=SASL_SSL, sasl.mechanism=PLAIN, the CA {ca},\n  \
+                 any user name, and the content of {token} as the password"
+            )?;
+        }
+        writeln!(out)
     }
 }
 

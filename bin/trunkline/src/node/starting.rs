@@ -25,7 +25,7 @@ use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service::StatusGetter;
 use crate::startup_error::{STARTUP_ERROR_EXIT_CODE, StartupError};
-use crate::traced::{trace_internal, trace_public};
+use crate::traced::trace_internal;
 
 /// The start-up progress of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -196,13 +196,12 @@ impl ServiceStarter {
             let sync = sync_committed_map(self.cache.clone(), map_committed);
             self.ctx.process.spawn("committed map", sync);
         }
-        let (node, traces) = (&self.ctx.identity.name, &self.ctx.traces);
-        self.routes.replace(self.node_routes.merge(trace_internal(service.internal, traces)));
+        self.routes.replace(self.node_routes.merge(trace_internal(service.internal, &self.ctx.traces)));
         self.hooks.set(service.status, service.ready, service.drained);
         if let Some(client_routes) = self.client_routes {
             let (hooks, shutdown) = (self.hooks.clone(), self.shutdown.clone());
             let ready = ReadyCheck(Arc::new(move || hooks.is_ready(&shutdown)));
-            client_routes.register(&self.ctx, trace_public(service.public, traces, node), ready);
+            client_routes.register(&self.ctx, service.public, ready)?;
         }
         Ok(())
     }

@@ -18,6 +18,7 @@ use trunkline_types::{ByteSize, DatacenterName, Role};
 
 pub use self::settings::{Setting, Sources};
 use crate::environment::NodeSpec;
+use crate::kafka_listener::KafkaPorts;
 use crate::options::{Clients, Options};
 use crate::security::{ProcessSecurity, Tls, TlsMode};
 use crate::startup_error::StartupError;
@@ -81,10 +82,12 @@ pub struct Config {
     pub consensus: trunkline_consensus::Options,
     /// HTTP requests to the client listener, for the roles push and pop.
     pub http: trunkline_http::Options,
-    /// Limits of the client listener, for the roles push and pop.
+    /// Limits of the client listener, for the roles push and pop. Kafka's listener has separate limits of the same size.
     pub clients: Clients,
     /// The Google Cloud Pub/Sub API on the client listener, for the roles push and pop.
     pub pubsub: trunkline_pubsub::Options,
+    /// Kafka's protocol, which `listen.kafka` turns on.
+    pub kafka: trunkline_kafka::Options,
 }
 
 /// The section `[cluster]`: the cluster to join.
@@ -122,6 +125,10 @@ pub struct NodeSection {
     /// How long work in flight may take to finish after SIGTERM. Default: 10 s.
     #[serde(with = "humantime_serde")]
     pub drain_timeout: Duration,
+    /// The only role whose readiness `/health` reports. By default, every role of the process must be ready. Set it to
+    /// `pop` if the process runs the push role only for Kafka's clients, so that a proxy keeps sending it reads while
+    /// the datacenter's stores are down.
+    pub health_role: Option<Role>,
 }
 
 impl Default for NodeSection {
@@ -132,6 +139,7 @@ impl Default for NodeSection {
             data_dir: PathBuf::from("data"),
             insecure: false,
             drain_timeout: Duration::from_secs(10),
+            health_role: None,
         }
     }
 }
@@ -143,6 +151,10 @@ impl Default for NodeSection {
 pub struct Listen {
     /// The listener for clients. It serves the public API of the push and pop roles.
     pub clients: String,
+    /// The first port for Kafka's clients, usually 9092. The process also listens on one following port for each entry of
+    /// `kafka.brokers`. It needs both the push and the pop role; a process with neither ignores it. By default, Kafka's
+    /// protocol is not served.
+    pub kafka: Option<String>,
     /// The internal listener of the push role.
     pub push: String,
     /// The internal listener of the pop role.
@@ -165,6 +177,7 @@ impl Default for Listen {
         let loopback = |port: u16| format!("127.0.0.1:{port}");
         Self {
             clients: loopback(7101),
+            kafka: None,
             push: loopback(7102),
             pop: loopback(7103),
             message_id: loopback(7104),
@@ -318,12 +331,29 @@ impl Config {
                 return Err(StartupError::new(format!("{role} is listed twice")));
             }
         }
+        if let Some(role) = self.node.health_role.filter(|role| !roles.contains(role)) {
+            return Err(StartupError::new(format!("node.health-role: the process does not run {role}")));
+        }
         self.validate_upper_limits()?;
         self.options().validate().map_err(StartupError::new)?;
         self.telemetry.validate().map_err(StartupError::new)?;
         self.console.validate().map_err(|why| StartupError::new(format!("[console] {why}")))?;
         self.validate_security()?;
+        self.validate_kafka(roles)?;
         self.validate_listeners(roles)
+    }
+
+    /// Returns the first address for Kafka's clients, if a process with `roles` serves them.
+    pub(crate) fn kafka_address(&self, roles: &[Role]) -> Option<&str> {
+        self.listen.kafka.as_deref().filter(|_| serves_clients(roles))
+    }
+
+    fn validate_kafka(&self, roles: &[Role]) -> Result<(), StartupError> {
+        let Some(address) = self.kafka_address(roles) else { return Ok(()) };
+        if !(roles.contains(&Role::Push) && roles.contains(&Role::Pop)) {
+            return Err(StartupError::new("listen.kafka: needs the roles push and pop in one process"));
+        }
+        KafkaPorts::new(address, &self.node.datacenter, &self.kafka).map(drop)
     }
 
     /// Checks the sections `[tls]` and `[auth]`, without reading their files.
@@ -379,7 +409,8 @@ impl Config {
     fn listeners(&self, roles: &[Role]) -> impl Iterator<Item = (&str, &str)> {
         let internal = roles.iter().map(|role| (role.as_str(), self.listen.of(*role)));
         let clients = serves_clients(roles).then_some(("clients", self.listen.clients.as_str()));
-        internal.chain(clients).chain([("admin", self.listen.admin.as_str())])
+        let kafka = self.kafka_address(roles).map(|address| ("kafka", address));
+        internal.chain(clients).chain(kafka).chain([("admin", self.listen.admin.as_str())])
     }
 
     fn validate_listeners(&self, roles: &[Role]) -> Result<(), StartupError> {
@@ -468,6 +499,7 @@ impl Config {
             http: self.http.clone(),
             clients: self.clients.clone(),
             pubsub: self.pubsub.clone(),
+            kafka: self.kafka.clone(),
         }
     }
 }

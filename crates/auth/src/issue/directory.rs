@@ -35,13 +35,14 @@ const CA: &str = "ca.pem";
 const JWKS: &str = "jwks.json";
 const ADMIN_TOKEN: &str = "admin.token";
 const PROBE_TOKENS: [&str; 2] = ["probe/token", "all/token"];
-const WEBHOOK_KEYS: [&str; 2] = ["pop/webhook.key", "all/webhook.key"];
+const WEBHOOK_KEYS: [&str; 3] = ["pop/webhook.key", "push-pop/webhook.key", "all/webhook.key"];
 const PRIVATE: &str = "private";
 const CA_KEY: &str = "private/ca.key";
 const NEXT_CA_KEY: &str = "private/ca.next.key";
 const TOKEN_KEY: &str = "private/token.key";
 const NEXT_TOKEN_KEY: &str = "private/token.next.key";
 const EDGE: &str = "edge";
+const PUSH_POP: &str = "push-pop";
 /// The remaining lifetime below which a development cluster renews its certificates at start-up.
 const DEV_RENEWAL_MARGIN: Duration = Duration::from_hours(30 * 24);
 
@@ -171,7 +172,7 @@ impl Directory {
         let is_current = |(_, leaf): &(&str, CertificateSummary)| {
             leaf.not_after > deadline && hosts.iter().all(|host| leaf.names.contains(host))
         };
-        if !directory.certificates()?.iter().all(is_current) {
+        if !directory.certificates().is_ok_and(|all| all.iter().all(is_current)) {
             directory.renew(&hosts, LEAF_TTL)?;
         }
         // Links stay current when the CA or the token key is rotated.
@@ -264,8 +265,21 @@ impl Directory {
     pub fn renew(&self, hosts: &[String], ttl: Duration) -> Result<()> {
         let (authority, token_key) = (self.authority()?, self.token_key()?);
         let hosts = with_loopback(&[&self.hosts()?, hosts].concat())?;
+        self.add_push_pop()?;
         self.issue_certificates(&authority, &hosts, ttl)?;
         self.issue_tokens(&token_key, ttl)
+    }
+
+    /// Gives `push-pop/` those files of `pop/` that it lacks, except the certificate and its key.
+    fn add_push_pop(&self) -> Result<()> {
+        create_directory(&self.path.join(PUSH_POP), 0o755)?;
+        for (name, mode) in [(CA, PUBLIC), (JWKS, PUBLIC), ("webhook.key", SECRET)] {
+            let (from, to) = (format!("pop/{name}"), format!("{PUSH_POP}/{name}"));
+            if self.path.join(&from).exists() && !self.path.join(&to).exists() {
+                self.write(&to, &self.read(&from)?, mode)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the progress of the rotation of the CA.
@@ -428,7 +442,13 @@ impl Directory {
 fn holders() -> impl Iterator<Item = (&'static str, Vec<NodeRole>)> {
     let single = Role::ALL.into_iter().map(|role| (role.as_str(), vec![NodeRole::from(role)]));
     let all = Role::ALL.map(NodeRole::from).to_vec();
-    single.chain([("all", all), ("operator", vec![NodeRole::Operator]), (EDGE, Vec::new())])
+    let push_pop = [Role::Push, Role::Pop].map(NodeRole::from).to_vec();
+    single.chain([
+        (PUSH_POP, push_pop),
+        ("all", all),
+        ("operator", vec![NodeRole::Operator]),
+        (EDGE, Vec::new()),
+    ])
 }
 
 fn write(path: &Path, content: &str, mode: u32) -> Result<()> {

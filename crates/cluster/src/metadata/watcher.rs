@@ -12,6 +12,7 @@ use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_placement::voters_by_distance;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::process::{Task, TaskGuard};
 use trunkline_rpc::{Backoff, CallOptions, Peer, TrafficClass};
 use trunkline_types::clock::{TimeRange, TimeTracker};
 use trunkline_types::limits::CLOCK_JUMP_MAX;
@@ -49,6 +50,8 @@ pub struct Watcher {
     cut_off: watch::Sender<BTreeSet<GroupId>>,
     /// The origin of the monotonic times of [`GroupView::commit_time`].
     started: Instant,
+    /// Whether the voters wait for this watcher before they report a change as visible.
+    takes_leases: bool,
 }
 
 #[derive(Debug, Default)]
@@ -115,11 +118,33 @@ impl Watcher {
         groups: impl Iterator<Item = GroupId>,
         invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
     ) -> Self {
+        Self::spawn(ctx, groups, true, invalidate).0
+    }
+
+    /// Starts a watcher that is only for [`Watcher::is_cut_off`]. It polls until the guard is dropped.
+    ///
+    /// It takes no leases. A voter keeps one lease per node, so they would replace those of the node's other watcher.
+    pub fn observe(ctx: &NodeContext, groups: impl Iterator<Item = GroupId>) -> (Self, TaskGuard) {
+        let (watcher, task) = Self::spawn(ctx, groups, false, |_| {});
+        (watcher, task.abort_on_drop())
+    }
+
+    fn spawn(
+        ctx: &NodeContext,
+        groups: impl Iterator<Item = GroupId>,
+        takes_leases: bool,
+        invalidate: impl Fn(Invalidated<'_>) + Send + Sync + 'static,
+    ) -> (Self, Task) {
         let groups = watch::Sender::new(groups.map(|group| (group, GroupView::default())).collect());
-        let watcher =
-            Self { ctx: ctx.clone(), groups, cut_off: watch::Sender::default(), started: Instant::now() };
+        let watcher = Self {
+            ctx: ctx.clone(),
+            groups,
+            cut_off: watch::Sender::default(),
+            started: Instant::now(),
+            takes_leases,
+        };
         let (running, mut maps) = (watcher.clone(), ctx.map.clone());
-        ctx.process.spawn("metadata-watcher", async move {
+        let task = ctx.process.spawn("metadata-watcher", async move {
             loop {
                 let map: Arc<ClusterMap> = maps.borrow_and_update().clone();
                 tokio::select! {
@@ -129,7 +154,7 @@ impl Watcher {
                 }
             }
         });
-        watcher
+        (watcher, task)
     }
 
     /// Waits until this server has recently polled a voter of `group` for changes to topics or subscriptions. Call
@@ -361,7 +386,7 @@ impl Watcher {
                     None => cursors.push(WatchCursor {
                         group: group.to_u32(),
                         seen: view.seen,
-                        lease: nearer.is_empty(),
+                        lease: self.takes_leases && nearer.is_empty(),
                     }),
                 });
             }

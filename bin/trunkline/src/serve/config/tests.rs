@@ -44,6 +44,25 @@ fn node_spec_follows_config() {
 }
 
 #[test]
+fn kafka_needs_both_roles_and_valid_ports() {
+    let (both, nyc) = ([Role::Push, Role::Pop].as_slice(), "nyc=a:9092");
+    for (address, brokers, roles, expected) in [
+        ("127.0.0.1:9092", nyc, both, None),
+        ("127.0.0.1:9092", "", [Role::MessageId].as_slice(), None),
+        ("127.0.0.1:9092", nyc, [Role::Pop].as_slice(), Some("needs the roles push and pop")),
+        ("127.0.0.1:9092", "sea=a:9092", both, Some("kafka.brokers: must have an entry nyc=")),
+        ("127.0.0.1:9092", "nyc", both, Some("[kafka] brokers")),
+        ("127.0.0.1:65535", nyc, both, Some("the next 1 ports")),
+        ("0.0.0.0:9092", nyc, both, Some("listen.kafka: 0.0.0.0:9092 is not loopback")),
+    ] {
+        let text = format!("{NYC}[listen]\nkafka = {address:?}\n[kafka]\nbrokers = {brokers:?}");
+        let error = read(&text).expect("valid").validate(roles).err().map(|error| error.to_string());
+        assert_eq!(error.is_some(), expected.is_some(), "{address} {brokers}: {error:?}");
+        assert!(error.unwrap_or_default().contains(expected.unwrap_or_default()), "{address} {brokers}");
+    }
+}
+
+#[test]
 fn flags_win_over_the_file() {
     let folder = tempfile::tempdir().expect("a temporary directory");
     let path = folder.path().join("nyc.toml");

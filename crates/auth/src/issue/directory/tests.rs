@@ -43,6 +43,15 @@ fn is_out_of_order(result: Result<()>) -> bool {
 }
 
 #[test]
+fn renew_adds_a_missing_push_pop_directory() {
+    let (_root, directory) = init();
+    fs::remove_dir_all(directory.path.join(PUSH_POP)).unwrap();
+    directory.renew(&[], LEAF_TTL).unwrap();
+    assert_eq!(node(&directory, PUSH_POP).identity().roles, [Role::Push, Role::Pop].map(NodeRole::from));
+    assert_eq!(directory.read("push-pop/webhook.key").unwrap(), directory.read("pop/webhook.key").unwrap());
+}
+
+#[test]
 fn init_gives_each_holder_its_identity() {
     let (root, directory) = init();
     assert_eq!(node(&directory, "pop").identity().roles, [Role::Pop.into()]);

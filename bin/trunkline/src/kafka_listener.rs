@@ -1,0 +1,217 @@
+//! The listener for Kafka's clients. It runs a gateway on top of the push node and the pop node of its process.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prometheus_client::registry::Registry;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trunkline_kafka::{Brokers, Gateway};
+use trunkline_ports::NodeContext;
+use trunkline_rpc::{Process, Router};
+use trunkline_transport::admission::Connection;
+use trunkline_transport::{BoundSocket, BoundSockets, ClientLimits, Listener, Protection, Socket};
+use trunkline_types::Role;
+
+use crate::client_listener::ReadyCheck;
+use crate::environment::Environment;
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::startup_error::StartupError;
+
+/// The ports of one broker.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct KafkaPorts {
+    host: String,
+    first: u16,
+    last: u16,
+    /// The ID of the broker.
+    own: u16,
+}
+
+impl KafkaPorts {
+    /// Returns the ports that start at `address`, for the broker of `datacenter`.
+    ///
+    /// # Errors
+    /// Fails if `kafka.brokers` lacks the datacenter, or if the ports are not all valid.
+    pub(crate) fn new(
+        address: &str,
+        datacenter: &str,
+        options: &trunkline_kafka::Options,
+    ) -> Result<Self, StartupError> {
+        let invalid = |why: String| StartupError::new(format!("kafka.brokers: {why}"));
+        let brokers: Brokers = options.brokers.parse().map_err(invalid)?;
+        let own = brokers.position(&datacenter.into());
+        let own = own.ok_or_else(|| invalid(format!("must have an entry {datacenter}=HOST:PORT")))?;
+        let count = brokers.datacenters().len();
+        let ports = address.rsplit_once(':').and_then(|(host, port)| {
+            let first = port.parse::<u16>().ok().filter(|port| *port > 0)?;
+            Some(Self { host: host.to_owned(), first, last: first.checked_add(count.try_into().ok()?)?, own })
+        });
+        ports.ok_or_else(|| {
+            StartupError::new(format!(
+                "listen.kafka: {address} must have a port other than 0, and the next {count} ports must be valid too"
+            ))
+        })
+    }
+
+    /// Returns the home of the clients that connect to `port`.
+    fn home(&self, port: u16) -> u16 {
+        port.checked_sub(self.first + 1).unwrap_or(self.own)
+    }
+}
+
+/// The open ports. While one of the two nodes is starting or stopped, new connections are closed at once.
+#[derive(Debug)]
+pub(crate) struct KafkaListener {
+    nodes: Arc<KafkaNodes>,
+    listener: Listener,
+}
+
+impl KafkaListener {
+    /// Listens at `address` and the following ports. Connections run as tasks of `process`.
+    pub(crate) async fn open(
+        address: &str,
+        datacenter: &str,
+        env: &Environment,
+        protection: Protection,
+        process: &Process,
+    ) -> Result<Self, StartupError> {
+        let ports = Arc::new(KafkaPorts::new(address, datacenter, &env.options.kafka)?);
+        let mut sockets = Vec::new();
+        for port in ports.first..=ports.last {
+            let bound = BoundSocket::bind(&format!("{}:{port}", ports.host)).await;
+            sockets.push(bound.map_err(|error| StartupError::from(error).with_prefix("listen.kafka"))?);
+        }
+        let nodes = Arc::new(KafkaNodes {
+            options: env.options.clone(),
+            metrics: env.metrics.clone(),
+            limits: ClientLimits::new(env.options.clients.listener_options()),
+            state: Mutex::default(),
+        });
+        let (limits, served) = (Some(nodes.limits.clone()), nodes.clone());
+        let bound = BoundSockets::new(sockets);
+        let serve = move |connection: Arc<Connection>, socket: Box<dyn Socket>, closing| {
+            let running = served.state().running.clone();
+            let home = ports.home(connection.local_port().unwrap_or(ports.first));
+            async move {
+                let Some(Running { gateway, stopped: [push, pop] }) = running else { return };
+                tokio::select! {
+                    biased;
+                    () = push.cancelled() => {}
+                    () = pop.cancelled() => {}
+                    () = gateway.serve(home, connection, socket, closing) => {}
+                }
+            }
+        };
+        let listener = Listener::serve_protocol(bound, limits, protection, process, serve);
+        Ok(Self { nodes, listener })
+    }
+
+    pub(crate) fn nodes(&self) -> Arc<KafkaNodes> {
+        self.nodes.clone()
+    }
+
+    pub(crate) fn limits(&self) -> &ClientLimits {
+        &self.nodes.limits
+    }
+
+    /// Stops reading requests, and waits until `deadline` for those in flight.
+    pub(crate) async fn close(self, deadline: Instant) {
+        self.listener.drain(deadline).await;
+        self.nodes.state().running = None;
+    }
+}
+
+/// The nodes behind a [`KafkaListener`], and the gateway that uses them.
+#[derive(Debug)]
+pub(crate) struct KafkaNodes {
+    options: Arc<Options>,
+    metrics: Arc<Metrics>,
+    limits: ClientLimits,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    nodes: BTreeMap<Role, Registered>,
+    running: Option<Running>,
+}
+
+#[derive(Debug)]
+struct Registered {
+    ctx: NodeContext,
+    public: Router,
+    ready: ReadyCheck,
+    stopped: CancellationToken,
+}
+
+#[derive(Clone, Debug)]
+struct Running {
+    gateway: Gateway,
+    /// One for each node.
+    stopped: [CancellationToken; 2],
+}
+
+impl KafkaNodes {
+    /// Registers a push or pop node that has started or restarted. Starts a new gateway if the other node runs too.
+    /// `public` must support typed calls.
+    pub(crate) fn register(
+        &self,
+        ctx: &NodeContext,
+        public: Router,
+        ready: ReadyCheck,
+    ) -> Result<(), StartupError> {
+        let stopped = CancellationToken::new();
+        let guard = stopped.clone().drop_guard();
+        // The task is dropped when the node stops.
+        ctx.process.spawn("kafka lifetime", async move {
+            let _guard = guard;
+            pending::<()>().await;
+        });
+        let mut state = self.state();
+        state.running = None;
+        state.nodes.retain(|_, node| !node.stopped.is_cancelled());
+        state.nodes.insert(ctx.identity.role, Registered { ctx: ctx.clone(), public, ready, stopped });
+        if let (Some(push), Some(pop)) = (state.nodes.get(&Role::Push), state.nodes.get(&Role::Pop)) {
+            let running = self.start_gateway(push, pop)?;
+            state.running = Some(running);
+        }
+        Ok(())
+    }
+
+    fn start_gateway(&self, push: &Registered, pop: &Registered) -> Result<Running, StartupError> {
+        let checks = [push, pop].map(|node| (node.ready.clone(), node.stopped.clone()));
+        let is_ready =
+            Arc::new(move || checks.iter().all(|(ready, stopped)| !stopped.is_cancelled() && (ready.0)()));
+        let datacenter = &pop.ctx.identity.datacenter;
+        let labels = [("datacenter".into(), datacenter.0.clone().into())];
+        let mut registry = Registry::with_prefix_and_labels("trunkline", labels.into_iter());
+        self.limits.register(registry.sub_registry_with_prefix("kafka"));
+        let public = push.public.clone().merge(pop.public.clone());
+        let (options, auto_create) = (&self.options.kafka, self.options.push.auto_create_topics);
+        let gateway = Gateway::start(pop.ctx.clone(), public, is_ready, options, auto_create, &mut registry)
+            .map_err(StartupError::new)?;
+        self.metrics.put(format!("kafka of {datacenter}"), registry);
+        Ok(Running { gateway, stopped: [push.stopped.clone(), pop.stopped.clone()] })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_match_the_advertised_ones() {
+        let brokers = "nyc=a:9092,mci=b:9092,sea=c:9092".to_owned();
+        let options = trunkline_kafka::Options { brokers, ..Default::default() };
+        let ports = KafkaPorts::new("[::]:1000", "mci", &options).unwrap();
+        assert_eq!((ports.host.as_str(), ports.first, ports.last), ("[::]", 1000, 1003));
+        assert_eq!([0, 1, 2].map(|home| ports.home(1000 + Brokers::port_offset(1, home))), [0, 1, 2]);
+    }
+}

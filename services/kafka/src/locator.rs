@@ -1,0 +1,231 @@
+//! Finds the datacenter that the clients of each home should use.
+//!
+//! Every gateway reports to a message-id node of each datacenter whether it can serve, and receives the reports of the
+//! others. [`leader`] derives the choice from them. Gateways may disagree for a few seconds, which only makes clients retry.
+
+mod leader;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use futures::future::{join, join_all};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use trunkline_cluster::metadata::Watcher;
+use trunkline_kafka_wire::messages::Broker;
+use trunkline_ports::NodeContext;
+use trunkline_rpc::process::{TaskGuard, align_timer};
+use trunkline_rpc::{CallOptions, Peer, TrafficClass};
+use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, Role};
+use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
+use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
+
+use self::leader::{BrokerState, choose};
+use crate::call::ClusterView;
+use crate::options::Brokers;
+use crate::produce::SlowProducers;
+
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a gateway that cannot serve checks whether it can.
+const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Keeps the [`ClusterView`] of each home current, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Locator {
+    views: Vec<watch::Receiver<Arc<ClusterView>>>,
+    _tasks: [TaskGuard; 2],
+}
+
+impl Locator {
+    /// Starts to exchange states. `is_ready` returns whether the gateway's nodes are ready.
+    ///
+    /// # Panics
+    /// If `brokers` lacks the datacenter of `ctx`.
+    pub(crate) fn start(
+        ctx: NodeContext,
+        brokers: Brokers,
+        is_ready: Arc<dyn Fn() -> bool + Send + Sync>,
+        slow: Arc<SlowProducers>,
+    ) -> Self {
+        let own = brokers.position(&ctx.identity.datacenter).expect("the datacenter is a broker");
+        let (map, process) = (ctx.map(), ctx.process.clone());
+        let groups = (0..map.ordering_groups).map(GroupId::ordering);
+        let (watcher, watching) = Watcher::observe(&ctx, groups.clone());
+        let can_serve = move || is_ready() && !groups.clone().any(|group| watcher.is_cut_off(group));
+
+        let first_view = |(home, _)| watch::channel(Arc::new(view(&map, &brokers, home, home, own)));
+        let (senders, views) = (0..).zip(brokers.datacenters()).map(first_view).unzip();
+        let exchange = Exchange {
+            ctx,
+            brokers,
+            own,
+            slow,
+            serving_since: watch::Sender::new(None),
+            responses: Mutex::default(),
+            views: senders,
+        };
+        let exchanging = process.spawn("kafka locator", async move {
+            let exchanges = join_all(exchange.brokers.datacenters().map(|name| exchange.run(name)));
+            join(exchange.track_serving(can_serve), exchanges).await;
+        });
+        Self { views, _tasks: [watching, exchanging.abort_on_drop()] }
+    }
+
+    /// Returns the view for the clients of `home`, which is a position in the list of brokers.
+    pub(crate) fn view(&self, home: u16) -> watch::Receiver<Arc<ClusterView>> {
+        self.views[usize::from(home)].clone()
+    }
+}
+
+/// The state of the locator's task.
+struct Exchange {
+    ctx: NodeContext,
+    brokers: Brokers,
+    /// The ID of this gateway's broker.
+    own: u16,
+    slow: Arc<SlowProducers>,
+    /// `None` while this gateway cannot serve.
+    serving_since: watch::Sender<Option<Instant>>,
+    /// The last response of each datacenter, with the time of its arrival.
+    responses: Mutex<BTreeMap<DatacenterName, (Instant, Vec<GatewayState>)>>,
+    /// By home.
+    views: Vec<watch::Sender<Arc<ClusterView>>>,
+}
+
+impl Exchange {
+    /// Keeps `serving_since` current. Never returns.
+    async fn track_serving(&self, can_serve: impl Fn() -> bool) {
+        loop {
+            let (now, is_serving) = (Instant::now(), can_serve());
+            let was_serving = self.serving_since.borrow().is_some();
+            if is_serving != was_serving {
+                self.serving_since.send_replace(is_serving.then_some(now));
+            }
+            let next =
+                if is_serving { align_timer(now + EXCHANGE_INTERVAL) } else { now + RECOVERY_CHECK_INTERVAL };
+            sleep_until(next).await;
+        }
+    }
+
+    /// Exchanges states with `datacenter`, periodically and when this gateway's own state changes. Never returns.
+    ///
+    /// Each datacenter has its own loop, so that a silent one does not let this gateway's state expire in the others.
+    async fn run(&self, datacenter: &DatacenterName) {
+        let mut serving_since = self.serving_since.subscribe();
+        loop {
+            let next = align_timer(Instant::now() + EXCHANGE_INTERVAL);
+            if let Some(gateways) = self.call(datacenter).await {
+                let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+                responses.insert(datacenter.clone(), (Instant::now(), gateways));
+            }
+            self.update_views();
+            let _ = timeout_at(next, serving_since.changed()).await;
+        }
+    }
+
+    /// Returns the states that the first reachable message-id node of `datacenter` has.
+    async fn call(&self, datacenter: &DatacenterName) -> Option<Vec<GatewayState>> {
+        let (map, local) = (self.ctx.map(), &self.ctx.identity.datacenter);
+        let timeout = EXCHANGE_INTERVAL + 2 * map.round_trip(local, datacenter);
+        let peers: Vec<Peer> = map
+            .nodes_of(Role::MessageId)
+            .filter(|node| node.datacenter == *datacenter)
+            .map(|node| Peer::new(node.address.as_str(), TrafficClass::Calls))
+            .collect();
+        for peer in peers {
+            let state = GatewayState {
+                datacenter: local.0.clone(),
+                serving_ms: self.serving_ms(),
+                slow_producers: self.slow.recent(),
+            };
+            let request = ExchangeGatewaysRequest {
+                envelope: Some(self.ctx.envelope()),
+                state: Some(state),
+                topic: String::new(),
+            };
+            let options = CallOptions::until(Instant::now() + timeout);
+            if let Ok(response) = self.ctx.network.call(&peer, EXCHANGE_GATEWAYS, &request, options).await {
+                return Some(response.gateways);
+            }
+        }
+        None
+    }
+
+    fn serving_ms(&self) -> u64 {
+        let since = *self.serving_since.borrow();
+        since.map_or(0, |since| u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX).max(1))
+    }
+
+    fn update_views(&self) {
+        let map = self.ctx.map();
+        let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
+        if responses.is_empty() {
+            // Until the first response, each home is its own leader.
+            return;
+        }
+        let is_recent = |at: &Instant| at.elapsed() < GATEWAY_STATE_LIFETIME;
+        responses.values_mut().filter(|(at, _)| !is_recent(at)).for_each(|(_, gateways)| gateways.clear());
+        for ((home, home_name), sender) in (0..).zip(self.brokers.datacenters()).zip(&self.views) {
+            let state = |name: &DatacenterName| {
+                let gateways = responses.values().flat_map(|(_, gateways)| gateways);
+                let reported =
+                    gateways.filter(|state| state.datacenter == name.0).map(|state| state.serving_ms);
+                let own = (*name == self.ctx.identity.datacenter).then(|| self.serving_ms());
+                BrokerState {
+                    distance: map.round_trip(home_name, name),
+                    serving: Duration::from_millis(reported.chain(own).max().unwrap_or(0)),
+                    responds: responses.get(name).is_some_and(|(at, _)| is_recent(at)),
+                    is_member: map.datacenter(name).is_some_and(|datacenter| !datacenter.lost),
+                }
+            };
+            let states: Vec<BrokerState> = self.brokers.datacenters().map(state).collect();
+            let current = sender.borrow().clone();
+            let leader =
+                choose(&states, home, self.own, u16::try_from(current.leader.node_id).unwrap_or(home));
+            let next = view(&map, &self.brokers, home, leader, self.own);
+            if next.leader != current.leader {
+                tracing::debug!(home = %home_name, leader, "the leader for Kafka's clients has changed");
+            }
+            if next != *current {
+                sender.send_replace(Arc::new(next));
+            }
+        }
+    }
+}
+
+/// Returns the view that the broker `own` gives the clients of `home`. It omits datacenters that are not in the cluster.
+fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -> ClusterView {
+    let advertised = brokers.advertised(home);
+    let leading = advertised[usize::from(leader)].clone();
+    let is_listed =
+        |(broker, name): &(Broker, &DatacenterName)| *broker == leading || map.datacenter(name).is_some();
+    let listed = advertised.into_iter().zip(brokers.datacenters()).filter(is_listed);
+    ClusterView {
+        // Kafka's tools expect 16 bytes in this encoding.
+        cluster_id: BASE64_URL_SAFE_NO_PAD.encode(map.cluster.to_string()),
+        brokers: listed.map(|(broker, _)| broker).collect(),
+        leader: leading,
+        is_leader: leader == own,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_testkit::MapBuilder;
+
+    use super::*;
+
+    #[test]
+    fn view_lists_the_datacenters_of_the_cluster() {
+        let map = MapBuilder::three_datacenters().build();
+        let brokers: Brokers = "nyc=a:9092,lax=b:9092,sea=c:9092".parse().unwrap();
+        let view = view(&map, &brokers, 2, 0, 2);
+        let listed: Vec<_> = view.brokers.iter().map(|broker| (broker.node_id, broker.port)).collect();
+        assert_eq!(listed, [(0, 9095), (2, 9092)]);
+        assert_eq!((&view.leader, view.is_leader, view.cluster_id.len()), (&view.brokers[0], false, 22));
+    }
+}
