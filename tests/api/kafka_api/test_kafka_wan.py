@@ -1,0 +1,109 @@
+"""Offsets and rates with real round-trip times between the datacenters."""
+
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from client import TIMEOUT, wait_until
+from cluster import DATACENTERS
+from trunkline.v1 import log_pb2, log_pb2_grpc
+
+from kafka_api.libraries import Producer
+from kafka_api.wire import NO_OFFSET, batch, connect, values
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def broker(wan):
+    with connect(wan) as connection:
+        yield connection
+
+
+@pytest.mark.parametrize("count, size", [(9_000, 8), (30, 100_000)])
+def test_concurrent_batches_are_at_their_reported_offsets(wan, broker, topic, count, size):
+    assert broker.create(topic, settings={"max.message.bytes": 4_000_000}) == "NONE"
+    batches = {datacenter: [[os.urandom(size) for _ in range(count)] for _ in range(5)] for datacenter in DATACENTERS}
+
+    def write(datacenter):
+        with connect(wan, datacenter) as connection:
+            wait_until(lambda: connection.describe(topic).partitions)
+            return [(connection.write(topic, *one), one) for one in batches[datacenter]]
+
+    with ThreadPoolExecutor() as pool:
+        written = sorted(one for results in pool.map(write, DATACENTERS) for one in results)
+    assert [offset for offset, _ in written] == list(range(0, 15 * count, count))
+    expected = [hash(value) for _, one in written for value in one]
+    for datacenter in DATACENTERS:
+        with connect(wan, datacenter) as connection:
+            assert list(map(hash, values(connection.read(topic, 15 * count)))) == expected
+
+
+def test_lagging_datacenter_knows_each_acknowledged_offset(wan, broker, topic):
+    assert broker.create(topic) == "NONE"
+    with connect(wan, "sea") as sea, connect(wan, "sea") as reader:
+        wait_until(lambda: sea.offset(topic).error_code == "NONE")
+        for offset in range(0, 40, 2):
+            assert broker.write(topic, b"x") == offset
+            assert sea.offset(topic).offset == offset + 1
+            assert broker.write(topic, b"y") == offset + 1
+            assert reader.fetch(topic, offset + 2).error_code == "NONE"
+            assert broker.commit(topic, topic, offset) == "NONE"
+            assert sea.committed(topic) == {(topic, 0): offset}
+        assert sea.fetch(topic, 41).error_code == "OFFSET_OUT_OF_RANGE"
+
+
+def test_retry_in_another_datacenter_is_stored_once(wan, broker, topic):
+    assert broker.create(topic) == "NONE"
+    producer = {"producer_id": broker.InitProducerId(transactional_id=None).producer_id, "epoch": 0}
+    assert broker.produce(topic, batch([b"a", b"b"], sequence=0, **producer)).base_offset == 0
+    with connect(wan, "sea") as sea:
+        wait_until(lambda: sea.offset(topic).error_code == "NONE")
+        # sarama adds records to a batch that it retries.
+        for retry in ([b"a", b"b"], [b"a", b"b", b"c"]):
+            assert sea.produce(topic, batch(retry, sequence=0, **producer)).base_offset == 0
+        assert sea.produce(topic, batch([b"d"], sequence=3, **producer)).base_offset == 3
+        assert values(sea.read(topic, 4)) == [b"a", b"b", b"c", b"d"]
+
+
+def write_time(producer, topic, count):
+    """The seconds that `count` records of 1,000 bytes take, once the producer is connected."""
+    producer.write(topic, b"first")
+    began = time.monotonic()
+    producer.write(topic, *[bytes(1000)] * count)
+    return time.monotonic() - began
+
+
+def test_larger_batches_raise_the_rate(wan, broker, topic, library):
+    assert broker.create(topic) == "NONE"
+    times = []
+    for size in (16_384, 1_000_000):
+        with Producer(library, wan.kafka(), enable_idempotence=True, batch_size=size, linger_ms=20) as producer:
+            times.append(write_time(producer, topic, 2000))
+    print(f"{library}: {2000 / times[0]:.0f} records/s with batches of 16 kB, {2000 / times[1]:.0f} with 1 MB")
+    assert times[1] < times[0] / 2
+
+
+def test_local_acks_do_not_wait_for_the_wan(wan, broker, topic, library):
+    local = f"{topic}-local"
+    assert broker.create(topic) == broker.create(local, settings={"trunkline.local.acks": "true"}) == "NONE"
+    with Producer(library, wan.kafka("sea"), enable_idempotence=True, batch_size=16_384) as producer:
+        times = [write_time(producer, name, 1000) for name in (topic, local)]
+    assert times[1] < times[0] / 2
+    assert values(broker.read(local, 1001)) == [b"first", *[bytes(1000)] * 1000]
+    assert broker.produce(local, batch([b"x"])).base_offset == NO_OFFSET
+
+
+def test_producer_with_one_small_batch_in_flight_is_listed(wan, broker, topic):
+    assert broker.create(topic) == "NONE"
+    log = log_pb2_grpc.LogServiceStub(wan.client("nyc").channel)
+    with Producer("kafka-python", wan.kafka("sea"), client_id="one-by-one") as producer:
+
+        def write_and_list():
+            producer.write(topic, *[bytes(1000)] * 500)
+            return log.ListSlowProducers(log_pb2.ListSlowProducersRequest(topic=topic), TIMEOUT).producers
+
+        [listed] = wait_until(write_and_list, 2 * TIMEOUT)
+    assert (listed.client_id, listed.datacenter) == ("one-by-one", "sea")
+    assert 0 < listed.batch_bytes <= 16_384

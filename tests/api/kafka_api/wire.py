@@ -1,0 +1,253 @@
+"""Sends single Kafka requests. kafka-python encodes and decodes them, so they share no code with the gateway."""
+
+import collections
+import contextlib
+import functools
+import io
+import socket
+
+from client import TIMEOUT, wait_until
+from cluster import DATACENTERS
+from credentials import PLAINTEXT
+from kafka import errors
+from kafka.protocol import admin, consumer, metadata, producer, sasl
+from kafka.record import MemoryRecords
+from kafka.record.default_records import DefaultRecordBatchBuilder
+
+# The lowest and the highest version of each API that the gateway serves.
+VERSIONS = {
+    **dict(Produce=(3, 8), Fetch=(4, 11), ListOffsets=(1, 7), Metadata=(0, 8), InitProducerId=(0, 1)),
+    **dict(FindCoordinator=(0, 2), JoinGroup=(0, 5), SyncGroup=(0, 3), Heartbeat=(0, 3), LeaveGroup=(0, 3)),
+    **dict(OffsetCommit=(2, 7), OffsetFetch=(1, 5), OffsetDelete=(0, 0), ListGroups=(0, 4), DescribeGroups=(0, 4), DeleteGroups=(0, 1)),
+    **dict(CreateTopics=(2, 4), DeleteTopics=(1, 3), CreatePartitions=(0, 1), DeleteRecords=(0, 1), DescribeLogDirs=(1, 1)),
+    **dict(DescribeConfigs=(1, 3), AlterConfigs=(0, 1), IncrementalAlterConfigs=(0, 0)),
+    **dict(ApiVersions=(0, 4), SaslHandshake=(0, 1), SaslAuthenticate=(0, 1)),
+}
+MESSAGES = {name: kind for module in (admin, consumer, metadata, producer, sasl) for name, kind in vars(module).items()}
+# Kafka's names of the errors that kafka-python names differently.
+ERRORS = {0: "NONE", 6: "NOT_LEADER_OR_FOLLOWER", 10: "MESSAGE_TOO_LARGE", 17: "INVALID_TOPIC_EXCEPTION"}
+# In the order of their numbers.
+CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
+LATEST, EARLIEST, MAX_TIMESTAMP = -1, -2, -3
+# The base offset of a batch that is acknowledged without an offset.
+NO_OFFSET = -(1 << 40)
+TOPIC_RESOURCE = 2
+SET, DELETE, APPEND, SUBTRACT = range(4)
+TIMEOUT_MS = int(TIMEOUT * 1000)
+
+# To write one, leave the fields from `offset` on unset. Without a timestamp, it gets the current time.
+Record = collections.namedtuple(
+    "Record", "value key headers timestamp offset partition codec has_append_time", defaults=(None, (), None, None, None, None, False)
+)
+
+
+def batch(records, codec="none", producer_id=-1, epoch=-1, sequence=-1):
+    """Encodes `Record`s or values. The batch stays uncompressed unless the codec makes it smaller."""
+    builder = DefaultRecordBatchBuilder(2, CODECS.index(codec), False, producer_id, epoch, sequence, 1 << 30)
+    for offset, record in enumerate(records):
+        record = record if isinstance(record, Record) else Record(record)
+        builder.append(offset, record.timestamp, record.key, record.value, list(record.headers))
+    return bytes(builder.build())
+
+
+def decode_records(encoded):
+    records = []
+    for one in MemoryRecords(bytes(encoded)):
+        assert one.validate_crc()
+        common = {"codec": CODECS[one.compression_type], "has_append_time": bool(one.timestamp_type)}
+        records += [Record(record.value, record.key, tuple(record.headers), record.timestamp, record.offset, **common) for record in one]
+    return records
+
+
+def values(records):
+    return [record.value for record in records]
+
+
+class Fields(dict):
+    """A part of a response. An error code is its name, and records are decoded."""
+
+    def __getattr__(self, name):
+        if name not in self:
+            raise AttributeError(name)
+        return self[name]
+
+
+def to_fields(schema, message, version):
+    fields = Fields()
+    for name, field in schema.fields.items():
+        if not field.for_version_q(version):
+            continue
+        value = getattr(message, name)
+        if value and field.is_struct_array():
+            value = [to_fields(field, item, version) for item in value]
+        elif name == "error_code":
+            value = ERRORS.get(value) or errors.for_code(value).message
+        elif name == "records" and value is not None:
+            value = decode_records(value)
+        fields[name] = value
+    return fields
+
+
+def from_fields(schema, fields):
+    """Replaces the dicts in `fields` with kafka-python's classes."""
+
+    def convert(field, value):
+        return [field.data_class(**from_fields(field, item)) for item in value] if value and field.is_struct_array() else value
+
+    return {name: convert(schema.fields[name], value) for name, value in fields.items()}
+
+
+class Requests:
+    """Short forms of common requests, for a class with a method `call`. Most return the result of their one topic or partition.
+
+    `self.Metadata(topics=None)` is `self.call("Metadata", topics=None)`. Further keywords also go to `call`.
+    """
+
+    def __getattr__(self, api):
+        if api not in VERSIONS:
+            raise AttributeError(api)
+        return functools.partial(self.call, api)
+
+    def create(self, topic, partitions=1, settings=None, replicas=-1, **fields):
+        configs = [{"name": name, "value": str(value)} for name, value in (settings or {}).items()]
+        new = {"name": topic, "num_partitions": partitions, "replication_factor": replicas, "assignments": [], "configs": configs}
+        return self.CreateTopics(topics=[new], timeout_ms=TIMEOUT_MS, **fields).topics[0].error_code
+
+    def grow(self, topic, count, **fields):
+        topics = [{"name": topic, "count": count, "assignments": None}]
+        return self.CreatePartitions(topics=topics, timeout_ms=TIMEOUT_MS, **fields).results[0].error_code
+
+    def delete(self, topic, **fields):
+        return self.DeleteTopics(topic_names=[topic], timeout_ms=TIMEOUT_MS, **fields).responses[0].error_code
+
+    def describe(self, topic, create=False, **fields):
+        return self.Metadata(topics=[{"name": topic}], allow_auto_topic_creation=create, **fields).topics[0]
+
+    def settings(self, topic, keys=None, **fields):
+        """The values of a topic's settings, by name."""
+        resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configuration_keys": keys}
+        return {one.name: one.value for one in self.DescribeConfigs(resources=[resource], **fields).results[0].configs}
+
+    def alter(self, topic, settings, operation=SET, **fields):
+        configs = [{"name": name, "config_operation": operation, "value": value} for name, value in settings.items()]
+        resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
+        return self.IncrementalAlterConfigs(resources=[resource], **fields).responses[0].error_code
+
+    def replace_settings(self, topic, settings, **fields):
+        configs = [{"name": name, "value": value} for name, value in settings.items()]
+        resource = {"resource_type": TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
+        return self.AlterConfigs(resources=[resource], **fields).responses[0].error_code
+
+    def produce(self, topic, encoded, partition=0, acks=-1, **fields):
+        """The result also has the `throttle_time_ms` of the response."""
+        data = [{"name": topic, "partition_data": [{"index": partition, "records": encoded}]}]
+        response = self.Produce(transactional_id=None, acks=acks, timeout_ms=TIMEOUT_MS, topic_data=data, **fields)
+        return Fields(response.responses[0].partition_responses[0], throttle_time_ms=response.throttle_time_ms)
+
+    def write(self, topic, *records, partition=0):
+        """Writes one batch, and returns its base offset."""
+        result = self.produce(topic, batch(records), partition)
+        assert result.error_code == "NONE", result
+        return result.base_offset
+
+    def fetch(self, topic, offset=0, partition=0, wait_ms=0, limit=8 << 20, **fields):
+        topics = [{"topic": topic, "partitions": [{"partition": partition, "fetch_offset": offset, "partition_max_bytes": limit}]}]
+        return self.Fetch(replica_id=-1, max_wait_ms=wait_ms, min_bytes=1, topics=topics, **fields).responses[0].partitions[0]
+
+    def offset(self, topic, timestamp=LATEST, partition=0, **fields):
+        topics = [{"name": topic, "partitions": [{"partition_index": partition, "timestamp": timestamp}]}]
+        return self.ListOffsets(topics=topics, **fields).topics[0].partitions[0]
+
+    def trim(self, topic, offset, partition=0, **fields):
+        topics = [{"name": topic, "partitions": [{"partition_index": partition, "offset": offset}]}]
+        return self.DeleteRecords(topics=topics, timeout_ms=TIMEOUT_MS, **fields).topics[0].partitions[0]
+
+    def commit(self, group, topic, offset, partition=0, generation=-1, metadata="", epoch=-1, **fields):
+        entry = {"partition_index": partition, "committed_offset": offset, "committed_metadata": metadata, "committed_leader_epoch": epoch}
+        topics = [{"name": topic, "partitions": [entry]}]
+        response = self.OffsetCommit(group_id=group, generation_id_or_member_epoch=generation, topics=topics, **fields)
+        return response.topics[0].partitions[0].error_code
+
+    def committed(self, group, **fields):
+        """The offsets of a consumer group, by topic and partition. Empty after an error."""
+        topics = self.OffsetFetch(group_id=group, topics=None, **fields).topics
+        return {(topic.name, one.partition_index): one.committed_offset for topic in topics for one in topic.partitions}
+
+    def group(self, group, **fields):
+        return self.DescribeGroups(groups=[group], **fields).groups[0]
+
+
+class Connection(Requests, contextlib.AbstractContextManager):
+    """Raises ConnectionError once the broker has closed the connection. A token is sent with SASL PLAIN."""
+
+    def __init__(self, address, credential=PLAINTEXT, client_id="test"):
+        host, port = address.split(":")
+        self.socket = socket.create_connection((host, int(port)), 2 * TIMEOUT)
+        if credential.ca:
+            self.socket = credential.ssl_context().wrap_socket(self.socket, server_hostname=host)
+        self.reader, self.client_id, self.sent, self.pending = self.socket.makefile("rb"), client_id, 0, collections.deque()
+        if credential.token:
+            result = self.authenticate(credential.token)
+            assert result.error_code == "NONE", result
+
+    def __exit__(self, *_):
+        self.reader.close()
+        self.socket.close()
+
+    def authenticate(self, token):
+        assert self.SaslHandshake(mechanism="PLAIN").error_code == "NONE"
+        return self.SaslAuthenticate(auth_bytes=f"\0user\0{token}".encode())
+
+    def send(self, api, version=None, **fields):
+        """Uses the highest version by default. Fields that the version lacks are left out."""
+        kind, version = MESSAGES[f"{api}Request"], VERSIONS[api][1] if version is None else version
+        request = kind(version=version, **from_fields(kind, fields))
+        self.sent += 1
+        request.with_header(self.sent, self.client_id)
+        self.socket.sendall(request.encode(header=True, framed=True))
+        self.pending.append((MESSAGES[f"{api}Response"], version, self.sent))
+
+    def receive(self):
+        """The response to the oldest request that has none yet."""
+        kind, version, correlation_id = self.pending.popleft()
+        size = self.reader.read(4)
+        if not size:
+            raise ConnectionError("the broker has closed the connection")
+        frame = self.reader.read(int.from_bytes(size, "big"))
+        assert int.from_bytes(frame[:4], "big") == correlation_id
+        stream = io.BytesIO(frame)
+        response = kind.decode(stream, version=version, header=True)
+        assert not stream.read(), "the response is longer than its fields"
+        return to_fields(kind, response, version)
+
+    def call(self, api, **fields):
+        self.send(api, **fields)
+        return self.receive()
+
+    def read(self, topic, count, partition=0):
+        """Fetches from offset 0 until at least `count` records have arrived."""
+        records = []
+
+        def attempt():
+            records.extend(self.fetch(topic, records[-1].offset + 1 if records else 0, partition, wait_ms=1000).records)
+            return len(records) >= count
+
+        wait_until(attempt)
+        return records
+
+    def leader(self):
+        """The datacenter to which this broker sends the clients of this port."""
+        return DATACENTERS[self.Metadata(topics=[]).controller_id]
+
+
+def connect(cluster, datacenter="nyc", credential=None):
+    """Connects to a datacenter, and waits until it serves its own clients."""
+    connection = Connection(cluster.kafka(datacenter), credential or cluster.admin())
+    wait_until(lambda: connection.leader() == datacenter)
+    return connection
+
+
+def port_for(cluster, broker, home):
+    """The address at which the datacenter `broker` serves the clients of `home`."""
+    host, port = cluster.kafka(broker).split(":")
+    return f"{host}:{int(port) + (0 if broker == home else 1 + DATACENTERS.index(home))}"
