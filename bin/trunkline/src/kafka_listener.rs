@@ -94,7 +94,7 @@ impl KafkaListener {
         let bound = BoundSockets::new(sockets);
         let serve = move |connection: Arc<Connection>, socket: Box<dyn Socket>, closing| {
             let running = served.state().running.clone();
-            let home = ports.home(connection.local_port().unwrap_or(ports.first));
+            let home = ports.home(connection.local_port());
             async move {
                 let Some(Running { gateway, stopped: [push, pop] }) = running else { return };
                 tokio::select! {

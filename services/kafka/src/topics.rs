@@ -1,4 +1,4 @@
-//! Looks up topics, and caches the facts that Produce and Fetch need.
+//! Looks up topics, and caches the facts that Produce needs.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,8 +27,6 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A topic as it was at most a few seconds ago, unless lookups fail.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct KnownTopic {
-    pub(crate) id: u64,
-    pub(crate) partitions: u32,
     /// Whether producers are acknowledged at LOCAL.
     pub(crate) local_acks: bool,
     /// The size limit of a record batch as it is sent.
@@ -42,8 +40,6 @@ impl KnownTopic {
         let options = topic.options.as_ref().unwrap_or(&none);
         let settings = Settings::of(options);
         Self {
-            id: topic.topic_id,
-            partitions: options.partition_count().get(),
             local_acks: options.kafka_local_acks,
             batch_bytes_max: settings.batch_bytes_max(),
             rules: settings.rules(),

@@ -1,9 +1,9 @@
 //! Converts one batch of a Produce request to a request of the `PushStream`.
 
 use bytes::Bytes;
-use trunkline_api::batch::Summary;
 use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushStreamRequest};
 use trunkline_kafka_wire::ErrorCode;
+use trunkline_types::ProducerId;
 
 use super::Entry;
 use crate::call::Call;
@@ -53,7 +53,9 @@ impl Destination {
             ..Default::default()
         };
         if let Some(summary) = summary.filter(|summary| summary.producer_id >= 0) {
-            batch.producer_id = producer_id(summary);
+            // Each epoch is another producer, because its numbers start again.
+            batch.producer_id =
+                ProducerId::of_kafka(summary.producer_id, summary.producer_epoch).0.to_vec().into();
             // The push server rejects 0.
             batch.producer_sequence = u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1);
             batch.sequence_wraps = true;
@@ -68,10 +70,4 @@ impl Destination {
             ..PushStreamRequest::default()
         })
     }
-}
-
-/// Returns an ID with the prefix of generated ones. Each epoch is another producer, because its numbers start again.
-fn producer_id(summary: Summary) -> Bytes {
-    let (id, epoch) = (summary.producer_id.to_be_bytes(), summary.producer_epoch.to_be_bytes());
-    [&[0xff_u8; 4][..], &id[..], &epoch[..], &[0_u8; 2][..]].concat().into()
 }

@@ -6,6 +6,7 @@ use trunkline_api::v1::{
     AckLevel, BatchRules, Compression, Message, PushStreamResponse, PushStreamResult, push_service,
 };
 use trunkline_rpc::Router;
+use trunkline_types::ProducerId;
 
 use super::*;
 
@@ -118,7 +119,7 @@ async fn batches_keep_their_order_and_each_epoch_is_a_producer() {
     assert!(join_all(sent).await.iter().map(|result| result.base_offset).eq([0, 1, 2]));
     let batches: Vec<_> = fixture.received().into_iter().map(|request| request.batch.unwrap()).collect();
     assert!(batches.iter().map(|batch| batch.producer_sequence).eq([1, 8, 1]));
-    assert_eq!(batches[2].producer_id[..], [255, 255, 255, 255, 0, 0, 0, 0, 0, 0, 0, 9, 0, 1, 0, 0]);
+    assert_eq!(batches[2].producer_id[..], ProducerId::of_kafka(9, 1).0);
     assert_eq!((&batches[0].records, batches[0].sequence_wraps), (&idempotent(&batch, 0, 0), true));
 }
 
