@@ -7,7 +7,7 @@ use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A};
 
 use crate::call::Call;
 use crate::connection::Handlers;
-use crate::groups::Groups;
+use crate::groups::{self, CommitQueue};
 use crate::produce::{self, Producer, SlowProducers};
 use crate::topics::Topics;
 use crate::{admin, configs, fetch, metadata, offsets};
@@ -16,16 +16,19 @@ use crate::{admin, configs, fetch, metadata, offsets};
 pub(crate) struct ConnectionHandlers {
     topics: Arc<Topics>,
     producer: Producer,
-    groups: Groups,
+    commits: CommitQueue,
 }
 
 impl ConnectionHandlers {
     pub(crate) fn new(topics: Arc<Topics>, slow_producers: Arc<SlowProducers>) -> Self {
-        Self { topics, producer: Producer::new(slow_producers), groups: Groups::default() }
+        Self { topics, producer: Producer::new(slow_producers), commits: CommitQueue::default() }
     }
 
     async fn dispatch(&self, call: &Call, request: Q) -> A {
-        let (topics, groups) = (&*self.topics, &self.groups);
+        let topics = &*self.topics;
+        if follows_commits(&request) {
+            self.commits.wait_for_earlier().await;
+        }
         match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
             Q::InitProducerId(request) => A::InitProducerId(produce::init_producer_id(call, request).await),
@@ -48,22 +51,36 @@ impl ConnectionHandlers {
             Q::IncrementalAlterConfigs(request) => {
                 A::IncrementalAlterConfigs(configs::incremental_alter_configs(call, topics, request).await)
             }
-            Q::FindCoordinator(request) => A::FindCoordinator(groups.find_coordinator(call, request).await),
-            Q::JoinGroup(request) => A::JoinGroup(groups.join_group(call, request).await),
-            Q::SyncGroup(request) => A::SyncGroup(groups.sync_group(call, request).await),
-            Q::Heartbeat(request) => A::Heartbeat(groups.heartbeat(call, request).await),
-            Q::LeaveGroup(request) => A::LeaveGroup(groups.leave_group(call, request).await),
-            Q::OffsetCommit(request) => A::OffsetCommit(groups.offset_commit(call, request).await),
-            Q::OffsetFetch(request) => A::OffsetFetch(groups.offset_fetch(call, request).await),
-            Q::OffsetDelete(request) => A::OffsetDelete(groups.offset_delete(call, request).await),
-            Q::ListGroups(request) => A::ListGroups(groups.list_groups(call, request).await),
-            Q::DescribeGroups(request) => A::DescribeGroups(groups.describe_groups(call, request).await),
-            Q::DeleteGroups(request) => A::DeleteGroups(groups.delete_groups(call, request).await),
+            Q::FindCoordinator(request) => A::FindCoordinator(groups::find_coordinator(call, &request)),
+            Q::JoinGroup(request) => A::JoinGroup(groups::join_group(call, request).await),
+            Q::SyncGroup(request) => A::SyncGroup(groups::sync_group(call, request).await),
+            Q::Heartbeat(request) => A::Heartbeat(groups::heartbeat(call, request).await),
+            Q::LeaveGroup(request) => A::LeaveGroup(groups::leave_group(call, request).await),
+            Q::OffsetCommit(request) => A::OffsetCommit(self.commits.offset_commit(call, request).await),
+            Q::OffsetFetch(request) => A::OffsetFetch(groups::offset_fetch(call, request).await),
+            Q::OffsetDelete(request) => A::OffsetDelete(groups::offset_delete(call, request).await),
+            Q::ListGroups(request) => A::ListGroups(groups::list_groups(call, request).await),
+            Q::DescribeGroups(request) => A::DescribeGroups(groups::describe_groups(call, request).await),
+            Q::DeleteGroups(request) => A::DeleteGroups(groups::delete_groups(call, request).await),
             Q::ApiVersions(_) | Q::SaslHandshake(_) | Q::SaslAuthenticate(_) => {
                 unreachable!("the connection answers these itself")
             }
         }
     }
+}
+
+/// Returns whether a request must start after the connection's earlier commits have ended. A heartbeat need not, and
+/// deletions run alone anyway.
+fn follows_commits(request: &Q) -> bool {
+    matches!(
+        request,
+        Q::JoinGroup(_)
+            | Q::SyncGroup(_)
+            | Q::LeaveGroup(_)
+            | Q::OffsetFetch(_)
+            | Q::ListGroups(_)
+            | Q::DescribeGroups(_)
+    )
 }
 
 impl Handlers for ConnectionHandlers {

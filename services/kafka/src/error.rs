@@ -84,7 +84,10 @@ fn invalid(error: &Status, field: &str) -> ErrorCode {
 /// A producer retries each of these codes with the same sequence number.
 fn retryable(error: &Status, operation: Operation) -> ErrorCode {
     match operation {
-        Operation::Group => ErrorCode::COORDINATOR_NOT_AVAILABLE,
+        // The client waits, and asks the same broker again.
+        Operation::Group if status::retry_after(error).is_some() => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
+        // A member keeps its partitions, and looks up its coordinator again.
+        Operation::Group => ErrorCode::NOT_COORDINATOR,
         Operation::Read => ErrorCode::NOT_LEADER_OR_FOLLOWER,
         Operation::Write if matches!(Cause::of(error), Cause::CutOff | Cause::Draining) => {
             ErrorCode::NOT_LEADER_OR_FOLLOWER

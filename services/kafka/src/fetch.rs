@@ -39,7 +39,7 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchRespon
             ..FetchResponse::default()
         };
     }
-    drop_repeats(&mut request.topics);
+    drop_repeats(&mut request.topics, |partition| partition.index);
     let mut entries = Vec::new();
     for topic in &request.topics {
         entries.extend(topic.partitions.iter().map(|partition| (topic.name.as_str(), partition)));
@@ -72,11 +72,12 @@ pub(crate) async fn fetch(call: &Call, mut request: FetchRequest) -> FetchRespon
     FetchResponse { throttle_time_ms: call.throttle_time_ms(), topics, ..FetchResponse::default() }
 }
 
-fn drop_repeats(topics: &mut Vec<Topic<FetchPartition>>) {
+/// Keeps only the first entry for each partition, and the topics that still have one.
+pub(crate) fn drop_repeats<P>(topics: &mut Vec<Topic<P>>, index: fn(&P) -> i32) {
     let mut seen = BTreeSet::new();
     for Topic { name, partitions } in topics.iter_mut() {
         let name = bounded(name);
-        partitions.retain(|partition| seen.insert((name, partition.index)));
+        partitions.retain(|partition| seen.insert((name, index(partition))));
     }
     topics.retain(|topic| !topic.partitions.is_empty());
 }
@@ -97,7 +98,7 @@ pub(crate) fn offset_of(id: u64) -> i64 {
     id.cast_signed() - 1
 }
 
-/// The error of every request for a partition in a datacenter that is not the client's leader.
+/// The error of every request for a leader or a coordinator in a datacenter that is not the client's leader.
 pub(crate) fn not_leader() -> Status {
     status::unavailable(status::reason::REFUSED, "another datacenter is the leader for this client")
 }

@@ -125,13 +125,7 @@ fn for_audit(error: Status, response: Option<&AnyResponse>) -> Status {
 /// Returns whether a part of an administrative request has succeeded, or has an unknown outcome.
 fn may_have_changed(response: &AnyResponse) -> bool {
     let is_possible = |code: ErrorCode| {
-        matches!(
-            code,
-            ErrorCode::NONE
-                | ErrorCode::REQUEST_TIMED_OUT
-                | ErrorCode::NOT_COORDINATOR
-                | ErrorCode::COORDINATOR_NOT_AVAILABLE
-        )
+        matches!(code, ErrorCode::NONE | ErrorCode::REQUEST_TIMED_OUT | ErrorCode::NOT_COORDINATOR)
     };
     match response {
         AnyResponse::CreateTopics(all) => all.results.iter().any(|one| is_possible(one.error_code)),

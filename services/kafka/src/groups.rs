@@ -1,0 +1,123 @@
+//! Translates the requests about classic consumer groups to calls of `ConsumerGroupService`.
+//!
+//! - `members` joins, syncs, renews and removes members.
+//! - `commits` orders and merges a connection's commits. It has the only state.
+//! - `offsets` reads and deletes offsets.
+//! - `admin` lists, describes and deletes consumer groups.
+//!
+//! For a client, the broker that leads its partitions also coordinates every consumer group.
+
+mod admin;
+mod commits;
+mod members;
+mod offsets;
+#[cfg(test)]
+mod tests;
+
+use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::v1::GroupError;
+use trunkline_api::{Status, status};
+use trunkline_kafka_wire::messages::{
+    Broker, FindCoordinatorRequest, FindCoordinatorResponse, PartitionResult,
+};
+use trunkline_kafka_wire::{ErrorCode, Topic};
+use trunkline_rpc::CallContext;
+
+pub(crate) use self::admin::{delete_groups, describe_groups, list_groups};
+pub(crate) use self::commits::CommitQueue;
+pub(crate) use self::members::{heartbeat, join_group, leave_group, sync_group};
+pub(crate) use self::offsets::{offset_delete, offset_fetch};
+use crate::call::Call;
+use crate::error::{Failure, Operation};
+use crate::fetch::not_leader;
+
+// The types of keys in FindCoordinator.
+const GROUP_KEY: i8 = 0;
+const TRANSACTION_KEY: i8 = 1;
+
+pub(crate) fn find_coordinator(call: &Call, request: &FindCoordinatorRequest) -> FindCoordinatorResponse {
+    let Failure { code, message } = match request.key_type {
+        GROUP_KEY => {
+            let Broker { node_id, host, port, .. } = call.view.leader.clone();
+            return FindCoordinatorResponse { node_id, host, port, ..Default::default() };
+        }
+        TRANSACTION_KEY => Failure::no_transactions(),
+        _ => Failure::new(ErrorCode::INVALID_REQUEST, "Trunkline supports only classic consumer groups"),
+    };
+    FindCoordinatorResponse { error_code: code, error_message: Some(message), ..Default::default() }
+}
+
+/// Makes the call of a member, or a commit. Fails unless this broker is the client's coordinator.
+///
+/// No quota delays the call. Responses are in order, so it would delay heartbeats too, and cause a rebalance.
+async fn call_as_member<Q: 'static, A: 'static>(
+    call: &Call,
+    deadline: Instant,
+    method: Unary<Q, A>,
+    request: Q,
+) -> Result<A, Status> {
+    if !call.view.is_leader {
+        return Err(not_leader());
+    }
+    let mut context = CallContext { deadline, ..call.context.clone() };
+    context.caller.is_admitted = true;
+    call.backend.router.call(method, &context, request).await
+}
+
+/// Reports the error of a call. A size limit of consumer groups has the code `full`.
+fn fail_with_limit(call: &Call, error: &Status, full: ErrorCode) -> ErrorCode {
+    match call.fail(error, Operation::Group).code {
+        ErrorCode::POLICY_VIOLATION => full,
+        code => code,
+    }
+}
+
+/// Records for the audit log that the client may not use the offsets of `topic`.
+fn record_denial(call: &Call, topic: &str) {
+    let client = &call.context.caller.authentication;
+    let message = format!("{client} does not have the consume or manage permission on topic {topic:.255}");
+    call.fail(&status::permission_denied(message), Operation::Group);
+}
+
+/// Gives each partition of `topics`, in order, the next of `codes`.
+fn partition_results(
+    call: &Call,
+    topics: Vec<Topic<i32>>,
+    codes: impl IntoIterator<Item = ErrorCode>,
+) -> Vec<Topic<PartitionResult>> {
+    let (mut codes, mut results) = (codes.into_iter(), Vec::with_capacity(topics.len()));
+    for topic in topics {
+        let topic = topic.map(|_, index| PartitionResult {
+            index,
+            error_code: codes.next().unwrap_or(ErrorCode::UNKNOWN_SERVER_ERROR),
+        });
+        if topic.partitions.iter().any(|result| result.error_code == ErrorCode::TOPIC_AUTHORIZATION_FAILED) {
+            record_denial(call, &topic.name);
+        }
+        results.push(topic);
+    }
+    results
+}
+
+/// Converts the number of a [`GroupError`].
+fn code_of(error: i32) -> ErrorCode {
+    let Ok(error) = GroupError::try_from(error) else { return ErrorCode::UNKNOWN_SERVER_ERROR };
+    match error {
+        GroupError::Unspecified => ErrorCode::NONE,
+        GroupError::UnknownMemberId => ErrorCode::UNKNOWN_MEMBER_ID,
+        GroupError::IllegalGeneration => ErrorCode::ILLEGAL_GENERATION,
+        GroupError::RebalanceInProgress => ErrorCode::REBALANCE_IN_PROGRESS,
+        GroupError::FencedInstanceId => ErrorCode::FENCED_INSTANCE_ID,
+        GroupError::MemberIdRequired => ErrorCode::MEMBER_ID_REQUIRED,
+        GroupError::InconsistentGroupProtocol => ErrorCode::INCONSISTENT_GROUP_PROTOCOL,
+        GroupError::InvalidSessionTimeout => ErrorCode::INVALID_SESSION_TIMEOUT,
+        GroupError::GroupMaxSizeReached => ErrorCode::GROUP_MAX_SIZE_REACHED,
+        GroupError::NonEmptyGroup => ErrorCode::NON_EMPTY_GROUP,
+        GroupError::GroupSubscribedToTopic => ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC,
+        GroupError::UnknownTopicOrPartition => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+        GroupError::TopicAuthorizationFailed => ErrorCode::TOPIC_AUTHORIZATION_FAILED,
+        GroupError::OffsetMetadataTooLarge => ErrorCode::OFFSET_METADATA_TOO_LARGE,
+        GroupError::InvalidCommitOffsetSize => ErrorCode::INVALID_COMMIT_OFFSET_SIZE,
+    }
+}

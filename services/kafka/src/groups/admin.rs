@@ -1,0 +1,171 @@
+//! ListGroups, DescribeGroups and DeleteGroups.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+use trunkline_api::method::Unary;
+use trunkline_api::v1::{self, ConsumerGroupState, consumer_group_service as service};
+use trunkline_api::{Code, Message, Status, status};
+use trunkline_kafka_wire::ErrorCode;
+use trunkline_kafka_wire::messages::{
+    DeleteGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest,
+    DescribeGroupsResponse, DescribedGroup, DescribedMember, ListGroupsRequest, ListGroupsResponse,
+    ListedGroup,
+};
+use trunkline_rpc::Reservation;
+use trunkline_types::limits::OVERLOAD_RETRY;
+
+use super::code_of;
+use crate::admin::{AdminError, for_resources, run_all};
+use crate::call::Call;
+use crate::error::Operation;
+
+/// The bits of Kafka's ACL operations that the `group` permission allows: READ, DELETE and DESCRIBE (KIP-430).
+const OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
+
+/// Lists the consumer groups that this broker coordinates, which is all or none. Clients ask every broker, and not all of
+/// them remove repeats.
+pub(crate) async fn list_groups(call: &Call, request: ListGroupsRequest) -> ListGroupsResponse {
+    let listed = if call.view.is_leader { list(call, request.states_filter).await } else { Ok(Vec::new()) };
+    let (error_code, groups) = match listed {
+        Ok(groups) => (ErrorCode::NONE, groups),
+        Err(error) if error.code() == Code::PermissionDenied => (ErrorCode::NONE, Vec::new()),
+        Err(error) => match call.fail(&error, Operation::Group).code {
+            // Clients do not retry a listing after NOT_COORDINATOR.
+            ErrorCode::NOT_COORDINATOR => (ErrorCode::COORDINATOR_NOT_AVAILABLE, Vec::new()),
+            code => (code, Vec::new()),
+        },
+    };
+    ListGroupsResponse { throttle_time_ms: call.throttle_time_ms(), error_code, groups }
+}
+
+async fn list(call: &Call, states: Vec<String>) -> Result<Vec<ListedGroup>, Status> {
+    let states: BTreeSet<String> = states.iter().map(|state| state.trim().to_ascii_lowercase()).collect();
+    let (mut groups, mut held, mut page_token) = (Vec::new(), Vec::new(), String::new());
+    loop {
+        let request = v1::ListConsumerGroupsRequest { page_token, ..Default::default() };
+        let (page, reservation) = read_part(call, service::LIST_CONSUMER_GROUPS, request).await?;
+        held.extend(reservation);
+        for summary in page.consumer_groups {
+            let group_state = state_name(summary.state()).to_owned();
+            if states.is_empty() || states.contains(&group_state.to_ascii_lowercase()) {
+                groups.push(ListedGroup {
+                    group_id: summary.name,
+                    protocol_type: summary.protocol_type,
+                    group_state,
+                });
+            }
+        }
+        if page.next_page_token.is_empty() {
+            return Ok(groups);
+        }
+        page_token = page.next_page_token;
+    }
+}
+
+/// Tools name all consumer groups in one request, so their number has no limit. Those for which time or memory is lacking get
+/// an error that clients retry.
+pub(crate) async fn describe_groups(call: &Call, request: DescribeGroupsRequest) -> DescribeGroupsResponse {
+    let described = run_all(distinct(request.groups), |name: String| describe(call, name)).await;
+    let mut groups: Vec<DescribedGroup> = described.into_iter().map(|(group, _)| group).collect();
+    if request.include_authorized_operations {
+        for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::NONE) {
+            group.authorized_operations = OPERATIONS;
+        }
+    }
+    DescribeGroupsResponse { throttle_time_ms: call.throttle_time_ms(), groups }
+}
+
+async fn describe(call: &Call, group_id: String) -> (DescribedGroup, Option<Reservation>) {
+    let request = v1::GetConsumerGroupRequest { consumer_group: group_id.clone() };
+    let (group, reservation) = match read_part(call, service::GET_CONSUMER_GROUP, request).await {
+        Ok((found, reservation)) => (description(found.membership.unwrap_or_default()), reservation),
+        Err(error) if error.code() == Code::NotFound => {
+            (DescribedGroup { group_state: "Dead".to_owned(), ..Default::default() }, None)
+        }
+        Err(error) => {
+            let error_code = call.fail(&error, Operation::Group).code;
+            (DescribedGroup { error_code, ..Default::default() }, None)
+        }
+    };
+    (DescribedGroup { group_id, ..group }, reservation)
+}
+
+/// As in Kafka, only a stable consumer group shows its protocol, and the metadata and assignments of its members.
+fn description(membership: v1::Membership) -> DescribedGroup {
+    let state = membership.state();
+    let protocol = (state == ConsumerGroupState::Stable).then_some(membership.protocol);
+    let mut members = Vec::with_capacity(membership.members.len());
+    for member in membership.members {
+        let properties = member.properties.unwrap_or_default();
+        let chosen = properties.protocols.into_iter().find(|one| Some(&one.name) == protocol.as_ref());
+        let (metadata, assignment) = chosen.map(|one| (one.metadata, member.assignment)).unwrap_or_default();
+        members.push(DescribedMember {
+            member_id: member.member_id,
+            group_instance_id: properties.instance_id,
+            client_id: properties.client_id,
+            client_host: properties.client_host,
+            metadata,
+            assignment,
+        });
+    }
+    DescribedGroup {
+        group_state: state_name(state).to_owned(),
+        protocol_type: membership.protocol_type,
+        protocol_name: protocol.unwrap_or_default(),
+        members,
+        ..Default::default()
+    }
+}
+
+/// Reads one of the many parts of a response. The reservation counts it while the others are read.
+async fn read_part<Q: Clone + 'static, A: Message + 'static>(
+    call: &Call,
+    method: Unary<Q, A>,
+    request: Q,
+) -> Result<(A, Option<Reservation>), Status> {
+    if Instant::now() >= call.context.deadline {
+        return Err(status::deadline_exceeded());
+    }
+    if call.context.meter.as_ref().is_some_and(|meter| meter.headroom() == 0) {
+        return Err(status::overloaded("too many responses are unread", OVERLOAD_RETRY));
+    }
+    let response = call.native(method, request).await?;
+    let reservation = call.context.reserve_response(&response);
+    Ok((response, reservation))
+}
+
+pub(crate) async fn delete_groups(call: &Call, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
+    let results =
+        for_resources(call, distinct(request.groups), String::clone, |name: String| delete(call, name)).await;
+    let results = results.into_iter().map(|(group_id, result)| DeleteGroupResult {
+        group_id,
+        error_code: result.unwrap_or_else(|failure| failure.code),
+    });
+    DeleteGroupsResponse { throttle_time_ms: call.throttle_time_ms(), results: results.collect() }
+}
+
+/// Converts its errors itself, because an [`AdminError`] would get the codes for topics.
+async fn delete(call: &Call, consumer_group: String) -> Result<ErrorCode, AdminError> {
+    let request = v1::DeleteConsumerGroupRequest { consumer_group };
+    Ok(match call.native(service::DELETE_CONSUMER_GROUP, request).await {
+        Ok(response) => code_of(response.error),
+        Err(error) => call.fail(&error, Operation::Group).code,
+    })
+}
+
+fn distinct(mut names: Vec<String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    names
+}
+
+fn state_name(state: ConsumerGroupState) -> &'static str {
+    match state {
+        ConsumerGroupState::Unspecified => "Unknown",
+        ConsumerGroupState::Empty => "Empty",
+        ConsumerGroupState::PreparingRebalance => "PreparingRebalance",
+        ConsumerGroupState::CompletingRebalance => "CompletingRebalance",
+        ConsumerGroupState::Stable => "Stable",
+    }
+}

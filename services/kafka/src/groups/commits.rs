@@ -1,0 +1,139 @@
+//! OffsetCommit. A connection has one native call in flight, so that its commits take effect in order.
+//!
+//! A call takes a round trip between datacenters, and clients can commit more often than that. Their heartbeats would wait
+//! behind a growing queue, because responses are in order. So consecutive commits of one member share the next call.
+
+use std::iter::repeat;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use tokio::sync::watch;
+use trunkline_api::v1::consumer_group_service::COMMIT_OFFSETS;
+use trunkline_api::v1::{CommitOffsetsRequest, CommittedOffset, MemberIdentity};
+use trunkline_api::{Status, status};
+use trunkline_kafka_wire::ErrorCode;
+use trunkline_kafka_wire::messages::{OffsetCommitRequest, OffsetCommitResponse};
+use trunkline_types::limits::OFFSETS_BYTES_MAX;
+
+use super::{call_as_member, code_of, fail_with_limit, partition_results};
+use crate::call::Call;
+use crate::fetch::native_partition;
+
+/// The number of a `GroupError` for each offset, or the error of the whole call.
+type CommitResult = Result<Vec<i32>, Status>;
+
+/// The commits of one connection. The listener's request budget bounds those that wait.
+#[derive(Debug, Default)]
+pub(crate) struct CommitQueue {
+    latest: Mutex<Option<Arc<MergedCommit>>>,
+}
+
+/// One native call. The first of its requests makes it, after the previous call has ended.
+#[derive(Debug)]
+struct MergedCommit {
+    /// The request, and the counted bytes of its offsets. `None` once the call has started.
+    waiting: Mutex<Option<(CommitOffsetsRequest, usize)>>,
+    result: watch::Receiver<Option<CommitResult>>,
+}
+
+impl CommitQueue {
+    /// Commits after all requests whose futures were first polled before this one. A failed call is not repeated.
+    pub(crate) async fn offset_commit(
+        &self,
+        call: &Call,
+        request: OffsetCommitRequest,
+    ) -> OffsetCommitResponse {
+        let (mut offsets, mut topics) = (Vec::new(), Vec::new());
+        for topic in request.topics {
+            topics.push(topic.map(|name, entry| {
+                let (topic, partition) = native_partition(name, entry.index);
+                let metadata = entry.metadata.unwrap_or_default();
+                offsets.push(CommittedOffset { topic, partition, offset: entry.offset, metadata });
+                entry.index
+            }));
+        }
+        let member = Some(MemberIdentity {
+            member_id: request.member_id,
+            instance_id: request.group_instance_id,
+            generation: request.generation_id,
+        });
+        let request = CommitOffsetsRequest { consumer_group: request.group_id, member, offsets };
+        let topics = match self.commit(call, request).await {
+            Ok(errors) => partition_results(call, topics, errors.into_iter().map(code_of)),
+            Err(error) => {
+                let code = fail_with_limit(call, &error, ErrorCode::INVALID_COMMIT_OFFSET_SIZE);
+                partition_results(call, topics, repeat(code))
+            }
+        };
+        OffsetCommitResponse { throttle_time_ms: 0, topics }
+    }
+
+    /// Waits until the commits that were first polled before this future have ended.
+    pub(crate) async fn wait_for_earlier(&self) {
+        if let Some(latest) = self.latest() {
+            latest.ended().await;
+        }
+    }
+
+    async fn commit(&self, call: &Call, mut request: CommitOffsetsRequest) -> CommitResult {
+        let count = request.offsets.len();
+        let bytes: usize = request.offsets.iter().map(CommittedOffset::counted_bytes).sum();
+        let previous = self.latest();
+        if let Some(previous) = &previous
+            && let Some(start) = previous.append(&mut request, bytes)
+        {
+            previous.ended().await;
+            return previous.result_of(start..start + count);
+        }
+        let (sender, result) = watch::channel(None);
+        let own = Arc::new(MergedCommit { waiting: Mutex::new(Some((request, bytes))), result });
+        *lock(&self.latest) = Some(own.clone());
+        // This has no timeout, or a commit could pass the previous one. That one's deadline limits the wait.
+        if let Some(previous) = previous {
+            previous.ended().await;
+        }
+        let (request, _) = lock(&own.waiting).take().expect("only the first request starts the call");
+        let response = call_as_member(call, call.context.deadline, COMMIT_OFFSETS, request).await;
+        sender.send_replace(Some(response.map(|response| response.errors)));
+        own.result_of(0..count)
+    }
+
+    fn latest(&self) -> Option<Arc<MergedCommit>> {
+        lock(&self.latest).clone()
+    }
+}
+
+impl MergedCommit {
+    /// Takes the offsets of `request`, which count as `bytes`, if they can share this call. Returns the position of the first.
+    fn append(&self, request: &mut CommitOffsetsRequest, bytes: usize) -> Option<usize> {
+        let mut waiting = lock(&self.waiting);
+        let (merged, merged_bytes) = waiting.as_mut()?;
+        let is_same_member =
+            merged.consumer_group == request.consumer_group && merged.member == request.member;
+        if !is_same_member || *merged_bytes + bytes > OFFSETS_BYTES_MAX {
+            return None;
+        }
+        let start = merged.offsets.len();
+        merged.offsets.append(&mut request.offsets);
+        *merged_bytes += bytes;
+        Some(start)
+    }
+
+    async fn ended(&self) {
+        let mut result = self.result.clone();
+        let _ = result.wait_for(Option::is_some).await;
+    }
+
+    /// Returns the result for the offsets at `positions`, after the call has ended.
+    fn result_of(&self, positions: Range<usize>) -> CommitResult {
+        match &*self.result.borrow() {
+            Some(Ok(errors)) => Ok(errors.get(positions).unwrap_or_default().to_vec()),
+            Some(Err(error)) => Err(error.clone()),
+            None => Err(status::cancelled()),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
