@@ -10,9 +10,9 @@ import math
 import signal
 import sys
 
-from history import ACKED, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, STORED, load
+import kafka_rules
+from history import ACKED, DATACENTERS, EVERYWHERE, LOCAL, NOT_STORED, ORDERED, STORED, load
 
-DATACENTERS = ("nyc", "mci", "sea")
 # Seconds for which LOCAL pushes may fail although their path works. Covers failure detection on a slow machine.
 FAILOVER_SECONDS = 12
 # Seconds after an outage in which new messages may still overtake its backlog.
@@ -104,6 +104,11 @@ class History:
         """The IDs under which the messages of a push were read."""
         id_of = self.id_of[push["topic_id"]]
         return [id_of[value] for value in values(push) if value in id_of]
+
+    def may_overtake(self, earlier, later, datacenters):
+        """Whether the call `later` may have overtaken the backlog of an outage in one of `datacenters`."""
+        states = (state for state in self.states if state.start < later["end"] and earlier["start"] < state.end + OVERTAKING_SECONDS)
+        return any(state.may_stall_replication(datacenter) for state in states for datacenter in datacenters)
 
     def acknowledged(self):
         """The number of distinct messages that were acknowledged at LOCAL or above."""
@@ -243,11 +248,7 @@ def streams_keep_their_order(history):
         for id in history.ids_of(push):
             earlier, earlier_id = previous.get(push["stream"], (push, 0))
             previous[push["stream"]] = push, id
-            if id < earlier_id and not any(
-                state.may_stall_replication(push["datacenter"])
-                for state in history.states
-                if state.start < push["end"] and earlier["start"] < state.end + OVERTAKING_SECONDS
-            ):
+            if id < earlier_id and not history.may_overtake(earlier, push, [push["datacenter"]]):
                 yield f"{describe(push)} got ID {id} after ID {earlier_id} in the same stream"
 
 
@@ -361,6 +362,7 @@ RULES = [
     errors_are_truthful,
     nothing_is_deleted,
     requests_get_consecutive_ids,
+    *kafka_rules.RULES,
     processes_exit_only_as_documented,
     no_node_panics_or_diverges,
     memory_is_bounded,

@@ -18,6 +18,13 @@ exit      node, code, log, and the faults that can explain it: disk_full, damage
 log       node, line: an error in the log of a node
 memory    node, bytes: a new peak
 recovery  start, missing: the checks that still failed at the timeout
+
+Kafka's clients use one partition. The values of each producer increase, and a retry sends the same value.
+
+kafka_write   values, offsets (negative if unknown): records that were acknowledged to the producer of `datacenter`
+kafka_read    values, offsets; `final` as above, and otherwise the reader is a member of the consumer group
+kafka_commit  offset
+kafka_offset  offset: the committed one, or a negative number
 """
 
 import json
@@ -25,6 +32,7 @@ import threading
 import time
 from array import array
 
+DATACENTERS = ("nyc", "mci", "sea")
 NONE, LOCAL, ORDERED, EVERYWHERE = 1, 2, 3, 4
 # Outcomes of a push. STORED is an error that reports that the message has reached LOCAL.
 ACKED, STORED, NOT_STORED, UNKNOWN = "A", "S", "N", "?"
@@ -50,6 +58,6 @@ def load(path):
     """Returns the events of a file. Lists of numbers become arrays, which need a fifth of the memory."""
     with open(path) as file:
         return [
-            event | {name: array("q", event[name]) for name in ("ids", "values") if name in event}
+            event | {name: array("q", event[name]) for name in ("ids", "values", "offsets") if name in event}
             for event in map(json.loads, file)
         ]

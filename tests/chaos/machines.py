@@ -141,6 +141,9 @@ class Machines(Processes):
     def listen_address(self, name):
         return f"{subnet(name)}.2:{next(self.ports)}"
 
+    def kafka(self, datacenter="nyc"):
+        return subnet(f"{datacenter}-front") + ".2:9092"
+
     def configure_tls(self):
         """Clients verify the servers with a separate CA, so that their connections do not depend on the rotation."""
         self.certs = Certs(self.directory / "certs", "test")

@@ -1,6 +1,8 @@
 """Runs a cluster under load and faults, judges the history, and writes a report. Start it with `run`."""
 
 import argparse
+import functools
+import itertools
 import os
 import random
 import shutil
@@ -15,6 +17,7 @@ import history
 import report
 from cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
+from kafka_workload import KafkaWorkload
 from machines import SETTINGS, STATEFUL, CommandError, Machines
 from supervisor import Supervisor
 from workload import Workload, abort_on_thread_error, connect, spawn
@@ -27,10 +30,12 @@ class Run:
         self.machines, self.recorder, self.seed = machines, machines.recorder, seed
         self.supervisor, self.finished = Supervisor(machines), threading.Event()
         self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines.recorder, connect(machines), seed)
+        self.kafka = KafkaWorkload(machines, self.workload)
 
     def execute(self, minutes):
         supervising = spawn(self.supervise)
         self.workload.start()
+        self.kafka.start()
         deadline = time.monotonic() + minutes * 60
         for number, (target, faults) in enumerate(plan(self.seed), 1):
             # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.
@@ -46,7 +51,8 @@ class Run:
         self.workload.stop("consumers")
         self.log("reading every topic in every datacenter")
         patience = RECOVERY_SECONDS if recovered else 10
-        for thread in [spawn(lambda name=name: self.workload.read_everything(name, patience)) for name in DATACENTERS]:
+        readers = itertools.product([self.workload.read_everything, self.kafka.read_everything], DATACENTERS)
+        for thread in [spawn(functools.partial(read, name, patience)) for read, name in readers]:
             thread.join()
         self.finished.set()
         supervising.join()
@@ -116,7 +122,7 @@ def main():
         print(f"The chaos test needs XFS, loop devices, veth and nftables in the kernel: {error}", file=sys.stderr)
         return 2
     with machines:
-        Run(machines.launch(settings=SETTINGS, secure=True), arguments.seed).execute(arguments.minutes)
+        Run(machines.launch(settings=SETTINGS, secure=True, kafka=True), arguments.seed).execute(arguments.minutes)
 
     recorded = checker.History(history.load(output / "history.jsonl"))
     violations = checker.check(recorded)

@@ -3,6 +3,7 @@
 import itertools
 
 import checker
+import kafka_rules
 import pytest
 from checker import DATACENTERS, History, stores
 from history import CORRUPT, EVERYWHERE, LOCAL, NONE, ORDERED
@@ -59,6 +60,19 @@ def history(*events, final=()):
     return sorted([*valid, *events], key=lambda event: event["end"])
 
 
+def kafka(*events, log=(0, 3), written=((0, 1), (0, 3))):
+    """A valid history in which a Kafka producer has `written` offsets and values, and the offset 1 is committed."""
+    final = (call("kafka_read", 100, datacenter=name, offsets=range(len(log)), values=log, final=True) for name in DATACENTERS)
+    write = call("kafka_write", 20, offsets=written[0], values=written[1])
+    return history(write, call("kafka_commit", 30, offset=1), *final, *events)
+
+
+def member_read(offsets, values):
+    return call("kafka_read", 25, offsets=offsets, values=values, final=False)
+
+
+SWAPPED = {"log": (3, 0), "written": ((1, 0), (0, 3))}
+SECOND_COMMIT = call("kafka_commit", 40, offset=2)
 FAILING_PUSHES = [push(10 + second, "?", at=20 + second, error="UNAVAILABLE") for second in range(15)]
 RETRIED = [push(1, producer="p", sequence=1), push(2, producer="p", sequence=1)]
 
@@ -158,6 +172,17 @@ EXAMPLES = [
         history(push(1, "AAA", producer="p", sequence=1), push(4, producer="p", sequence=2), final=[1, 4, 3]),
         history(push(1, "AAA", producer="p", sequence=1), push(4, producer="p", sequence=2), final=[4, 1, 3]),
     ),
+    (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0]), kafka(log=[0, 3, 6])),
+    (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0, 3, 3]), kafka()),
+    (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0, 1, 3]), kafka(log=[0, 1, 3], written=((0, -1), (0, 3)))),
+    (kafka_rules.kafka_producers_keep_their_order, kafka(**SWAPPED), kafka(state(10, cut=NYC_CUT_OFF), **SWAPPED)),
+    (kafka_rules.offset_is_the_last_commit, kafka(call("kafka_offset", 35, offset=-1)), kafka(call("kafka_offset", 30, offset=-1))),
+    (
+        kafka_rules.offset_is_the_last_commit,
+        kafka(SECOND_COMMIT, call("kafka_offset", 50, offset=1)),
+        kafka(SECOND_COMMIT | {"error": "timed out"}, call("kafka_offset", 50, offset=1), call("kafka_offset", 60, offset=2)),
+    ),
+    (kafka_rules.consumer_group_skips_nothing, kafka(member_read([1], [3])), kafka(member_read([0, 1], [0, 3]))),
     (
         checker.processes_exit_only_as_documented,
         history(exit(2, "replace the node")),

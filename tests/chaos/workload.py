@@ -44,8 +44,12 @@ def decode(item):
     if received.HasField("large"):
         value = int(received.message.key)
         return value if received.large.checksum == xxh3_64_intdigest(encode(value, True)) else CORRUPT
-    value = int.from_bytes(received.message.payload[:8], "big")
-    return value if value < 1 << 63 and received.message.payload == encode(value) else CORRUPT
+    return decode_payload(received.message.payload)
+
+
+def decode_payload(payload):
+    value = int.from_bytes(payload[:8], "big")
+    return value if value < 1 << 63 and payload == encode(value) else CORRUPT
 
 
 def outcome(result):

@@ -18,6 +18,7 @@ use trunkline_rpc::{CallOptions, Network, Peer, Receiver, Sender, TrafficClass};
 /// The `grpc.health.v1` check. Its request is a string in field 1 and its response a number in field 1, so
 /// the protobuf wrapper types can encode both.
 const HEALTH: Unary<String, u32> = Unary::new("/grpc.health.v1.Health/Check");
+const POP_SERVICES: [&str; 4] = [".PopService/", ".BackupService/", ".ConsumerGroupService/", ".LogService/"];
 const SERVING: u32 = 1;
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -75,7 +76,7 @@ impl Client {
         method: Unary<Q, A>,
         request: &Q,
     ) -> Result<A, Status> {
-        let is_for_pop = [".PopService/", ".BackupService/"].iter().any(|name| method.path().contains(name));
+        let is_for_pop = POP_SERVICES.iter().any(|name| method.path().contains(name));
         let peer = if is_for_pop { &self.pop_peer } else { &self.peer };
         self.network.call(peer, method, request, CallOptions::until(Instant::now() + timeout)).await
     }

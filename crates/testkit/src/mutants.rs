@@ -18,6 +18,7 @@
 //! - `time`: bugs in keeping the time and in seeking to a time.
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
 //! - `partitions`: bugs in topics with several partitions.
+//! - `kafka`: bugs in serving Kafka's clients and consumer groups.
 
 mod access;
 mod cut_off;
@@ -27,6 +28,7 @@ mod destroyed_disks;
 mod duplicates;
 mod entries;
 mod full_disk;
+mod kafka;
 mod leases;
 mod lying_disk;
 mod partitions;
@@ -250,6 +252,18 @@ crate::named_enum! {
         RetryPartitionedAnew = "partitions: choose the partition of a retry anew",
         /// The deletion of a topic removes only partition 0 from the stores.
         OnlyFirstPartitionDeleted = "partitions: delete only partition 0",
+        /// The end of a partition comes from the nearest voter, which may lag.
+        EndUnconfirmed = "kafka: take the end of a partition from any voter",
+        /// A batch whose sequence numbers were extended loses its producer, so a retry is stored again.
+        KafkaRetriesStored = "kafka: store the retry of a batch again",
+        /// A store takes the batches of a Kafka connection in another order than they were sent.
+        LaterBatchOvertakes = "kafka: let a batch overtake an earlier one",
+        /// The position group stores a commit without checking its member and generation.
+        GenerationUnchecked = "consumer groups: accept a commit of any generation",
+        /// Some commits are answered, but never proposed.
+        ConfirmedCommitDropped = "consumer groups: confirm a commit that is not stored",
+        /// Offsets come from the nearest voter, which may lag.
+        OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
     }
 }
 
@@ -340,8 +354,10 @@ impl MutantHooks {
             Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);
             })),
-            // These two modules select their own interceptors. The other mutants need one per node, or change a different port.
-            _ => leases::edits_requests(mutant).or_else(|| partitions::tamper(mutant)),
+            // These modules select their own interceptors. The other mutants need one per node, or change a different port.
+            _ => leases::edits_requests(mutant)
+                .or_else(|| partitions::tamper(mutant))
+                .or_else(|| kafka::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }

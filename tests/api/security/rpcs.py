@@ -29,6 +29,8 @@ from xxhash import xxh3_64_intdigest
 
 # A Raft term that no election reaches.
 FORGED_TERM = 1 << 20
+# These calls report a denial in the result of each partition.
+PER_PARTITION = ("LogService/ReadBatches", "LogService/FindIds")
 
 
 class Method:
@@ -52,7 +54,7 @@ class Method:
             raise ApiError.from_rpc(error) from None
         finally:
             responses.cancel()
-        if response and self.name in ("PushService/Push", "PushService/PushStream"):
+        if response and self.name in ("PushService/Push", "PushService/PushStream", *PER_PARTITION):
             for result in (getattr(one, "result", one) for one in response.results):
                 if result.HasField("error"):
                     raise ApiError(result.error)
@@ -93,20 +95,57 @@ BY_NAME = {method.name: method for method in METHODS}
 BACKUP_CALLS = [
     f"BackupService/{name}"
     for name in (
-        *"ListSavedSubscriptions ListSavedProducers GetTopicRange ReadSavedMessages".split(),
-        *"BeginRestore RestoreSubscription RestoreProducers RestoreMessages RestoreLargeMessage FinishRestore".split(),
+        *"ListSavedSubscriptions ListSavedOffsets ListSavedProducers GetTopicRange ReadSavedMessages".split(),
+        *"BeginRestore RestoreSubscription RestoreOffsets RestoreProducers RestoreMessages RestoreLargeMessage FinishRestore".split(),
     )
 ]
-# The permissions of which a caller needs one on the topic. A list shows only the topics that pass this test.
+
+
+def consumer_group_requests(name, topic):
+    """A request for each method of ConsumerGroupService, by name."""
+    group, member = {"consumer_group": name}, {"member_id": "stranger", "generation": 1}
+    properties = {"session_timeout_ms": 6_000, "protocols": [{"name": "range"}]}
+    requests = {
+        "JoinConsumerGroup": group | {"protocol_type": "consumer", "properties": properties, "require_member_id": True},
+        **dict.fromkeys(["SyncConsumerGroup", "HeartbeatConsumerGroup"], group | {"member": member}),
+        "LeaveConsumerGroup": group | {"members": [member]},
+        "CommitOffsets": group | {"offsets": [{"topic": topic, "offset": 2}]},
+        "ResetOffsets": group | {"topic": topic, "to": {"earliest": {}}},
+        "DeleteOffsets": group | {"topics": [{"topic": topic, "partitions": [0]}]},
+        **dict.fromkeys(["GetOffsets", "GetConsumerGroup", "DeleteConsumerGroup"], group),
+        "ListConsumerGroups": {},
+    }
+    return {f"ConsumerGroupService/{method}": request for method, request in requests.items()}
+
+
+def log_requests(topic):
+    """A request for each method of LogService, by name."""
+    return {
+        "LogService/ReadBatches": {"partitions": [{"topic": topic, "from": 1, "max_bytes": MIB}], "max_bytes": MIB},
+        "LogService/FindIds": {"queries": [{"topic": topic, "kind": "ID_QUERY_KIND_NEXT"}]},
+        "LogService/ListSlowProducers": {"topic": topic},
+    }
+
+
+def commit_offset(client, name, topic):
+    """Creates a consumer group with the offset 1."""
+    request = {"consumer_group": name, "offsets": [{"topic": topic, "offset": 1}]}
+    assert BY_NAME["ConsumerGroupService/CommitOffsets"].call(client.channel, request).errors == [0]
+
+
+# The permissions of which a caller needs one on the topic or the consumer group. A list shows only the topics that pass this test.
 PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
     **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read Fetch".split()},
     **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription", "RedriveDeadLetters")},
     **{f"PopService/{name}": {"manage"} for name in ("ListDelayedMessages", "CancelDelayedMessages")},
     **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
-    **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic")},
+    **{f"TopicService/{name}": {"manage"} for name in ("CreateTopic", "UpdateTopic", "DeleteTopic", "TrimPartition")},
     **{f"TopicService/{name}": {"push", "consume", "manage"} for name in ("GetTopic", "ListTopics")},
     "PopService/GetHistory": {"push", "consume", "manage"},
+    "LogService/ReadBatches": {"consume"},
+    **{f"LogService/{name}": {"push", "consume", "manage"} for name in ("FindIds", "ListSlowProducers")},
+    **dict.fromkeys(consumer_group_requests("any", "any"), {"group"}),
     **dict.fromkeys(BACKUP_CALLS, {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
@@ -130,7 +169,7 @@ def stored_batch(topic_id, payload):
 
 
 class Target:
-    """A topic with messages and a subscription, and requests that read or change them.
+    """A topic with messages, a subscription and a consumer group of the same name, and requests that read or change them.
 
     One message is delivered to `owner` and not acknowledged. The others wait.
     """
@@ -142,6 +181,7 @@ class Target:
         self.topic_id = self.client.GetTopic().topic.topic_id
         self.receipt = self.client.Push(messages=messages(b"a", b"b"), ack_level=ACK_LEVEL_ORDERED).results[0].receipt
         self.large_id = self.client.push_large(os.urandom(MIB + 1)) if with_large_message else 1
+        commit_offset(self.client, self.topic, self.topic)
         self.tokens = tokens((owner or self.client).using(topic=self.topic).pop())
 
     def public_requests(self):
@@ -158,6 +198,7 @@ class Target:
             "BackupService/ReadSavedMessages": reference | {"from": 1, "last_id": 1},
             "BackupService/BeginRestore": {"topic": f"{self.topic}.new", "restore": restore},
             "BackupService/RestoreSubscription": reference | {"subscription": {"consumer": "new"}},
+            "BackupService/RestoreOffsets": reference | {"offsets": {"consumer_group": self.topic, "offsets": [{"offset": 2}]}},
             "BackupService/RestoreMessages": reference | {"messages": [saved]},
             "BackupService/RestoreLargeMessage": reference
             | {"message": large, "chunk_checksums": [xxh3_64_intdigest(b"x")], "chunk": b"x"},
@@ -189,6 +230,9 @@ class Target:
             "TopicService/ListTopics": {"prefix": self.topic},
             "TopicService/UpdateTopic": topic | {"options": {"labels": {"a": "b"}}, "update_mask": {"paths": ["labels"]}},
             "TopicService/DeleteTopic": topic,
+            "TopicService/TrimPartition": topic | {"below": 1},
+            **log_requests(self.topic),
+            **consumer_group_requests(self.topic, self.topic),
         }
 
     def requests(self, position_address):
@@ -236,6 +280,10 @@ class Target:
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
+            "OrderService/TrimPartition": {"topic_id": self.topic_id, "below": 1},
+            "OffsetService/ChangeConsumerGroup": {"consumer_group": self.topic, "index_seen": 1 << 40, "delete": {}},
+            "OffsetService/FindConsumerGroup": {"consumer_group": self.topic, "with_offsets": True},
+            "MembershipService/ForwardMemberCall": {"join": public["ConsumerGroupService/JoinConsumerGroup"], "timeout_ms": 9000},
             "PositionService/CreateSubscription": key
             | {"topic": self.topic, "consumer": "new", "options": stored.options, "partitions": [{"start_id": 1}]},
             "PositionService/FindSubscription": key,
@@ -248,6 +296,7 @@ class Target:
             "PopPeerService/ForwardAck": {"target": dispatcher, "ack": public["PopService/Ack"], "timeout_ms": 9000},
             "StoreService/Append": {"batches": [{"tag": 1, "batch": batch, "level": ACK_LEVEL_ORDERED, "timeout_ms": 9000}]},
             "StoreService/Read": {"topic_id": self.topic_id, "from": 1, "max_messages": 1, "max_bytes": MIB},
+            "StoreService/FindTimestamp": {"topic_id": self.topic_id, "from": 1, "to": 2},
             "StoreService/FindTopic": {"name": self.topic},
             "RaftService/Exchange": {"frames": [{"id": 1, "group": ORDERING_GROUP, "vote": vote}]},
             "ServerReflection/ServerReflectionInfo": {"list_services": "*"},
@@ -268,7 +317,7 @@ class Target:
         return json.loads(self.status().map)
 
     def topic_state(self):
-        """The topics, the number of messages, and the subscriptions with their deliveries."""
+        """The topics, the number of messages, the subscriptions with their deliveries, and the offsets."""
         topics = list(self.client.ListTopics(prefix=self.topic).topics)
         if self.topic not in [topic.name for topic in topics]:
             return {"topics": topics}
@@ -277,6 +326,7 @@ class Target:
             "topics": topics,
             "messages": self.client.GetTopic().watermark,
             "subscriptions": list(listed.subscriptions),
+            "offsets": list(BY_NAME["ConsumerGroupService/GetOffsets"].call(self.client.channel, {"consumer_group": self.topic}).offsets),
             "outstanding": [status.outstanding for status in listed.statuses],
         }
 

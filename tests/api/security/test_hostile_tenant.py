@@ -18,7 +18,7 @@ import pytest
 from client import MIB, TIMEOUT, ApiError, Client, fails, messages, outcome, payloads, seconds, stays, tokens, wait_until
 from cluster import Processes
 from credentials import HOUR
-from rpcs import BACKUP_CALLS, BY_NAME, PUBLIC_METHODS, google_methods
+from rpcs import BACKUP_CALLS, BY_NAME, PER_PARTITION, PUBLIC_METHODS, commit_offset, consumer_group_requests, google_methods, log_requests
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from web import Web
 
@@ -99,6 +99,10 @@ def requests(name, token=b"", receipt=""):
         "TopicService/ListTopics": {"with_stats": True, "consistent": True},
         "TopicService/UpdateTopic": topic | {"options": long_labels} | mask,
         "TopicService/DeleteTopic": {"topic": f"{name}.new"},
+        "TopicService/TrimPartition": topic | {"below": 1},
+        **log_requests(f"{name}.jobs"),
+        **consumer_group_requests(f"{name}.readers", f"{name}.jobs"),
+        "ConsumerGroupService/DeleteConsumerGroup": {"consumer_group": f"{name}.spare"},
         "Publisher/CreateTopic": {"name": f"{topics}.other"} | long_labels,
         "Publisher/GetTopic": google_topic,
         "Publisher/ListTopics": {"project": PROJECT},
@@ -176,6 +180,8 @@ class Resources:
         receipt = admin.Push(messages=backlog, ack_level=ACK_LEVEL_ORDERED).results[0].receipt
         for suffix in ("", "-edited", "-spare"):
             admin.using(consumer=f"@{name}{suffix}").subscribe()
+        for suffix in ("readers", "spare"):
+            commit_offset(admin, f"{name}.{suffix}", f"{name}.jobs")
         # This topic is outside of the prefix, because it would use up the lowest quota.
         admin.using(topic=f"{name}-large").push_large(bytes(2 * MIB))
         token = admin.pop(consumer=f"@{name}")[0].token
@@ -262,6 +268,11 @@ class Caller:
             stopped.wait(self.pause)
 
     def record(self, encoded):
+        if self.method.name in PER_PARTITION:
+            [result] = self.method.response_type.FromString(encoded).results
+            if result.HasField("error"):
+                self.errors.add(ApiError(result.error).reason)
+                return
         stored = len(self.request)
         if self.method.name in ("PushService/Push", "PushService/PushStream"):
             results = self.method.response_type.FromString(encoded).results
@@ -448,7 +459,7 @@ def test_every_method_counts_its_own_bytes(secured):
     resources, credentials = Resources(secured), {}
     with secured.admin().channel(secured.admins["nyc"]) as channel:
         for name in METHODS.keys() - BACKUP_CALLS:
-            principal, permissions = unique("hostile"), ["PERMISSION_PUSH", "PERMISSION_CONSUME", "PERMISSION_MANAGE"]
+            principal, permissions = unique("hostile"), ["PERMISSION_PUSH", "PERMISSION_CONSUME", "PERMISSION_MANAGE", "PERMISSION_GROUP"]
             BY_NAME["AccessService/Grant"].call(channel, {"principal": principal, "permissions": permissions, "prefix": resources.name})
             credentials[name] = secured.principal(principal)
     secured.change_policy()

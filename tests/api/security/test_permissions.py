@@ -16,11 +16,12 @@ DENIED = "PERMISSION_DENIED", "PERMISSION_DENIED"
 @pytest.fixture(scope="module")
 def holders(secured_cluster):
     """For each permission, a client that has only this one, on the prefix `table.`."""
-    permissions = ("push", "consume", "manage")
+    permissions = ("push", "consume", "manage", "group")
     secured_cluster.change_policy(*(f"acl grant only-{one} {one} --prefix table." for one in permissions))
     secured_cluster.change_policy(*(f"acl grant only-{one} consume --prefix {DEAD_LETTER_TOPIC}" for one in permissions))
     redrive_grants = ("manage,push --prefix table.", f"consume --prefix {DEAD_LETTER_TOPIC}")
     secured_cluster.change_policy(*(f"acl grant manage-and-push {grant}" for grant in redrive_grants))
+    secured_cluster.change_policy(*(f"acl grant group-and-consume {one} --prefix table." for one in ("group", "consume")))
     secured_cluster.client(topic=DEAD_LETTER_TOPIC).CreateTopic()
     return {one: secured_cluster.client(credential=secured_cluster.principal(f"only-{one}")) for one in permissions}
 
@@ -43,6 +44,10 @@ def test_call_needs_its_permission(secured, holders, method):
         both = secured.principal("manage-and-push")
         assert (result(holders["manage"]), result(secured.client(credential=both))) == ("PERMISSION_DENIED", "OK")
         return
+    if method.name == "ConsumerGroupService/ResetOffsets":
+        assert result(holders["group"]) == "PERMISSION_DENIED"
+        assert result(secured.client(credential=secured.principal("group-and-consume"))) == "OK"
+        return
     for permission in PERMISSIONS[method.name] & holders.keys():
         assert result(holders[permission]) == "OK", permission
 
@@ -54,9 +59,9 @@ def test_backup_calls_need_admin(secured):
 
     secured.change_policy("acl grant backup-admin admin", "acl grant backup-user push,consume,manage --prefix backup.")
     requests = Target(secured, "backup.", with_large_message=False).public_requests()
-    assert results("backup-user") == ["PERMISSION_DENIED"] * 10
-    # The last five calls name a topic that is not being restored.
-    assert results("backup-admin") == ["OK"] * 5 + ["FAILED_PRECONDITION"] * 5
+    assert results("backup-user") == ["PERMISSION_DENIED"] * 12
+    # The last six calls name a topic that is not being restored.
+    assert results("backup-admin") == ["OK"] * 6 + ["FAILED_PRECONDITION"] * 6
 
 
 def test_denial_does_not_reveal_whether_a_topic_exists(secured, tenant):

@@ -247,7 +247,14 @@ pub(crate) fn record_batch(input: &mut Input<'_>) {
             ..Message::default()
         },
     ];
-    let compression = [Compression::Unspecified, Compression::Lz4, Compression::Zstd][input.below(3)];
+    let algorithms = [
+        Compression::Unspecified,
+        Compression::Lz4,
+        Compression::Zstd,
+        Compression::Gzip,
+        Compression::Snappy,
+    ];
+    let compression = algorithms[input.below(algorithms.len())];
     let mut bytes = input.mutated(RecordBatch::encode(&messages, 0).compress(compression).as_bytes());
     if bytes.len() >= HEADER_BYTES {
         // The offsets are those of the table in `trunkline_api::batch`.

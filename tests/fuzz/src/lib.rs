@@ -1,4 +1,5 @@
-//! Fuzz targets for every RPC, for the HTTP API and for the decoders of stored bytes. docs/internals/testing.md describes how to run them.
+//! Fuzz targets for every RPC, for the HTTP API, for Kafka's requests and for the decoders of stored bytes.
+//! docs/internals/testing.md describes how to run them.
 //!
 //! Starting a cluster takes as long as hundreds of calls, so the cases of a [`Batch`] share one. A fault can therefore
 //! depend on earlier cases, and is reproduced by [`replay`]ing its batch.
@@ -7,6 +8,7 @@ mod decoders;
 mod disk;
 mod http_api;
 mod input;
+mod kafka;
 mod samples;
 mod schema;
 mod session;
@@ -51,6 +53,7 @@ impl Target {
             "http" => Kind::Http,
             "internal" => Kind::Internal,
             "traffic" => Kind::Traffic,
+            "kafka" => Kind::WithoutCluster(kafka::request),
             "disk" => Kind::WithoutCluster(disk::run),
             "ordering-log" => Kind::WithoutCluster(decoders::ordering_log),
             "position-log" => Kind::WithoutCluster(decoders::position_log),

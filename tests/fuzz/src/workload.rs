@@ -33,6 +33,9 @@ macro_rules! message {
     }};
 }
 
+// After the macro, which it uses.
+mod kafka;
+
 fn seconds(seconds: i64) -> WireDuration {
     WireDuration { seconds, nanos: 0 }
 }
@@ -47,6 +50,8 @@ pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> 
     publish_delayed(near).await?;
     consume(near, far).await?;
     use_partitions(near, far).await?;
+    kafka::use_log(near).await?;
+    kafka::use_consumer_groups(near, far).await?;
     back_up(near).await?;
     administer(near, far).await
 }
@@ -235,6 +240,8 @@ async fn back_up(near: &Client) -> Result<(), Status> {
     let source = reference(range.topic).unwrap_or_default();
     let list = message!(ListSavedSubscriptionsRequest { topic: source.clone() });
     near.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?;
+    let list = message!(ListSavedOffsetsRequest { topic: source.clone() });
+    let offsets = near.call(backup_service::LIST_SAVED_OFFSETS, &list).await?.consumer_groups.pop();
     let list = message!(ListSavedProducersRequest { topic: source.clone() });
     let producers = near.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
     let read = message!(ReadSavedMessagesRequest { topic: source.clone(), from: 1_u64, last_id: 2_u64 });
@@ -257,6 +264,8 @@ async fn back_up(near: &Client) -> Result<(), Status> {
     let subscription = message!(SavedSubscription { consumer: "default", position: 1_u64 });
     let request = message!(RestoreSubscriptionRequest { topic: topic.clone(), subscription: subscription });
     near.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
+    let request = message!(RestoreOffsetsRequest { topic: topic.clone(), offsets: offsets });
+    near.call(backup_service::RESTORE_OFFSETS, &request).await?;
     let request = message!(RestoreProducersRequest { topic: topic.clone(), producers: producers });
     near.call(backup_service::RESTORE_PRODUCERS, &request).await?;
     let request = message!(RestoreMessagesRequest { topic: topic.clone(), messages: messages });

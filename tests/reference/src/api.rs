@@ -11,7 +11,8 @@ use crate::page::{self, description};
 
 const PACKAGE: &str = "trunkline.v1";
 /// The services in reading order.
-const SERVICES: [&str; 4] = ["PushService", "PopService", "TopicService", "BackupService"];
+const SERVICES: [&str; 6] =
+    ["PushService", "PopService", "TopicService", "ConsumerGroupService", "LogService", "BackupService"];
 
 // Field numbers in descriptor.proto, from which the path of a comment is formed.
 const MESSAGES: usize = 4;

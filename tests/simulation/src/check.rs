@@ -12,6 +12,7 @@ mod g5_access_follows_policy;
 mod g7_incremental_catch_up;
 mod i10_explicit_deletion;
 mod i11_consecutive_ids;
+mod i12_committed_offsets;
 mod i1_durability;
 mod i2_datacenter_redundancy;
 mod i3_total_order;
@@ -112,6 +113,12 @@ pub(crate) const PARTITIONS_ARE_CONSISTENT: Invariant = Invariant {
     name: "partitions are consistent",
     description: "A topic has a committed number of partitions, and seeks and deletions cover all of them. A key is in the partition of its hash, goes to one client at a time, and is in order within a partition.",
 };
+/// Checked by [`crate::features`].
+pub(crate) const KAFKA_RECORDS_HOLD: Invariant = Invariant {
+    id: "G19",
+    name: "Kafka's records hold",
+    description: "An idempotent producer's records appear once, in order, at the acknowledged offsets. The end of a partition is never before an acknowledged record.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -129,7 +136,7 @@ const CHANGES_COMPLETE: Invariant = Invariant {
     description: "A change of the placement ends after the faults do. Every replica is then complete, and dropped buckets are deleted.",
 };
 
-const CHECKS: [(Invariant, Check); 18] = [
+const CHECKS: [(Invariant, Check); 19] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -142,6 +149,7 @@ const CHECKS: [(Invariant, Check); 18] = [
     (invariants::TRUTHFUL_ERRORS, i9_truthful_errors::check),
     (invariants::EXPLICIT_DELETION, i10_explicit_deletion::check),
     (invariants::CONSECUTIVE_IDS, i11_consecutive_ids::check),
+    (invariants::COMMITTED_OFFSETS, i12_committed_offsets::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),
@@ -172,6 +180,7 @@ pub fn is_violation(finding: &str) -> bool {
         &BUFFERING_IS_SAFE,
         &RESTORE_MATCHES_BACKUP,
         &PARTITIONS_ARE_CONSISTENT,
+        &KAFKA_RECORDS_HOLD,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

@@ -1,6 +1,7 @@
 //! A whole simulated cluster: every service in every datacenter, on in-memory disks that survive crashes.
 
 mod admin;
+mod gateways;
 mod maps;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,6 +20,7 @@ use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use self::admin::{Admin, desired_cluster, node_reference};
+pub(crate) use self::gateways::Gateways;
 use self::maps::StoredMap;
 use crate::roles;
 use crate::services::{self, NoHooks, Options, PortHooks};
@@ -47,6 +49,7 @@ pub struct Cluster {
     clock_offsets_ms: BTreeMap<String, i64>,
     /// The process in which client tasks run. It never crashes.
     clients: SimulatedProcess,
+    gateways: Gateways,
 }
 
 struct Disk {
@@ -144,6 +147,7 @@ impl Cluster {
             removed: BTreeSet::new(),
             clock_offsets_ms: BTreeMap::new(),
             clients: world.network.process("clients", &map.datacenters[0].name),
+            gateways: Gateways::new(&world.random),
         }
     }
 
@@ -288,6 +292,7 @@ impl Cluster {
         if !ctx.map().should_run(ctx.identity.node, ctx.identity.role) {
             node.listen(identify.clone());
         }
+        let register = self.gateways.registration(&ctx, &started.process);
         started.ctx.process.spawn("start", async move {
             let (name, id, role) = (ctx.identity.name.clone(), ctx.identity.node, ctx.identity.role);
             if ctx.map.clone().wait_for(|map| map.should_run(id, role)).await.is_err() {
@@ -304,6 +309,7 @@ impl Cluster {
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }
+            register(&service);
             *running.lock().unwrap_or_else(PoisonError::into_inner) = Some(service);
         });
         self.running.insert(name.to_owned(), RunningNode { node: started, service });
@@ -417,6 +423,10 @@ impl Cluster {
     /// Returns the process in which client tasks run.
     pub fn clients(&self) -> &SimulatedProcess {
         &self.clients
+    }
+
+    pub(crate) fn gateways(&self) -> &Gateways {
+        &self.gateways
     }
 
     /// Returns one client per datacenter, in map order. Each runs in the same datacenter as its servers, so

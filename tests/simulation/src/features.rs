@@ -6,8 +6,10 @@
 
 mod backup;
 mod clients;
+mod consumer_groups;
 mod delays;
 mod job_queue;
+mod kafka;
 mod leases;
 mod partitions;
 mod redrive;
@@ -22,8 +24,10 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 
 pub use self::backup::Backup;
 pub use self::clients::Clients;
+use self::consumer_groups::ConsumerGroup;
 pub use self::delays::Delays;
 pub use self::job_queue::JobQueue;
+use self::kafka::Kafka;
 use self::leases::Leases;
 use self::partitions::Partitions;
 use self::redrive::Redrives;
@@ -38,7 +42,7 @@ const USED_FOR: Duration = Duration::from_secs(45);
 
 /// Starts all workloads, and returns the future that runs them.
 pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
-    let (backup, restored_jobs, delays, jobs, leases, partitions, redrives, skips) = tokio::join!(
+    let (backup, restored_jobs, delays, jobs, leases, partitions, redrives, skips, kafka, consumer_group) = tokio::join!(
         biased;
         Backup::start(clients, &options.push),
         RestoredJobs::start(clients),
@@ -48,6 +52,8 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
         Partitions::start(clients),
         Redrives::start(clients),
         Skips::start(clients),
+        Kafka::start(clients),
+        ConsumerGroup::start(clients),
     );
     let workloads = FuturesUnordered::from_iter([
         async move { backup.run().await }.boxed_local(),
@@ -58,6 +64,8 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
         async move { partitions.run().await }.boxed_local(),
         async move { redrives.run().await }.boxed_local(),
         async move { skips.run().await }.boxed_local(),
+        async move { kafka.run().await }.boxed_local(),
+        async move { consumer_group.run().await }.boxed_local(),
     ]);
     workloads.collect().boxed_local()
 }

@@ -15,7 +15,8 @@
 //! - [`plan`]: the topology, workload and faults that a seed selects.
 //! - [`faults`]: fault injection, and the operator that resizes the cluster.
 //! - [`load`]: the clients of the basic load.
-//! - [`features`]: the workloads of filters, TTLs, delays, redrives, job queues, leases, partitions and backups, with their checks.
+//! - [`features`]: the workloads of filters, TTLs, delays, redrives, job queues, leases, partitions, backups,
+//!   Kafka's clients and consumer groups, with their checks.
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.
 //! - [`rare`]: counts how often hard-to-reach states occur.

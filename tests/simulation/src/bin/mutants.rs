@@ -92,6 +92,12 @@ impl Scenario {
             | Mutant::SeekInFirstPartition
             | Mutant::RetryPartitionedAnew
             | Mutant::OnlyFirstPartitionDeleted
+            | Mutant::EndUnconfirmed
+            | Mutant::KafkaRetriesStored
+            | Mutant::LaterBatchOvertakes
+            | Mutant::GenerationUnchecked
+            | Mutant::ConfirmedCommitDropped
+            | Mutant::OffsetsReadUnconfirmed
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,

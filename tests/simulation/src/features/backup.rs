@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
-use trunkline_api::v1::{self, AckLevel, backup_service};
+use trunkline_api::v1::{self, AckLevel, backup_service, consumer_group_service};
 use trunkline_api::{Code, Status};
 use trunkline_testkit::Client;
 use trunkline_types::checksum;
@@ -29,6 +29,8 @@ use crate::plan::index;
 const SOURCE: &str = "orders";
 const COPY: &str = "orders-restored";
 const CONSUMER: &str = "billing";
+/// The offset of the consumer group, which has the same name as the subscription.
+const OFFSET: i64 = 3;
 const PRODUCER: [u8; 16] = [7; 16];
 /// The mean pause of each client. In a restore, it spreads the calls over several faults.
 const INTERVAL: Duration = Duration::from_millis(1_500);
@@ -38,6 +40,7 @@ const BACKUP_AFTER: Duration = Duration::from_secs(16);
 /// The backup of one topic.
 struct Saved {
     subscriptions: Vec<v1::SavedSubscription>,
+    offsets: Vec<v1::SavedOffsets>,
     producers: Vec<v1::SavedProducer>,
     range: v1::GetTopicRangeResponse,
     /// The messages from ID 1 on.
@@ -95,6 +98,10 @@ impl Backup {
         let client = &self.clients.all()[0];
         client.create_topic(SOURCE).await?;
         client.subscribe(SOURCE, CONSUMER).await?;
+        let offsets =
+            vec![v1::CommittedOffset { topic: SOURCE.to_owned(), offset: OFFSET, ..Default::default() }];
+        let commit = v1::CommitOffsetsRequest { consumer_group: CONSUMER.to_owned(), member: None, offsets };
+        client.call(consumer_group_service::COMMIT_OFFSETS, &commit).await?;
         push(client, SOURCE, AckLevel::Ordered, self.new_messages(5)).await?;
         let chunk_bytes = limits.chunk_bytes.as_u64();
         let large_bytes =
@@ -174,6 +181,8 @@ impl Backup {
         let list = v1::ListSavedSubscriptionsRequest { topic: topic.clone(), page_token: String::new() };
         let subscriptions =
             self.clients.call(backup_service::LIST_SAVED_SUBSCRIPTIONS, &list).await?.subscriptions;
+        let list = v1::ListSavedOffsetsRequest { topic: topic.clone(), page_token: String::new() };
+        let offsets = self.clients.call(backup_service::LIST_SAVED_OFFSETS, &list).await?.consumer_groups;
         let list = v1::ListSavedProducersRequest { topic: topic.clone(), page_token: String::new() };
         let mut producers = self.clients.call(backup_service::LIST_SAVED_PRODUCERS, &list).await?.producers;
         let range = self.clients.range(name).await?;
@@ -203,7 +212,7 @@ impl Backup {
                 producers.push(v1::SavedProducer { producer_id: message.producer_id.clone(), sequences });
             }
         }
-        Ok(Saved { subscriptions, producers, range, messages, payloads })
+        Ok(Saved { subscriptions, offsets, producers, range, messages, payloads })
     }
 
     async fn begin(&self, saved: &Saved) -> Result<v1::BeginRestoreResponse, Status> {
@@ -236,7 +245,7 @@ impl Backup {
         self.clients.call(backup_service::FINISH_RESTORE, &v1::FinishRestoreRequest { topic }).await.map(drop)
     }
 
-    /// Restores the subscriptions, the producer state, and the messages from `next_id` on.
+    /// Restores the subscriptions, the offsets, the producer state, and the messages from `next_id` on.
     async fn fill(
         &self,
         topic: Option<&v1::TopicReference>,
@@ -246,6 +255,10 @@ impl Backup {
         for subscription in saved.subscriptions.iter().cloned().map(Some) {
             let request = v1::RestoreSubscriptionRequest { topic: topic.cloned(), subscription };
             self.clients.call(backup_service::RESTORE_SUBSCRIPTION, &request).await?;
+        }
+        for offsets in saved.offsets.iter().cloned().map(Some) {
+            let request = v1::RestoreOffsetsRequest { topic: topic.cloned(), offsets };
+            self.clients.call(backup_service::RESTORE_OFFSETS, &request).await?;
         }
         let request =
             v1::RestoreProducersRequest { topic: topic.cloned(), producers: saved.producers.clone() };
@@ -304,6 +317,9 @@ impl Backup {
         self.expect(differing.is_none(), || format!("a backup of the restored topic differs: {differing:?}"));
         let is_same = !saved.payloads.is_empty() && second.payloads == saved.payloads;
         self.expect(is_same, || "the large payload is missing or differs".to_owned());
+        let offsets =
+            Vec::from_iter(second.offsets.iter().flat_map(|one| &one.offsets).map(|one| one.offset));
+        self.expect(offsets == [OFFSET], || format!("the committed offsets are {offsets:?}"));
 
         let restored = Subscription { topic: COPY, consumer: CONSUMER };
         let position = self.clients.retry(async |client| restored.get(client).await).await?.position;

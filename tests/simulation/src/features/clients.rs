@@ -15,7 +15,7 @@ use trunkline_testkit::{Client, Random};
 use trunkline_types::invariants::Invariant;
 use trunkline_types::{Bucket, ClusterMap, Partition, Role, TopicId, TopicName};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Gateways};
 use crate::faults::FaultKind;
 use crate::oracle::{Deployment, Fault, Feature, MessageNumber, Oracle, Violation};
 use crate::plan::index;
@@ -40,6 +40,7 @@ const ROAM_STEPS: usize = 12;
 pub struct Clients {
     pub(super) random: Random,
     pub(super) oracle: Oracle,
+    pub(super) gateways: Gateways,
     /// One client in each datacenter that the run may use.
     all: Vec<Client>,
     maps: watch::Receiver<Arc<ClusterMap>>,
@@ -54,6 +55,7 @@ impl Clients {
         Self {
             random: world.random.fork("features"),
             oracle: oracle.clone(),
+            gateways: cluster.gateways().clone(),
             all: names
                 .iter()
                 .map(|name| cluster.client(&name.as_str().into(), &name.as_str().into()))

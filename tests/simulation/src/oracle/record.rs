@@ -396,6 +396,8 @@ pub struct RunRecord {
     pub deletions: Deletions,
     /// The changes of the access policy, and the calls of principals.
     pub access: AccessHistory,
+    /// The calls of the members of a consumer group.
+    pub consumer_group: super::ConsumerGroupHistory,
     /// The voters that were restored from a copy of their directory.
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.

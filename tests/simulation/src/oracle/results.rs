@@ -48,5 +48,9 @@ trunkline_testkit::named_enum! {
         Partition = "added partition delivered",
         /// Seeks in a topic with several partitions were checked.
         PartitionSeek = "seek in several partitions",
+        /// A Kafka producer's sequence numbers wrapped, and its records were read.
+        KafkaRecords = "Kafka records read",
+        /// A commit of an earlier generation was rejected.
+        FencedCommit = "commit of an old generation rejected",
     }
 }

@@ -1,0 +1,80 @@
+//! Bugs in serving Kafka's clients and consumer groups.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use trunkline_wire::internal::change_consumer_group_request::Change;
+use trunkline_wire::internal::{
+    AppendRequest, ChangeConsumerGroupRequest, FindConsumerGroupRequest, OrderFindTopicRequest,
+    offset_service, order_service, store_service,
+};
+
+use super::Mutant;
+use super::tamper::{Tamper, TamperStream, edit, edits_appended, edits_unary_requests};
+
+/// Only the extended sequence numbers of Kafka's producers are this high in a simulation.
+const EXTENDED_SEQUENCE_MIN: u64 = 1 << 30;
+
+/// Returns the interceptor of a mutant of this module, or `None` for any other.
+pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
+    let change = offset_service::CHANGE_CONSUMER_GROUP.path();
+    let tamper: Arc<dyn Tamper> = match mutant {
+        Mutant::EndUnconfirmed => {
+            edits_unary_requests(order_service::FIND_TOPIC.path(), |find: &mut OrderFindTopicRequest| {
+                // Backups look topics up by name, and must stay correct.
+                find.confirmed &= !(find.with_partitions && find.name.is_empty());
+            })
+        }
+        Mutant::KafkaRetriesStored => edits_appended(|messages| {
+            for message in messages {
+                message.producer_seq.take_if(|producer| producer.sequence >= EXTENDED_SEQUENCE_MIN);
+            }
+        }),
+        Mutant::LaterBatchOvertakes => Arc::new(SwapsWholeBatches),
+        Mutant::GenerationUnchecked => {
+            edits_unary_requests(change, |request: &mut ChangeConsumerGroupRequest| {
+                if let Some(Change::Commit(commit)) = request.change.clone() {
+                    request.change = Some(Change::Restore(commit));
+                }
+            })
+        }
+        Mutant::ConfirmedCommitDropped => {
+            edits_unary_requests(change, |request: &mut ChangeConsumerGroupRequest| {
+                if let Some(Change::Commit(commit)) = &mut request.change {
+                    commit
+                        .offsets
+                        .retain(|offset| offset.committed.as_ref().is_some_and(|one| one.offset % 5 != 4));
+                }
+            })
+        }
+        Mutant::OffsetsReadUnconfirmed => edits_unary_requests(
+            offset_service::FIND_CONSUMER_GROUP.path(),
+            |find: &mut FindConsumerGroupRequest| {
+                find.confirmed &= !find.with_offsets;
+            },
+        ),
+        _ => return None,
+    };
+    Some(tamper)
+}
+
+/// Swaps the first and the last of the Kafka batches in each frame.
+#[derive(Clone, Copy, Debug)]
+struct SwapsWholeBatches;
+
+impl Tamper for SwapsWholeBatches {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == store_service::APPEND.path()).then(|| Box::new(*self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for SwapsWholeBatches {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut AppendRequest| {
+            let mut whole = request.batches.iter_mut().filter(|tagged| tagged.rejects_following);
+            if let (Some(first), Some(last)) = (whole.next(), whole.next_back()) {
+                std::mem::swap(first, last);
+            }
+        })
+    }
+}

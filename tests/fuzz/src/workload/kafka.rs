@@ -1,0 +1,73 @@
+//! The calls that the Kafka gateway makes.
+
+use bytes::Bytes;
+use trunkline_api::Status;
+use trunkline_api::v1::{self, IdQueryKind, consumer_group_service as groups, log_service, topic_service};
+use trunkline_testkit::Client;
+
+use super::{SCRATCH, TOPIC};
+
+pub(super) async fn use_log(near: &Client) -> Result<(), Status> {
+    let partition = message!(PartitionRead { topic: TOPIC, from: 2_u64, max_bytes: 1_000_u64 });
+    let read = message!(ReadBatchesRequest { partitions: [partition], max_bytes: 1_000_u64 });
+    near.call(log_service::READ_BATCHES, &read).await?;
+    let kinds =
+        [IdQueryKind::Earliest, IdQueryKind::Next, IdQueryKind::Timestamp, IdQueryKind::HighestTimestamp];
+    let queries = kinds.map(|kind| message!(IdQuery { topic: TOPIC, kind: kind, timestamp_ms: 1_u64 }));
+    near.call(log_service::FIND_IDS, &message!(FindIdsRequest { queries: queries })).await?;
+    near.call(log_service::LIST_SLOW_PRODUCERS, &message!(ListSlowProducersRequest { topic: TOPIC })).await?;
+    // This removes no message, so it does not wait.
+    let trim = message!(TrimPartitionRequest { topic: TOPIC, below: 1_u64 });
+    near.call(topic_service::TRIM_PARTITION, &trim).await.map(drop)
+}
+
+/// Leaves a consumer group with a member and an offset. The calls through `far` are forwarded to its group coordinator.
+pub(super) async fn use_consumer_groups(near: &Client, far: &Client) -> Result<(), Status> {
+    let name = "readers";
+    // Version 0 of a consumer's subscription to the topic "main".
+    let metadata = Bytes::from_static(b"\0\0\0\0\0\x01\0\x04main\xff\xff\xff\xff");
+    let properties = message!(MemberProperties {
+        client_id: "client",
+        session_timeout_ms: 600_000_u32,
+        rebalance_timeout_ms: 1_000_u32,
+        protocols: [message!(MemberProtocol { name: "range", metadata: metadata })]
+    });
+    let join = message!(JoinConsumerGroupRequest {
+        consumer_group: name,
+        protocol_type: "consumer",
+        properties: properties
+    });
+    let joined = near.call(groups::JOIN_CONSUMER_GROUP, &join).await?;
+    let member =
+        message!(MemberIdentity { member_id: joined.member_id.clone(), generation: joined.generation });
+    let assignments = [(joined.member_id, Bytes::from_static(b"assignment"))];
+    let sync = message!(SyncConsumerGroupRequest {
+        consumer_group: name,
+        member: member.clone(),
+        assignments: assignments
+    });
+    far.call(groups::SYNC_CONSUMER_GROUP, &sync).await?;
+    let heartbeat = message!(HeartbeatConsumerGroupRequest { consumer_group: name, member: member.clone() });
+    far.call(groups::HEARTBEAT_CONSUMER_GROUP, &heartbeat).await?;
+    let stranger = message!(MemberIdentity { member_id: "stranger" });
+    let leave = message!(LeaveConsumerGroupRequest { consumer_group: name, members: [stranger] });
+    far.call(groups::LEAVE_CONSUMER_GROUP, &leave).await?;
+
+    let offset = message!(CommittedOffset { topic: TOPIC, offset: 1_i64, metadata: "metadata" });
+    let commit = message!(CommitOffsetsRequest { consumer_group: name, member: member, offsets: [offset] });
+    near.call(groups::COMMIT_OFFSETS, &commit).await?;
+    near.call(groups::GET_OFFSETS, &message!(GetOffsetsRequest { consumer_group: name, with_lag: true }))
+        .await?;
+    near.call(groups::GET_CONSUMER_GROUP, &message!(GetConsumerGroupRequest { consumer_group: name }))
+        .await?;
+    near.call(groups::LIST_CONSUMER_GROUPS, &message!(ListConsumerGroupsRequest { topic: TOPIC })).await?;
+
+    let to = message!(StartPosition { at: v1::start_position::At::MessageId(2) });
+    let reset = message!(ResetOffsetsRequest { consumer_group: SCRATCH, topic: TOPIC, to: to });
+    near.call(groups::RESET_OFFSETS, &reset).await?;
+    let partitions = message!(TopicPartitions { topic: TOPIC, partitions: [0_u32] });
+    let delete = message!(DeleteOffsetsRequest { consumer_group: SCRATCH, topics: [partitions] });
+    near.call(groups::DELETE_OFFSETS, &delete).await?;
+    let delete = message!(DeleteConsumerGroupRequest { consumer_group: SCRATCH });
+    near.call(groups::DELETE_CONSUMER_GROUP, &delete).await.map(drop)
+}
