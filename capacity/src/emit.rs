@@ -36,6 +36,10 @@ struct Service {
 const GIB: f64 = 1_073_741_824.0;
 /// A store's memory without its cache. nodes.yml gives 6 GiB to a store with the default cache of 0.5 GiB.
 const STORE_BASE_MEMORY_GIB: f64 = 5.5;
+/// The memory of a pop process for Kafka's clients: three budgets for requests and one for responses, of 256 MiB each.
+const KAFKA_MEMORY_GIB: f64 = 1.0;
+/// The port of the push node that a pop process runs for Kafka's clients.
+const GATEWAY_PUSH_PORT: u16 = 7107;
 /// A voter's volume holds one day of Raft entries. Snapshots replace older ones.
 const LOG_SECONDS: f64 = 86_400.0;
 /// The minimum volume size, because write-ahead logs and snapshots need space at any load. A test compares it
@@ -66,7 +70,7 @@ fn services(inputs: &Inputs, fleet: &Fleet) -> [Service; 5] {
     };
     [
         frontend("push", 7102, 1.0, None),
-        frontend("pop", 7103, 2.0, None),
+        frontend("pop", 7103, 2.0 + KAFKA_MEMORY_GIB, None),
         frontend("message-id", 7104, 3.0, log(ordering)),
         frontend("subscription-position", 7105, 3.0, log(positions)),
         store,
@@ -121,25 +125,38 @@ roles:
     )
 }
 
+/// Returns the YAML value with the variables of a service's Nth process. `listeners` has the key and the first port of each
+/// of its roles.
+fn environment(node: &str, number: u32, listeners: &[(String, u16)]) -> String {
+    let mut variables = vec![format!("TRUNKLINE_NODE__NAME: {node}")];
+    for (key, port) in listeners {
+        // Each node has its own port, so that deploy/compose/machine can publish it.
+        let port = u32::from(*port) + 100 * (number - 1);
+        if number > 1 {
+            variables.push(format!("TRUNKLINE_LISTEN__{key}: \"0.0.0.0:{port}\""));
+        }
+        variables.push(format!("TRUNKLINE_ADVERTISE__{key}: \"{node}:{port}\""));
+    }
+    if let [name, address] = &variables[..] {
+        format!(" {{ {name}, {address} }}")
+    } else {
+        format!("\n      {}", variables.join("\n      "))
+    }
+}
+
 fn compose(datacenter: &str, services: &[Service]) -> String {
     let (mut nodes, mut volumes) = (String::new(), String::new());
     for Service { name, port, replicas, memory_gib, volume, cache_gib, .. } in services {
-        let key = name.to_uppercase().replace('-', "_");
+        let mut listeners = vec![(name.to_uppercase().replace('-', "_"), *port)];
+        if *name == "pop" {
+            listeners.push(("PUSH".to_owned(), GATEWAY_PUSH_PORT));
+        }
         if let Some((medium, size)) = volume {
             let _ = writeln!(nodes, "  # Each needs {size} GiB on {medium}.");
         }
         for number in (1_u32..).take_while(|number| f64::from(*number) <= *replicas) {
             let node = format!("{datacenter}-{name}-{number}");
-            // Each node has its own port, so that deploy/compose/machine can publish it.
-            let port = u32::from(*port) + 100 * (number - 1);
-            let environment = if number == 1 {
-                format!(" {{ TRUNKLINE_NODE__NAME: {node}, TRUNKLINE_ADVERTISE__{key}: \"{node}:{port}\" }}")
-            } else {
-                format!(
-                    "\n      TRUNKLINE_NODE__NAME: {node}\n      TRUNKLINE_LISTEN__{key}: \"0.0.0.0:{port}\"\n      \
-                     TRUNKLINE_ADVERTISE__{key}: \"{node}:{port}\""
-                )
-            };
+            let environment = environment(&node, number, &listeners);
             let _ = writeln!(
                 nodes,
                 "  {node}:\n    extends: {{ file: nodes.yml, service: {name} }}\n    environment:{environment}"

@@ -123,6 +123,27 @@ groups:
           summary: "The probe in {{ $labels.datacenter }} cannot send 100 MB messages between datacenters"
           runbook: docs/operations/alerts.md#trunklinelargemessagesfail
 
+  # A probe checks its datacenter's broker every 5 s.
+  - name: trunkline-kafka
+    rules:
+      - alert: TrunklineKafkaFails
+        expr: >-
+          sum by (datacenter) (rate(trunkline_probe_kafka_checks_total{outcome="failed"}[5m]))
+          / sum by (datacenter) (rate(trunkline_probe_kafka_checks_total[5m])) > 0.1
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the checks of the Kafka broker in {{ $labels.datacenter }} fail"
+          runbook: docs/operations/alerts.md#trunklinekafkafails
+      - alert: TrunklineKafkaClientsRedirected
+        expr: >-
+          sum by (datacenter) (rate(trunkline_probe_kafka_checks_total{outcome="redirected"}[5m])) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The Kafka clients of {{ $labels.datacenter }} are sent to another datacenter"
+          runbook: docs/operations/alerts.md#trunklinekafkaclientsredirected
+
   # Missing measurements can hide an outage.
   - name: trunkline-probes
     rules:

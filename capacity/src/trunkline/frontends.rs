@@ -37,6 +37,6 @@ pub(super) fn compute(
     let for_traffic = (traffic / (&machine.network * &design.busy)).ceil() + &one;
     let count = design.voters.clone().max(for_time).max(for_pops).max(for_traffic);
     let count = sheet.line("frontends", Unit::Count, count);
-    sheet.note("each runs push, pop, message-id and subscription-position, on an SSD for fast fsyncs");
+    sheet.note("each runs push, pop with the Kafka gateway, message-id and subscription-position, on an SSD");
     Frontends { count, cores }
 }

@@ -52,7 +52,7 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
         let push = &measured.push_time + &slower;
         at_most("push", push, latency, "at LOCAL (the default) or NONE, which do not wait for the WAN");
         let ordered = &ordering + order + &slower;
-        at_most(
+        let ordered = at_most(
             "push ORDERED",
             ordered,
             latency,
@@ -73,6 +73,9 @@ pub(super) fn compute(inputs: &Inputs, measured: &Measured, stores: &Stores<'_>,
         let note =
             "few chunks are in flight at a time; the SLO holds if at most 1 % of messages are this large";
         at_most("largest message visible", largest, freshness, note);
+        let name = format!("Kafka batches in sequence, {table} round trips");
+        sheet.step(&name, Unit::PerSecond, Term::number(1.0) / &ordered);
+        sheet.note("per partition, from a producer that waits for each batch");
     }
 }
 

@@ -205,6 +205,11 @@ pub(crate) struct CallToken {
 }
 
 impl CallToken {
+    /// Returns the token without the scheme.
+    pub(crate) fn bare(&self) -> &[u8] {
+        &self.header.as_encoded_bytes()[SCHEME.len()..]
+    }
+
     /// Marks the call's error for [`is_token_replaced`] if that applies.
     pub(crate) fn annotate(&self, error: Status) -> Status {
         let Some(file) = self.file.as_ref().filter(|_| error.code() == Code::Unauthenticated) else {

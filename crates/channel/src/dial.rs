@@ -44,6 +44,15 @@ impl Dialer {
         connection.unwrap_or(Err(DialError::TimedOut))
     }
 
+    /// Opens a socket to `address`, with TLS if it is configured. It has no timeout.
+    pub(crate) async fn open_socket(&self, address: &Arc<str>) -> Result<Box<dyn Socket>, Status> {
+        let socket = self.dial.dial(address).await.map_err(|error| connect_failure(address, error))?;
+        match &self.security {
+            None => Ok(socket),
+            Some(security) => Ok(security.secure(socket, address).await?.socket),
+        }
+    }
+
     async fn over_plaintext(
         &self,
         socket: Box<dyn Socket>,

@@ -28,7 +28,7 @@ use crate::credentials::{CallToken, Credentials, CredentialsError, Token};
 use crate::dial::Dialer;
 use crate::link::Link;
 use crate::security::{MayServe, Security};
-use crate::socket::{Dial, Tcp};
+use crate::socket::{Dial, Socket, Tcp};
 
 /// A [`Transport`] over gRPC. It keeps one connection per address and class of traffic (such as Raft or
 /// replication), and opens each on first use.
@@ -79,6 +79,19 @@ impl GrpcTransport {
     #[must_use]
     pub fn with_node_tls(self, tls: NodeTls, may_serve: MayServe) -> Self {
         self.secured(Security::Node(tls, may_serve), None)
+    }
+
+    /// Opens a socket to `address` for another protocol, with the TLS of this transport. The caller must apply a timeout.
+    ///
+    /// # Errors
+    /// Fails if the connection or the TLS handshake fails.
+    pub async fn open_socket(&self, address: &str) -> Result<Box<dyn Socket>, Status> {
+        self.dialer.open_socket(&Arc::from(address)).await
+    }
+
+    /// Returns the current token, for a socket from [`Self::open_socket`]. Only a transport with TLS has one.
+    pub fn token(&self) -> Option<Bytes> {
+        self.token.as_ref().map(|token| Bytes::copy_from_slice(token.current().bare()))
     }
 
     /// Starts without links, because existing ones have other settings.

@@ -1,11 +1,12 @@
-//! Client methods for the calls of `TopicService`.
+//! Client methods that describe and manage topics.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use trunkline_api::v1::{
-    CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
-    ListTopicsResponse, Topic, TopicOptions, TrimPartitionRequest, UpdateTopicRequest, topic_service,
+    CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, GetTopicResponse, ListSlowProducersRequest,
+    ListTopicsRequest, ListTopicsResponse, SlowProducer, Topic, TopicOptions, TrimPartitionRequest,
+    UpdateTopicRequest, log_service, topic_service,
 };
 use trunkline_api::{Message, Status, method::Unary, partitions};
 use trunkline_rpc::TrafficClass;
@@ -119,6 +120,15 @@ impl Client {
         // In the request, 0 would mean all messages.
         let request = TrimPartitionRequest { topic: topic.to_owned(), partition, below: below.max(1) };
         Ok(self.call_idempotent(topic_service::TRIM_PARTITION, &request).await?.earliest)
+    }
+
+    /// Returns the Kafka producers of a topic that the round trip between datacenters has limited in the last minute.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call.
+    pub async fn slow_producers(&self, topic: &str) -> Result<Vec<SlowProducer>, Status> {
+        let request = ListSlowProducersRequest { topic: topic.to_owned() };
+        Ok(self.call_idempotent(log_service::LIST_SLOW_PRODUCERS, &request).await?.producers)
     }
 
     /// Makes an idempotent unary call with the default deadline and no long poll.

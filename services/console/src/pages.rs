@@ -9,6 +9,7 @@ mod push;
 mod seek;
 mod settings;
 mod slos;
+mod slow_producers;
 mod subscription;
 mod subscriptions;
 mod topic;

@@ -74,7 +74,7 @@ impl ProbeConfig {
     }
 
     /// The client uses only the first partition, because the checks need one order even if partitions are added to a topic.
-    fn client(&self) -> Client {
+    pub(crate) fn client(&self) -> Client {
         let options = Options { deadline: DEADLINE, wait_for_quota: false, ..Options::default() };
         Client::with_network(self.network.clone(), self.process.clone(), &self.endpoints, options)
             .in_partition(Partition::FIRST)

@@ -11,7 +11,7 @@
 //!   share.
 //! - `probe` starts the tasks: `ticks` pushes, `calls` makes the other scheduled calls, `readers` reads every
 //!   topic in every datacenter, `consumers` pops and acknowledges, and `large` transfers 100 MB messages.
-//! - `lags` monitors the subscriptions of other clients.
+//! - `lags` monitors the subscriptions of other clients, and `kafka` the datacenter's Kafka broker.
 //! - `recorder` receives the events of all tasks.
 //! - `metrics`, `report` and `summary` present the results for Prometheus, for the admin API, and at the end of a
 //!   run.
@@ -20,6 +20,7 @@ mod calls;
 mod consumers;
 mod context;
 mod coverage;
+mod kafka;
 mod lags;
 mod large;
 mod metrics;

@@ -1,6 +1,8 @@
 //! The probe's Prometheus metrics. The rules in deploy/alerts and the dashboards in deploy/dashboards depend
 //! on their names.
 
+use std::time::Duration;
+
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -61,6 +63,27 @@ struct TrendLabel {
     trend: &'static str,
 }
 
+/// The result of one check of the Kafka broker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KafkaOutcome {
+    /// The record was fetched after this time.
+    Good(Duration),
+    /// Another datacenter serves the broker's clients.
+    Redirected,
+    Failed,
+}
+
+impl KafkaOutcome {
+    fn label(self) -> OutcomeLabel {
+        let outcome = match self {
+            Self::Good(_) => "good",
+            Self::Redirected => "redirected",
+            Self::Failed => "failed",
+        };
+        OutcomeLabel { outcome }
+    }
+}
+
 /// The probe's metrics. Clones share the same series.
 #[derive(Clone, Debug)]
 pub(crate) struct Metrics {
@@ -74,6 +97,8 @@ pub(crate) struct Metrics {
     large: Family<OutcomeLabel, Counter>,
     overdue: Gauge,
     subscriptions: Family<TrendLabel, Gauge>,
+    kafka_checks: Family<OutcomeLabel, Counter>,
+    kafka_seconds: Histogram,
 }
 
 impl Metrics {
@@ -89,6 +114,8 @@ impl Metrics {
             large: Family::default(),
             overdue: Gauge::default(),
             subscriptions: Family::default(),
+            kafka_checks: Family::default(),
+            kafka_seconds: Histogram::new(BUCKETS),
         };
         let registry = registry.sub_registry_with_prefix("probe");
         registry.register(
@@ -143,7 +170,20 @@ impl Metrics {
              `catching_up` otherwise",
             metrics.subscriptions.clone(),
         );
+        metrics.register_kafka(registry);
         metrics
+    }
+
+    fn register_kafka(&self, registry: &mut Registry) {
+        let help = "Checks of this datacenter's Kafka broker, each of which produces and fetches one record. `redirected` \
+                    means that another datacenter serves its clients";
+        registry.register("kafka_checks", help, self.kafka_checks.clone());
+        let help =
+            "Duration of successful checks of the Kafka broker, from connecting until the record is fetched";
+        registry.register("kafka_check_seconds", help, self.kafka_seconds.clone());
+        for outcome in [KafkaOutcome::Good(Duration::ZERO), KafkaOutcome::Redirected, KafkaOutcome::Failed] {
+            self.kafka_checks.get_or_create(&outcome.label()).inc_by(0);
+        }
     }
 
     /// Creates the series with a value of 0, so that Prometheus can detect a first event, or the absence of
@@ -223,6 +263,13 @@ impl Metrics {
 
     pub(crate) fn large(&self, outcome: Outcome) {
         self.large.get_or_create(&OutcomeLabel { outcome: outcome.as_str() }).inc();
+    }
+
+    pub(crate) fn kafka_check(&self, outcome: KafkaOutcome) {
+        self.kafka_checks.get_or_create(&outcome.label()).inc();
+        if let KafkaOutcome::Good(duration) = outcome {
+            self.kafka_seconds.observe(duration.as_secs_f64());
+        }
     }
 
     pub(crate) fn record_violation(&self, violation: Violation) {

@@ -12,6 +12,9 @@ use trunkline_client::{Credentials, Endpoints, InvalidEndpoints};
 pub struct Options {
     /// The client addresses of all datacenters, as `nyc=HOST:PORT,mci=HOST:PORT`. Required for the probe role.
     pub endpoints: String,
+    /// The addresses at which the probes reach the Kafka brokers, in the same form. A probe checks the broker of its own
+    /// datacenter, if it is listed.
+    pub kafka_endpoints: String,
     /// The time between two test messages, from 100 ms to 60 s. Default: 1 s.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
@@ -24,7 +27,13 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { endpoints: String::new(), interval: Duration::from_secs(1), token_file: None, ca: None }
+        Self {
+            endpoints: String::new(),
+            kafka_endpoints: String::new(),
+            interval: Duration::from_secs(1),
+            token_file: None,
+            ca: None,
+        }
     }
 }
 
@@ -37,6 +46,7 @@ impl Options {
         if !(Duration::from_millis(100)..=Duration::from_secs(60)).contains(&self.interval) {
             return Err("interval: must be between 100ms and 60s".to_owned());
         }
+        self.parse_kafka_endpoints()?;
         if self.endpoints.is_empty() { Ok(()) } else { self.parse_endpoints().map(drop) }
     }
 
@@ -65,6 +75,24 @@ impl Options {
         Ok(endpoints)
     }
 
+    /// Returns the address of the Kafka broker in the datacenter `home`, if the options are valid and list it.
+    pub(crate) fn kafka_address(&self, home: &str) -> Option<String> {
+        let endpoints = self.parse_kafka_endpoints().ok()??;
+        endpoints.iter().find(|endpoint| endpoint.datacenter == home).map(|endpoint| endpoint.address.clone())
+    }
+
+    fn parse_kafka_endpoints(&self) -> Result<Option<Endpoints>, String> {
+        let endpoints = match self.kafka_endpoints.parse::<Endpoints>() {
+            Err(InvalidEndpoints::Empty) => return Ok(None),
+            parsed => parsed.map_err(|error| format!("kafka-endpoints: {error}"))?,
+        };
+        // No probe would check an address without a name.
+        if endpoints.iter().any(|endpoint| endpoint.datacenter == endpoint.address) {
+            return Err("kafka-endpoints: each entry must have the form DATACENTER=HOST:PORT".to_owned());
+        }
+        Ok(Some(endpoints))
+    }
+
     /// Parses `endpoints`.
     ///
     /// # Errors
@@ -86,5 +114,13 @@ mod tests {
         let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
         let expected = "endpoints: \"nyc\" is not HOST:PORT or DATACENTER=HOST:PORT".to_owned();
         assert_eq!(endpoints.validate(), Err(expected));
+    }
+
+    #[test]
+    fn kafka_endpoints_need_datacenters() {
+        let options = |text: &str| Options { kafka_endpoints: text.to_owned(), ..Options::default() };
+        let addresses = ["sea", "mci"].map(|home| options("nyc=a:1,sea=b:2").kafka_address(home));
+        assert_eq!(addresses, [Some("b:2".to_owned()), None]);
+        assert!(options("a:1").validate().unwrap_err().starts_with("kafka-endpoints: "));
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use prometheus_client::registry::Registry;
 use thiserror::Error;
 use tokio::sync::watch;
+use trunkline_channel::GrpcTransport;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Backoff, Router};
 use trunkline_runtime::{Service, Shutdown};
@@ -13,6 +14,7 @@ use trunkline_types::ClusterMap;
 use trunkline_wire::internal::GetStatusResponse;
 
 use crate::context::ProbeConfig;
+use crate::kafka::{self, Broker};
 use crate::lags;
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -33,6 +35,7 @@ pub enum StartError {
 }
 
 /// Starts the probe service. The node must already have joined a cluster, so that `ctx` has a cluster map.
+/// `transport` opens the connections to the Kafka broker, and has the same credentials as `ctx.network`.
 ///
 /// Measuring starts as soon as the probe has created its topics in any datacenter. Until then, its status
 /// shows that nothing is measured.
@@ -43,6 +46,7 @@ pub enum StartError {
 #[allow(clippy::unused_async, reason = "every service starts alike")]
 pub async fn start(
     ctx: NodeContext,
+    transport: GrpcTransport,
     options: Options,
     shutdown: Shutdown,
     metrics: &mut Registry,
@@ -50,6 +54,7 @@ pub async fn start(
     let home = ctx.identity.datacenter.0.clone();
     options.validate().map_err(StartError::Options)?;
     let endpoints = options.endpoints_for(&home).map_err(StartError::Options)?;
+    let broker = options.kafka_address(&home).map(|address| Broker { transport, address });
     let target = ProbeConfig {
         network: ctx.network.clone(),
         process: ctx.process.clone(),
@@ -63,7 +68,7 @@ pub async fn start(
         map: None,
     };
     let (recorder_tx, recorder) = watch::channel(None::<Recorder>);
-    let probing = run(target, ctx.map.clone(), Metrics::new(metrics), recorder_tx, shutdown);
+    let probing = run(target, broker, ctx.map.clone(), Metrics::new(metrics), recorder_tx, shutdown);
     let task = ctx.process.spawn("probe", probing);
     let status = move || {
         let convert = |recorder: &Recorder| report::convert(&recorder.report(WINDOW), recorder.datacenters());
@@ -83,6 +88,7 @@ pub async fn start(
 /// restarts the probe, because there may be new nodes to cover. A new access policy does not.
 async fn run(
     mut target: ProbeConfig,
+    broker: Option<Broker>,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     metrics: Metrics,
     recorder: watch::Sender<Option<Recorder>>,
@@ -90,6 +96,10 @@ async fn run(
 ) {
     let (schedule, clients) = target.schedule(0);
     metrics.init_series(&schedule, &clients);
+    let _kafka_task = broker.map(|broker| {
+        let checking = kafka::monitor(target.clone(), broker, metrics.clone());
+        target.process.spawn("probe-kafka", checking).abort_on_drop()
+    });
     loop {
         let current = map.borrow_and_update().clone();
         let version = current.version;

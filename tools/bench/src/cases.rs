@@ -81,6 +81,8 @@ pub(crate) struct Variant {
     pub(crate) arguments: &'static [&'static str],
     /// A name that the server's API must have. A baseline without it is measured without this variant.
     pub(crate) needs: Option<&'static str>,
+    /// Whether the generator connects to Trunkline's Kafka gateway.
+    pub(crate) uses_gateway: bool,
 }
 
 /// A load of `trunkline bench` on `trunkline dev`.
@@ -183,6 +185,14 @@ const KAFKA_LOADS: &[NeutralLoad] = &[
     SMALL_SATURATED,
     neutral(100, Pace::InFlight(32_768), THROUGHPUT),
 ];
+const GATEWAY_LOADS: &[NeutralLoad] = &[
+    NeutralLoad {
+        metrics: &[ACK_P99, RECEIVE_P50, RECEIVE_P99, CPU_PER_MESSAGE, SERVER_MEMORY],
+        ..LARGE_AT_PEAK
+    },
+    NeutralLoad { metrics: &[RECEIVED_RATE, CPU_PER_MESSAGE, SERVER_MEMORY], ..LARGE_SATURATED },
+    SMALL_SATURATED,
+];
 const PARTITION_LOADS: &[NeutralLoad] = &[NEARLY_IDLE, LARGE_SATURATED, SMALL_SATURATED];
 /// Many small requests, which make the JVM compile a broker's code.
 pub(crate) const JVM_WARM_UP: NeutralLoad = neutral(100, Pace::PerSecond(2_000), &[]);
@@ -193,6 +203,7 @@ pub(crate) const BATCHES: &str = "batches";
 pub(crate) const PARTITIONED_MESSAGES: &str = "messages, 256 partitions";
 pub(crate) const PARTITIONED_BATCHES: &str = "batches, 256 partitions";
 pub(crate) const MOST_PARTITIONS: &str = "messages, 1,024 partitions";
+pub(crate) const GATEWAY: &str = "gateway";
 pub(crate) const WITH_FSYNC: &str = "with fsync";
 pub(crate) const UNCOMPRESSED: &str = "uncompressed";
 pub(crate) const ZSTD: &str = "zstd";
@@ -201,18 +212,20 @@ pub(crate) const ZSTD: &str = "zstd";
 pub(crate) const BATCH_API: &str = "EncodedBatch";
 
 const fn variant(name: &'static str, arguments: &'static [&'static str]) -> Variant {
-    Variant { name, arguments, needs: None }
+    Variant { name, arguments, needs: None, uses_gateway: false }
 }
 
 /// A variant for servers that have partitions.
 const fn partitioned(name: &'static str, arguments: &'static [&'static str]) -> Variant {
-    Variant { name, arguments, needs: Some("PartitionStatus") }
+    Variant { needs: Some("PartitionStatus"), ..variant(name, arguments) }
 }
 
 pub(crate) const ONLY_MESSAGES: Variant = Variant { name: "", ..WITH_MESSAGES };
 const WITH_MESSAGES: Variant = variant(MESSAGES, &["trunkline"]);
 const WITH_BATCHES: Variant =
     Variant { needs: Some(BATCH_API), ..variant(BATCHES, &["trunkline", "--batches"]) };
+const THROUGH_GATEWAY: Variant =
+    Variant { needs: Some("ListSlowProducers"), uses_gateway: true, ..variant(GATEWAY, &["kafka"]) };
 const PARTITION_VARIANTS: &[Variant] = &[
     WITH_MESSAGES,
     partitioned(PARTITIONED_MESSAGES, &["trunkline", "--partitions=256"]),
@@ -341,6 +354,13 @@ static CASES: &[Case] = &[
             variants: &[WITH_MESSAGES, WITH_BATCHES],
             peers: &[Peer::Kafka],
         },
+        5,
+    )
+    .repeated(),
+    Case::new(
+        "kafka-api",
+        "librdkafka for both systems, one partition, no WAN delay",
+        Scenario::Comparison { loads: GATEWAY_LOADS, variants: &[THROUGH_GATEWAY], peers: &[Peer::Kafka] },
         5,
     )
     .repeated(),

@@ -37,6 +37,7 @@ pub(crate) const RECEIVE_P50: &str = "receive p50, ms";
 pub(crate) const RECEIVE_P99: &str = "receive p99, ms";
 pub(crate) const RECEIVED_RATE: &str = "received per second";
 pub(crate) const SERVER_CORES: &str = "server cores";
+pub(crate) const SERVER_MEMORY: &str = "server memory, MB";
 
 /// Collects `pairs`, without the values that are missing or not finite.
 pub(crate) fn values<'a, V: Into<Option<f64>>>(pairs: impl IntoIterator<Item = (&'a str, V)>) -> Values {

@@ -1,7 +1,7 @@
 //! The performance targets: limits on a measured value, or on its ratio to that of another system or variant.
 
 use crate::cases::{
-    BATCHES, Case, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, MOST_PARTITIONS, NEARLY_IDLE,
+    BATCHES, Case, GATEWAY, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, MOST_PARTITIONS, NEARLY_IDLE,
     PARTITIONED_BATCHES, PARTITIONED_MESSAGES, SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED, WITH_FSYNC, ZSTD,
 };
 use crate::metric::*;
@@ -75,6 +75,16 @@ pub(crate) fn of(case: &Case) -> Vec<Target> {
             [MESSAGES, BATCHES].map(|variant| target(&load.name_of(metric), variant, Some(reference), limit))
         })
         .collect(),
+        "kafka-api" => [
+            (SMALL_SATURATED, RECEIVED_RATE, "", AtLeast(1.0)),
+            (LARGE_SATURATED, RECEIVED_RATE, WITH_FSYNC, AtLeast(1.5)),
+            (LARGE_AT_PEAK, RECEIVE_P99, "", AtMost(1.0)),
+            (LARGE_AT_PEAK, SERVER_MEMORY, "", AtMost(0.2)),
+        ]
+        .map(|(load, metric, kafka, limit)| {
+            target(&load.name_of(metric), GATEWAY, Some((KAFKA, kafka)), limit)
+        })
+        .into(),
         "partitions" => [SMALL_SATURATED, LARGE_SATURATED]
             .into_iter()
             .flat_map(|load| {

@@ -13,7 +13,7 @@ use hdrhistogram::Histogram;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use trunkline_launcher::host::{CpuTimes, CpuUsage};
+use trunkline_launcher::host::{CpuTimes, CpuUsage, memory_bytes};
 
 use crate::broker::{Broker, Stamp, Stamps};
 
@@ -46,7 +46,7 @@ impl Load {
 }
 
 /// Applies `load` for `duration` with payloads of `size` bytes, and then deletes the broker's log. `servers` are the
-/// processes whose CPU time counts.
+/// processes whose CPU time and memory count.
 ///
 /// # Errors
 /// Fails if a message is not acknowledged, or if an acknowledged one is lost.
@@ -72,10 +72,11 @@ pub async fn measure<B: Broker>(
     }
     generator.wait_for_subscribers().await;
     let usage = CpuTimes::now(servers)?.since(&before);
+    let memory = servers.iter().map(|&pid| memory_bytes(pid, "VmRSS")).sum::<Result<u64>>()?;
 
     subscribers.shutdown().await;
     generator.broker.delete().await?;
-    generator.measurement(&usage)
+    generator.measurement(&usage, memory)
 }
 
 struct Generator<B> {
@@ -210,8 +211,8 @@ impl<B: Broker> Generator<B> {
         }
     }
 
-    /// `usage` covers the time until the subscribers had all messages.
-    fn measurement(&self, usage: &CpuUsage) -> Result<Measurement> {
+    /// `usage` covers the time until the subscribers had all messages. `memory` is the servers' resident bytes at that time.
+    fn measurement(&self, usage: &CpuUsage, memory: u64) -> Result<Measurement> {
         let sent = self.sent.lock().unwrap();
         if let Some(error) = &sent.first_error {
             bail!("{} messages were not acknowledged; the first error: {error}", sent.errors);
@@ -239,6 +240,7 @@ impl<B: Broker> Generator<B> {
             ("received per second", messages / usage.seconds),
             ("CPU per message, µs", usage.server_cores * usage.seconds * 1e6 / messages),
             ("server cores", usage.server_cores),
+            ("server memory, MB", memory as f64 / 1e6),
         ]))
     }
 }

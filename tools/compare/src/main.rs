@@ -27,7 +27,7 @@ struct Arguments {
     /// A client address; repeat it for each server
     #[arg(long = "server", required = true)]
     servers: Vec<String>,
-    /// A process whose CPU time counts; repeat it for each server
+    /// A process whose CPU time and memory count; repeat it for each server
     #[arg(long = "pid")]
     pids: Vec<u32>,
     /// The topic or stream, which is created and deleted

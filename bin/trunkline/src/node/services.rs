@@ -73,9 +73,9 @@ impl ServiceDeps<'_> {
         // The probe is a client, so it does not call with the node's certificate.
         let transport = self.env.grpc_transport(&self.ctx.process, &self.ctx.identity.datacenter);
         let transport = transport.with_credentials(&self.env.probe_credentials).map_err(StartupError::new)?;
-        let ctx = NodeContext { network: Network::new(transport), ..self.ctx.clone() };
+        let ctx = NodeContext { network: Network::new(transport.clone()), ..self.ctx.clone() };
         let (options, shutdown) = (self.env.options.probe.clone(), self.shutdown.clone());
-        let service = trunkline_probe::start(ctx, options, shutdown, self.registry).await?;
+        let service = trunkline_probe::start(ctx, transport, options, shutdown, self.registry).await?;
         Ok(StartedService { service, map_committed: None })
     }
 

@@ -14,7 +14,7 @@ use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
 use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
-use super::topics;
+use super::{slow_producers, topics};
 use crate::chart::{self, Measure};
 use crate::layout::{
     Page, Section, Tone, cut_off_notice, empty, failure, figure, heading, is_denied, notice, table,
@@ -114,7 +114,9 @@ pub(super) async fn show(
     let (client, topic) = (session.client()?, browse.topic.as_str());
     let described = client.topic(topic).await?;
     let options = described.topic.clone().and_then(|topic| topic.options).unwrap_or_default();
-    let history = client.history(topic, "").await;
+    let (history, slow) = tokio::join!(client.history(topic, ""), client.slow_producers(topic));
+    // The list is only a hint, so the page does not report its failure.
+    let slow = slow.unwrap_or_default();
     let (count, searched) = (options.partition_count(), browse.searched(options.partition_count())?);
     let reader = client.in_partition(searched);
     // A read would be retried until its deadline.
@@ -140,6 +142,7 @@ pub(super) async fn show(
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
             (figures(topic, &described))
+            (slow_producers::card(&slow, options.kafka_local_acks))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
         section.card {

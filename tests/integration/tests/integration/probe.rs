@@ -25,6 +25,15 @@ fn messages(dev: &TestCluster, from: &str, to: &str, outcome: &str) -> u64 {
     sum(&dev.page("/metrics"), "trunkline_probe_messages_total", &labels)
 }
 
+/// Waits until a check of the Kafka broker in `datacenter` has had this outcome.
+async fn kafka_check(dev: &TestCluster, datacenter: &str, outcome: &str) {
+    let labels = [format!("datacenter=\"{datacenter}\""), format!("outcome=\"{outcome}\"")];
+    eventually(TIMEOUT, &format!("a Kafka check with {labels:?}"), async || {
+        (sum(&dev.page("/metrics"), "trunkline_probe_kafka_checks_total", &labels) > 0).then_some(())
+    })
+    .await;
+}
+
 /// Returns the metric names that a file in deploy/ uses.
 fn metrics_used_by(file: &str) -> BTreeSet<String> {
     let path = Path::new("../../deploy").join(file);
@@ -43,6 +52,7 @@ async fn partition_delays_only_affected_pairs() {
         })
         .await;
     }
+    kafka_check(&dev, "sea", "good").await;
     dev.cli(&["cut", "sea"]);
     for (from, to) in [("nyc", "sea"), ("sea", "mci")] {
         eventually(TIMEOUT, &format!("late messages from {from} to {to}"), async || {
@@ -50,6 +60,7 @@ async fn partition_delays_only_affected_pairs() {
         })
         .await;
     }
+    kafka_check(&dev, "sea", "redirected").await;
     let before = messages(&dev, "nyc", "mci", "good");
     eventually(TIMEOUT, "timely messages from nyc to mci", async || {
         (messages(&dev, "nyc", "mci", "good") >= before + 3).then_some(())

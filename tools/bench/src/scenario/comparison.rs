@@ -17,6 +17,8 @@ use crate::run::{Run, output};
 
 /// With one store per datacenter, a LOCAL ack needs an fsync on two of three servers, like that of a replicated peer.
 const THREE_SERVERS: &str = "replicas-per-datacenter = 1\nvoters-per-datacenter = 1\nbuckets = 16\nordering-groups = 1\nposition-groups = 1";
+/// The first of the four Kafka ports of each of three servers. Their other ports are lower.
+const GATEWAY_PORT_OFFSETS: [u16; 3] = [100, 110, 120];
 const DEPLOYED_MAP: &str = "deploy/compose/config/map-full.toml";
 /// The machine counts as quiet if it uses less than `QUIET_CORES` during `QUIET_WINDOW`.
 const QUIET_CORES: f64 = 0.5;
@@ -35,7 +37,11 @@ pub(super) async fn trunkline(
     for variant in in_turn(run, variants) {
         if variant.needs.map_or(Ok(true), |name| run.supports(name))? {
             let servers = DATACENTERS.map(|name| (name, ALL_ROLES));
-            let mut cluster = start(run, &servers, THREE_SERVERS, [1; 3]).await?;
+            let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
+            if variant.uses_gateway {
+                add_gateways(&mut cluster);
+            }
+            start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
             measured.push(apply_all(run, generator, variant, &mut cluster, loads).await?);
         }
     }
@@ -100,24 +106,30 @@ pub(super) async fn deployed(run: &Run<'_>, generator: &Path) -> Result<Values> 
         nodes.iter().map(|node| node.get("name").and_then(Value::as_str).zip(node.get("role")?.as_str()));
     let mut servers: Vec<_> = servers.collect::<Option<_>>().context("a node lacks its name or role")?;
     servers.extend(DATACENTERS.map(|name| (name, "push,pop")));
-    let mut cluster = start(run, &servers, &map.to_string(), REAL_ROUND_TRIPS_MS).await?;
+    let mut cluster = Cluster::serve(run.binary, &run.options.data, &servers)?;
+    start(&mut cluster, &map.to_string(), REAL_ROUND_TRIPS_MS).await?;
     let idle = idle_cores(&pids(&cluster), run.duration).await?;
     let mut values = apply(generator, &ONLY_MESSAGES, &mut cluster, &DEPLOYED_LOAD, run.duration).await?;
     values.insert(IDLE_CORES.to_owned(), idle);
     Ok(values)
 }
 
-async fn start(
-    run: &Run<'_>,
-    servers: &[(&str, &str)],
-    settings: &str,
-    round_trips_ms: [u32; 3],
-) -> Result<Cluster> {
-    let mut cluster = Cluster::serve(run.binary, &run.options.data, servers)?;
+/// Configures a Kafka gateway in the server of each datacenter.
+fn add_gateways(cluster: &mut Cluster) {
+    let addresses = GATEWAY_PORT_OFFSETS.map(|offset| cluster.ports().address(offset));
+    let brokers = [0, 1, 2].map(|id: usize| format!("{}={}", DATACENTERS[id], addresses[id])).join(",");
+    for (name, address) in DATACENTERS.into_iter().zip(addresses) {
+        cluster
+            .command_of(name)
+            .env("TRUNKLINE_LISTEN__KAFKA", address)
+            .env("TRUNKLINE_KAFKA__BROKERS", &brokers);
+    }
+}
+
+async fn start(cluster: &mut Cluster, settings: &str, round_trips_ms: [u32; 3]) -> Result<()> {
     let names = cluster.names();
     let map = cluster.write_map(&names, settings, round_trips_ms)?;
-    cluster.init(&names, &map).await?;
-    Ok(cluster)
+    cluster.init(&names, &map).await
 }
 
 /// Applies one load to a new topic. The names of the returned values begin with that of the load.
@@ -133,7 +145,13 @@ async fn apply(
     command.args(variant.arguments);
     // The name selects the topic's stores and Raft groups, so it is the same for every binary and run.
     command.args(["--topic", &load.to_string().replace(|c: char| !c.is_ascii_alphanumeric(), "-")]);
-    command.args(cluster.addresses("push", "clients").iter().map(|address| format!("--server={address}")));
+    let servers = if variant.uses_gateway {
+        // The bootstrap address selects a client's home, so there must be only one.
+        vec![cluster.ports().address(GATEWAY_PORT_OFFSETS[0])]
+    } else {
+        cluster.addresses("push", "clients")
+    };
+    command.args(servers.iter().map(|address| format!("--server={address}")));
     command.args(pids(cluster).iter().map(|pid| format!("--pid={pid}")));
     command.args([format!("--size={}", load.payload_bytes), format!("--seconds={}", duration.as_secs_f64())]);
     command.arg(match load.pace {

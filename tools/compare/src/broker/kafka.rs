@@ -1,4 +1,4 @@
-//! Apache Kafka through librdkafka: one partition with three replicas, `acks=all`, and a consumer group per subscriber.
+//! Apache Kafka or Trunkline's gateway, through librdkafka: one partition with three replicas, `acks=all`, and a consumer group per subscriber.
 
 use std::process;
 use std::time::Duration;
