@@ -39,6 +39,34 @@ tests:
               summary: A subscription is 20m 0s behind
               runbook: docs/operations/alerts.md#trunklinesubscriptionbehind
 
+  - name: only an active consumer group fires an alert, with or without its own series
+    interval: 1m
+    input_series:
+      - series: trunkline_consumer_group_lag_seconds{node="nyc-pop-1", topic="orders", active="true", consumer_group="billing"}
+        values: 1200x10 0x20
+      - series: trunkline_consumer_group_lag_seconds{node="sea-pop-1", topic="orders", active="true", consumer_group="billing"}
+        values: 1190x10 0x20
+      - series: trunkline_consumer_group_lag_seconds{node="nyc-pop-1", topic="orders", active="false", consumer_group="abandoned"}
+        values: 9000x30
+      - series: trunkline_consumer_groups_omitted_lag_max_seconds{node="nyc-pop-1"}
+        values: 0x15 1800x15
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: TrunklineConsumerGroupBehind
+        exp_alerts:
+          - exp_labels: { severity: ticket, topic: orders, consumer_group: billing }
+            exp_annotations:
+              summary: Consumer group billing in topic orders is 20m 0s behind
+              runbook: docs/operations/alerts.md#trunklineconsumergroupbehind
+      - { eval_time: 14m, alertname: TrunklineConsumerGroupBehind }
+      - eval_time: 25m
+        alertname: TrunklineConsumerGroupBehind
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A consumer group is 30m 0s behind
+              runbook: docs/operations/alerts.md#trunklineconsumergroupbehind
+
   - name: dead letters name their subscription, and the alert ends when they stop
     interval: 1m
     input_series:

@@ -176,6 +176,16 @@ groups:
         annotations:
           summary: "{{ with $labels.topic }}Consumer {{ $labels.consumer }} of topic {{ . }}{{ else }}A subscription{{ end }} is {{ $value | humanizeDuration }} behind"
           runbook: docs/operations/alerts.md#trunklinesubscriptionbehind
+      # Tools and finished jobs leave consumer groups behind, whose lag grows until their offsets expire.
+      - alert: TrunklineConsumerGroupBehind
+        expr: >-
+          max by (topic, consumer_group) (trunkline_consumer_group_lag_seconds{active="true", topic!~"trunkline-probe\\..*"}) > 900
+          or on () max(trunkline_consumer_groups_omitted_lag_max_seconds) > 900
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ with $labels.topic }}Consumer group {{ $labels.consumer_group }} in topic {{ . }}{{ else }}A consumer group{{ end }} is {{ $value | humanizeDuration }} behind"
+          runbook: docs/operations/alerts.md#trunklineconsumergroupbehind
       - alert: TrunklineDeadLettersGrowing
         expr: >-
           sum by (topic, consumer) (increase(trunkline_subscription_dead_letters_total[15m])) > 0

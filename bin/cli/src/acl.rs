@@ -15,14 +15,18 @@ use crate::failure::Failure;
 use crate::policy::{TopicsArgs, describe_topics, note_stale, print_change};
 use crate::printer::Listing;
 
+const PREFIX_HELP: &str = "The topics, or for `group` the consumer groups, whose names start with this text. End it \
+                           with a separator: `orders` also matches `orders2`";
+
 /// The subcommands of `trunkline acl`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Give a principal permissions on topics, or make it a cluster administrator. Safe to repeat
+    /// Give a principal permissions on topics or consumer groups, or make it a cluster administrator. Safe to repeat
     #[command(after_help = "Examples:
   trunkline acl grant shop push,manage --prefix orders.
   trunkline acl grant corp:auditor consume --all-topics
-  trunkline acl grant alice admin")]
+  trunkline acl grant shop group --prefix billing.
+  trunkline acl grant alice admin", mut_arg("prefix", |arg| arg.help(PREFIX_HELP)))]
     Grant {
         /// The subject of a token, or the common name of a client certificate
         principal: PrincipalName,
@@ -31,13 +35,16 @@ pub enum Command {
         permissions: Vec<PermissionArg>,
         #[command(flatten)]
         topics: TopicsArgs,
+        /// All consumer groups
+        #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
+        all_groups: bool,
         #[command(flatten)]
         connection: AdminConnection,
     },
     /// Remove grants, and end the open streams that need them. The prefix must be exactly that of the grant
     #[command(after_help = "Examples:
   trunkline acl revoke shop manage --prefix orders.
-  trunkline acl revoke shop --all")]
+  trunkline acl revoke shop --all", mut_arg("prefix", |arg| arg.help(PREFIX_HELP)))]
     Revoke {
         /// The principal, as shown by `trunkline acl list`
         principal: PrincipalName,
@@ -46,8 +53,11 @@ pub enum Command {
         permissions: Vec<PermissionArg>,
         #[command(flatten)]
         topics: TopicsArgs,
+        /// All consumer groups
+        #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
+        all_groups: bool,
         /// Remove every grant of the principal
-        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics"])]
+        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics", "all_groups"])]
         all: bool,
         #[command(flatten)]
         connection: AdminConnection,
@@ -71,6 +81,8 @@ pub enum PermissionArg {
     Consume,
     /// Create, update and delete topics; seek, update and delete subscriptions; list and cancel delayed messages
     Manage,
+    /// Join, describe, reset and delete Kafka's consumer groups, and commit their offsets
+    Group,
     /// Make every call on every topic, and change grants, quotas and nodes
     Admin,
 }
@@ -81,6 +93,7 @@ impl From<PermissionArg> for internal::Permission {
             PermissionArg::Push => Self::Push,
             PermissionArg::Consume => Self::Consume,
             PermissionArg::Manage => Self::Manage,
+            PermissionArg::Group => Self::Group,
             PermissionArg::Admin => Self::Admin,
         }
     }
@@ -88,18 +101,21 @@ impl From<PermissionArg> for internal::Permission {
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::Grant { principal, permissions, topics, connection } => {
-            let request = grant_request(&principal, &permissions, &topics)?;
+        Command::Grant { principal, permissions, topics, all_groups, connection } => {
+            let request = grant_request(&principal, &permissions, &topics, all_groups)?;
             let response = call(context, &connection, access_service::GRANT, &request).await?;
             let verb = if response.changed { "now has" } else { "already has" };
             let text = format!("{principal} {verb} {}", describe(&request.permissions, &request.prefix));
             print_change(context, &response, &text)
         }
-        Command::Revoke { principal, permissions, topics, all, connection } => {
+        Command::Revoke { principal, permissions, topics, all_groups, all, connection } => {
             let ends_pushes = all
                 || permissions.iter().any(|one| matches!(one, PermissionArg::Push | PermissionArg::Admin));
-            let GrantRequest { permissions, prefix, .. } =
-                if all { GrantRequest::default() } else { grant_request(&principal, &permissions, &topics)? };
+            let GrantRequest { permissions, prefix, .. } = if all {
+                GrantRequest::default()
+            } else {
+                grant_request(&principal, &permissions, &topics, all_groups)?
+            };
             let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix) };
             let request = RevokeRequest { principal: principal.to_string(), permissions, prefix, all };
             let response = call(context, &connection, access_service::REVOKE, &request).await?;
@@ -123,14 +139,29 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
     }
 }
 
-/// Checks that topics are given with the topic permissions, and only with them.
+/// Checks that the flags select the kind of names to which the permissions apply.
 fn grant_request(
     principal: &PrincipalName,
     permissions: &[PermissionArg],
     topics: &TopicsArgs,
+    all_groups: bool,
 ) -> Result<GrantRequest, Failure> {
-    let prefix = match (permissions.contains(&PermissionArg::Admin), topics.prefix()) {
+    let has_group = permissions.contains(&PermissionArg::Group);
+    // An empty prefix would apply to both kinds, although each flag names only one.
+    if (all_groups && permissions != [PermissionArg::Group]) || (has_group && topics.prefix() == Some("")) {
+        let problem = "--all-groups applies only to group, and --all-topics only to the other permissions; use a command for each";
+        return Err(Failure::Usage(problem.to_owned()));
+    }
+    let prefix = match (
+        permissions.contains(&PermissionArg::Admin),
+        topics.prefix().or(all_groups.then_some("")),
+    ) {
         (false, Some(prefix)) => prefix,
+        (false, None) if has_group => {
+            return Err(Failure::Usage(
+                "select the consumer groups with --prefix or --all-groups".to_owned(),
+            ));
+        }
         (false, None) => {
             return Err(Failure::Usage("select the topics with --prefix or --all-topics".to_owned()));
         }
@@ -161,11 +192,15 @@ async fn list(
     let response =
         read(context, connection, access_service::LIST_GRANTS, &request, |listed| !listed.stale).await?;
     note_stale(context, response.stale);
-    let mut table = Listing::new(&["principal", "permission", "topic prefix"], &[]);
+    let mut table = Listing::new(&["principal", "permission", "prefix"], &[]);
     for AccessGrant { principal, permission, prefix } in &response.grants {
         let line = Line { principal, permission: permission_name(*permission), prefix };
         context.out.add_row(&mut table, &line, |line| {
-            let prefix = if line.prefix.is_empty() { "(all topics)" } else { line.prefix };
+            let prefix = match (line.prefix, line.permission == Permission::Group.to_string()) {
+                ("", true) => "(all consumer groups)",
+                ("", false) => "(all topics)",
+                (prefix, _) => prefix,
+            };
             vec![line.principal.to_owned(), line.permission.clone(), prefix.to_owned()]
         })?;
     }
@@ -181,6 +216,13 @@ fn describe(permissions: &[i32], prefix: &str) -> String {
     if permissions.iter().any(|&number| permission(number) == Some(Permission::Admin)) {
         return "admin on the cluster".to_owned();
     }
-    let names: Vec<String> = permissions.iter().copied().map(permission_name).collect();
-    format!("{} on {}", names.join(", "), describe_topics(prefix))
+    let is_group = |number: &i32| permission(*number) == Some(Permission::Group);
+    let names = Vec::from_iter(permissions.iter().copied().filter(|one| !is_group(one)).map(permission_name));
+    let on_topics =
+        (!names.is_empty()).then(|| format!("{} on {}", names.join(", "), describe_topics(prefix)));
+    let on_groups = permissions.iter().any(is_group).then(|| match prefix {
+        "" => "group on all consumer groups".to_owned(),
+        _ => format!("group on the consumer groups that start with {prefix:?}"),
+    });
+    Vec::from_iter(on_topics.into_iter().chain(on_groups)).join(", and ")
 }

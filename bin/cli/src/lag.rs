@@ -1,10 +1,11 @@
-//! `trunkline lag`: shows how far each subscription is behind, and why it is stalled.
+//! `trunkline lag`: shows how far each subscription is behind, and why it is stalled. Consumer groups follow.
 
 use trunkline_api::status::{from_message, not_found};
-use trunkline_client::Client;
 use trunkline_client::api::{ListSubscriptionsRequest, StallReason, Subscription};
+use trunkline_client::{Client, Code};
 
 use crate::args::Connection;
+use crate::consumer_groups;
 use crate::context::Context;
 use crate::failure::{ErrorLine, Failure};
 use crate::printer::Listing;
@@ -23,10 +24,10 @@ pub struct Args {
     /// Show only this topic
     #[arg(default_value = "", hide_default_value = true)]
     topic: String,
-    /// Show only this consumer
+    /// Show only this consumer, and no consumer groups
     #[arg(default_value = "", hide_default_value = true)]
     consumer: String,
-    /// Show only the N subscriptions with the greatest lag, at most 100. This is much faster in a large cluster
+    /// Show only the N subscriptions and the N consumer groups with the greatest lag, at most 100. This is much faster in a large cluster
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     top: Option<u8>,
     #[command(flatten)]
@@ -75,7 +76,32 @@ pub(crate) async fn run(args: Args, context: &mut Context) -> Result<(), Failure
     details.truncate(args.top.map_or(usize::MAX, usize::from));
     context.warn_if_cut_off(is_cut_off);
     print(context, &details)?;
+    // Consumer groups cannot be listed without a quorum.
+    if args.consumer.is_empty() && !is_cut_off {
+        print_consumer_groups(&client, &args, context).await?;
+    }
     if failed { Err(Failure::AlreadyReported) } else { Ok(()) }
+}
+
+/// Prints a second table, if there are consumer groups that the caller may list.
+async fn print_consumer_groups(client: &Client, args: &Args, context: &mut Context) -> Result<(), Failure> {
+    context.out.flush()?;
+    let mut lines = match consumer_groups::list(client, &args.topic, args.probes).await {
+        Ok(lines) => lines,
+        // A deployment without Kafka's clients need not grant or route these calls.
+        Err(error) if matches!(error.code(), Code::PermissionDenied | Code::Unimplemented) => Vec::new(),
+        Err(error) => return Err(Failure::from(error).with_hint("The consumer groups could not be listed.")),
+    };
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let seconds = |line: &consumer_groups::Line| line.lag.lag_seconds.unwrap_or(0.0);
+    lines.sort_by(|a, b| seconds(b).total_cmp(&seconds(a)).then(b.lag.lag_messages.cmp(&a.lag.lag_messages)));
+    lines.truncate(args.top.map_or(usize::MAX, usize::from));
+    if !context.out.is_json() {
+        context.out.summarize("")?;
+    }
+    consumer_groups::print(context, &lines)
 }
 
 fn print(context: &mut Context, details: &[Detail]) -> Result<(), Failure> {

@@ -18,6 +18,7 @@ pub mod bench;
 mod cluster;
 mod confirm;
 mod consume;
+mod consumer_groups;
 mod context;
 mod dead_letters;
 mod delayed;
@@ -97,6 +98,9 @@ pub enum Command {
     /// List, describe, update and delete subscriptions
     #[command(subcommand)]
     Subscriptions(subscriptions::Command),
+    /// List, describe, reset and delete the consumer groups of Kafka's clients
+    #[command(subcommand)]
+    ConsumerGroups(consumer_groups::Command),
     /// List the messages that a subscription gave up on, and return them to it
     #[command(subcommand)]
     DeadLetters(dead_letters::Command),
@@ -172,6 +176,7 @@ pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -
         Command::Seek(args) => seek::run(args, &mut context).await,
         Command::Oldest(args) => oldest::run(args, &mut context).await,
         Command::Subscriptions(command) => subscriptions::run(command, &mut context).await,
+        Command::ConsumerGroups(command) => consumer_groups::run(command, &mut context).await,
         Command::DeadLetters(command) => dead_letters::run(command, &mut context).await,
         Command::Delayed(command) => delayed::run(command, &mut context).await,
         Command::Lag(args) => lag::run(args, &mut context).await,

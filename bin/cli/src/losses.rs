@@ -8,7 +8,8 @@ use std::time::Duration;
 use trunkline_api::cause::Cause;
 use trunkline_api::status::not_found;
 use trunkline_client::api::{
-    GetTopicResponse, ListSubscriptionsRequest, StartPosition, Subscription, TopicOptions,
+    GetTopicResponse, ListConsumerGroupsRequest, ListSubscriptionsRequest, StartPosition, Subscription,
+    TopicOptions,
 };
 use trunkline_client::{Client, Code, StartAt};
 use trunkline_health::growth_warning;
@@ -88,6 +89,15 @@ pub(crate) async fn of_topic(client: &Client, topic: &str) -> Result<String, Fai
         }
         Err(error) => lines
             .push(format!("It also deletes its subscriptions, which cannot be listed: {}", describe(&error))),
+    }
+    let request = ListConsumerGroupsRequest { topic: topic.to_owned(), ..Default::default() };
+    match client.list_consumer_groups(&request).await {
+        Ok(page) if page.consumer_groups.is_empty() => {}
+        Ok(page) => {
+            let consumer_groups = count(page.consumer_groups.len() as u64, "consumer group");
+            lines.push(format!("It also deletes the offsets of at least {consumer_groups}."));
+        }
+        Err(_) => lines.push("It also deletes the offsets of any consumer groups.".to_owned()),
     }
     match listing::all_subscriptions(client, "", "").await {
         Ok(all) => lines.extend(dead_letter_sources(&all, topic)),

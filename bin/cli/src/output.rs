@@ -92,6 +92,11 @@ pub(crate) fn seconds(time: Option<prost_types::Duration>) -> Option<f64> {
     Some(round(duration::to_std(time?)?.as_secs_f64()))
 }
 
+/// Formats a lag in seconds, or `?` if it is unknown.
+pub(crate) fn lag_time(seconds: Option<f64>) -> String {
+    seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
+}
+
 /// Rounds to three decimal places.
 pub(crate) fn round(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0

@@ -2,6 +2,7 @@
 
 mod access;
 mod confirming;
+mod consumer_groups;
 mod names;
 mod outcomes;
 mod parsing;

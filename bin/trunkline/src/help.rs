@@ -10,7 +10,10 @@ use clap::error::{ContextKind, ContextValue};
 /// The headings, each with its commands. Every command must be in exactly one group.
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Messages", &["push", "pop", "consume", "tail", "fetch", "oldest", "delayed"]),
-    ("Topics and subscriptions", &["topics", "subscribe", "subscriptions", "seek", "lag", "dead-letters"]),
+    (
+        "Topics and subscriptions",
+        &["topics", "subscribe", "subscriptions", "seek", "lag", "dead-letters", "consumer-groups"],
+    ),
     ("Local development", &["dev", "cut", "heal", "stop", "start"]),
     (
         "Running a cluster",

@@ -6,11 +6,25 @@ use std::collections::BTreeSet;
 use trunkline_types::limits::{MEMBER_OVERHEAD_BYTES, OFFSET_OVERHEAD_BYTES};
 
 use crate::v1::{
-    CommittedOffset, GroupError, Member, MemberIdentity, MemberProtocol, Membership, TopicPartitions,
+    CommittedOffset, ConsumerGroupState, GroupError, Member, MemberIdentity, MemberProtocol, Membership,
+    TopicPartitions,
 };
 
 /// The protocol type of Kafka's consumers. The metadata and assignments of other types are never decoded.
 pub const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
+
+impl ConsumerGroupState {
+    /// Returns the name that the command line and the console show.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Unspecified => "unknown",
+            Self::Empty => "empty",
+            Self::PreparingRebalance => "preparing rebalance",
+            Self::CompletingRebalance => "completing rebalance",
+            Self::Stable => "stable",
+        }
+    }
+}
 
 impl Membership {
     /// Returns the member that `identity` names. Ignores its generation.

@@ -50,6 +50,7 @@
 //! - [`Search`] finds messages by key, attribute and text, without a subscription.
 //! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
 //!   continues them in a consumer.
+//! - [`Client::list_consumer_groups`] and related calls inspect and change the consumer groups of Kafka's clients.
 //! - [`Backup`] has the calls with which `trunkline backup` reads and restores topics.
 //! - [`api`] has the messages of the gRPC API. Calls fail with a [`Status`], which [`status`] helps to inspect.
 
@@ -58,6 +59,7 @@ mod batch;
 mod builder;
 mod client;
 mod consumer;
+mod consumer_groups;
 mod dead_letters;
 mod delayed;
 mod endpoints;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trunkline_client::prost_types::{self, Timestamp};
+use trunkline_types::limits::NAME_BYTES_MAX;
 use trunkline_types::{ByteSize, MessageId, Partition, PartitionedId};
 use trunkline_wire::convert::duration::to_std;
 
@@ -81,6 +82,12 @@ pub(crate) fn time(time: Option<Timestamp>) -> String {
 pub(crate) fn percent(fraction: f64) -> String {
     // The small addition keeps a fraction such as 0.99 from falling just below its decimal value.
     format!("{}%", (fraction * 10_000.0 + 1e-6).floor() / 100.0)
+}
+
+/// Shortens a name that can have any characters, and escapes those that are invisible or change the text direction.
+pub(crate) fn untrusted(name: &str) -> String {
+    let start = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
+    format!("{}{}", start.escape_debug(), if start.len() < name.len() { "…" } else { "" })
 }
 
 pub(crate) fn or_none(text: &str) -> &str {

@@ -14,6 +14,7 @@ pub(crate) enum Section {
     Overview,
     Topics,
     Subscriptions,
+    ConsumerGroups,
     DeadLetters,
     Access,
     Slos,
@@ -23,10 +24,11 @@ pub(crate) enum Section {
     SignIn,
 }
 
-const NAVIGATION: [(Section, &str, &str); 6] = [
+const NAVIGATION: [(Section, &str, &str); 7] = [
     (Section::Overview, "/", "Overview"),
     (Section::Topics, "/topics", "Topics"),
     (Section::Subscriptions, "/subscriptions", "Subscriptions"),
+    (Section::ConsumerGroups, "/consumer-groups", "Consumer groups"),
     (Section::DeadLetters, "/dead-letters", "Dead letters"),
     (Section::Access, "/access", "Access"),
     (Section::Slos, "/slos", "SLOs"),

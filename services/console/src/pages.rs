@@ -1,6 +1,7 @@
 //! The pages that need a session. Only POST requests change anything.
 
 mod access;
+mod consumer_groups;
 mod dead_letters;
 mod delayed;
 mod message;
@@ -18,6 +19,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 
+use self::consumer_groups::changes;
 use crate::layout::Page;
 
 pub(crate) fn router() -> Router {
@@ -42,6 +44,11 @@ pub(crate) fn router() -> Router {
         )
         .route("/subscription/dead-letters", get(dead_letters::show))
         .route("/seek", get(seek::confirm).post(seek::submit))
+        .route("/consumer-groups", get(consumer_groups::list))
+        .route("/consumer-group", get(consumer_groups::show))
+        .route("/consumer-group/review-reset", post(changes::review_reset))
+        .route("/consumer-group/reset", post(changes::reset))
+        .route("/consumer-group/delete", get(changes::confirm_deletion).post(changes::delete))
         .route("/dead-letters", get(dead_letters::list))
         .route("/redrive", post(dead_letters::redrive))
         .route("/access", get(access::show))

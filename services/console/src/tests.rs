@@ -136,6 +136,7 @@ async fn bad_requests_get_an_error_page() {
         (get("/message?topic=t&id=x"), String::new(), 400, "id: invalid digit"),
         (change("/topic/new"), "topic=kept&retention_age=soon".to_owned(), 400, "Retention age: expected"),
         (change("/topic/delete"), "topic=orders&name=order".to_owned(), 400, "nothing was deleted"),
+        (change("/consumer-group/delete?name=ab"), "name=a".to_owned(), 400, "nothing was deleted"),
         (get("/missing"), String::new(), 404, "no such page"),
         (get("/topics"), String::new(), 503, "console.endpoints"),
     ] {

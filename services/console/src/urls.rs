@@ -37,6 +37,11 @@ pub(crate) fn subscription(topic: &str, consumer: &str) -> String {
     with_query("/subscription", &[("topic", topic), ("consumer", consumer)])
 }
 
+/// Returns the page of a consumer group, or with an `action` such as `/delete`, a page below it.
+pub(crate) fn consumer_group(action: &str, name: &str) -> String {
+    with_query(&format!("/consumer-group{action}"), &[("name", name)])
+}
+
 pub(crate) fn dead_letters(topic: &str, consumer: &str) -> String {
     with_query("/subscription/dead-letters", &[("topic", topic), ("consumer", consumer)])
 }

@@ -44,6 +44,14 @@ topics describe NAME
 subscriptions list
 subscriptions describe NAME NAME-c
 lag NAME
+consumer-groups reset NAME-g NAME --to latest --dry-run
+!consumer-groups reset NAME-g NAME --to earliest
+consumer-groups reset NAME-g NAME --offset 1 --yes
+consumer-groups list --topic NAME
+consumer-groups describe NAME-g
+consumer-groups delete-offsets NAME-g NAME --yes
+consumer-groups delete NAME-g --yes
+!consumer-groups describe NAME-g
 tail NAME --from earliest --max 1
 oldest NAME
 fetch NAME 1 --output NAME.bin

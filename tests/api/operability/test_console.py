@@ -115,10 +115,28 @@ def test_address_is_printed_and_pages_load_nothing_from_elsewhere(shared, consol
         assert console.get(asset).status == 200
 
 
+def test_consumer_group_is_reset_and_deleted(shared, console, nyc, topic):
+    assert nyc.push(b"a", b"b", b"c") == [1, 2, 3]
+    name = f"{topic}{SCRIPT}"
+    query = urlencode({"name": name})
+    shared.cli("consumer-groups", "reset", name, topic, "--offset", "1", "--yes")
+    page = console.wait_for(f"{topic} 0 1 2", "/consumer-group", name=name)
+    listing = console.wait_for("Empty 0 2", "/consumer-groups", topic=topic)
+    review = console.post(f"/consumer-group/review-reset?{query}", topic=topic, to="3")
+    assert "New offset 0 1 2" in review.text
+    assert f"{topic} 0 2 1" in console.submit(f"/consumer-group/reset?{query}", **review.hidden_fields()).text
+    deletion = console.get("/consumer-group/delete", name=name)
+    assert all("<script>alert" not in one.source for one in (page, listing, review, deletion))
+    typed = html.unescape(re.search("<code>(.*?)</code>", deletion.source)[1])
+    assert "is deleted" in console.submit(f"/consumer-group/delete?{query}", name=typed).text
+    assert console.get("/consumer-group", name=name).status == 404
+
+
 def test_other_sites_can_neither_submit_nor_read(console, nyc, topic):
     nyc.subscribe()
     fields = {"topic": topic, "consumer": "c", "to": 1, "payload": "forged", "token": "x", "name": topic}
     settings = [f"/{kind}/{action}" for kind in ("topic", "subscription") for action in ("new", "edit", "delete")]
+    settings += [f"/consumer-group/{action}?name=g" for action in ("review-reset", "reset", "delete")]
     for path in ("/push", "/seek", "/redrive", "/start-probes", "/session/sign-in", "/session/sign-out", *settings):
         for headers in ({}, {"Origin": "http://attacker.example"}, {"Origin": "http://127.0.0.1:1"}):
             assert console.post(path, headers, **fields).status == 403, (path, headers)

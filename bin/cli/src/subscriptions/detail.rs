@@ -161,7 +161,7 @@ impl Detail {
 
     /// Formats the lag in seconds, with millisecond precision.
     pub(crate) fn lag(&self) -> String {
-        lag_time(self.lag_seconds)
+        output::lag_time(self.lag_seconds)
     }
 
     /// Formats the position, or the number of partitions if each has its own.
@@ -251,15 +251,11 @@ fn write_partitions(out: &mut dyn Write, partitions: &[PartitionDetail]) -> io::
             number.to_string(),
             position.to_string(),
             lag_messages.to_string(),
-            lag_time(*lag_seconds),
+            output::lag_time(*lag_seconds),
         ]);
     }
     writeln!(out)?;
     output::write_table(out, &table)
-}
-
-fn lag_time(seconds: Option<f64>) -> String {
-    seconds.map_or_else(|| "?".to_owned(), |seconds| format!("{seconds:.3}s"))
 }
 
 fn write_clients(out: &mut dyn Write, clients: &[ClientDetail]) -> io::Result<()> {

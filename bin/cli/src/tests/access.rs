@@ -45,6 +45,7 @@ async fn ambiguous_commands_are_rejected() {
         "acl grant shop push --prefix=",
         "acl grant shop push --prefix a.*",
         "acl grant shop push --prefix a. --all-topics",
+        "acl grant shop group --prefix a. --all-groups",
         "acl revoke shop",
         "acl revoke shop push --all",
         "acl revoke shop --all --prefix a.",
@@ -58,7 +59,15 @@ async fn ambiguous_commands_are_rejected() {
     ] {
         assert_eq!(parse(args).expect_err(args).exit_code(), 2, "{args}");
     }
-    for args in ["acl grant shop push", "acl revoke shop admin --prefix a.", "acl grant shop admin,push"] {
+    for args in [
+        "acl grant shop push",
+        "acl revoke shop admin --prefix a.",
+        "acl grant shop admin,push",
+        "acl grant shop group",
+        "acl grant shop consume,group --all-topics",
+        "acl grant shop consume,group --all-groups",
+        "acl grant shop admin --all-groups",
+    ] {
         assert_eq!(Fixture::new().run(args).await.0, Exit::Usage, "{args}");
     }
 }
@@ -76,6 +85,26 @@ async fn grant_notes_where_it_is_not_enforced() {
     assert_eq!(request, GrantRequest { principal: "shop".to_owned(), permissions, prefix: "a.".to_owned() });
     assert_eq!(out, "shop now has push, manage on the topics that start with \"a.\"\n");
     assert!(err.contains("not confirmed in sea") && err.contains("plaintext"), "{err}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_permission_names_consumer_groups() {
+    for (flags, prefix, text) in [
+        ("group --all-groups", "", "has group on all consumer groups"),
+        (
+            "consume,group --prefix a.",
+            "a.",
+            "\"a.\", and group on the consumer groups that start with \"a.\"",
+        ),
+    ] {
+        let (request, out, _) =
+            exchange(&format!("acl grant shop {flags}"), access_service::GRANT, changed()).await;
+        assert!(
+            request.permissions.contains(&i32::from(Permission::Group)) && request.prefix == prefix,
+            "{flags}"
+        );
+        assert!(out.contains(text), "{out}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -136,7 +165,7 @@ async fn lists_are_tables() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let grants = ListGrantsResponse { grants: vec![push_everywhere()], policy_version: 1, stale: true };
     let (_, out, err) = exchange("acl list", access_service::LIST_GRANTS, grants).await;
-    assert_eq!(words(&out), "PRINCIPAL PERMISSION TOPIC PREFIX shop push (all topics)");
+    assert_eq!(words(&out), "PRINCIPAL PERMISSION PREFIX shop push (all topics)");
     assert!(err.contains("may be outdated"), "{err}");
     let quotas = ListQuotasResponse {
         principals: vec![PrincipalQuota { streams: Some(5), ..Default::default() }],

@@ -6,7 +6,8 @@ use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
 use trunkline_wire::internal::{
-    AccessGrant, ListGrantsRequest, ListQuotasRequest, PrefixQuota, PrincipalQuota, access_service,
+    AccessGrant, ListGrantsRequest, ListQuotasRequest, Permission, PrefixQuota, PrincipalQuota,
+    access_service,
 };
 
 use crate::layout::{Page, Section, Tone, empty, heading, meter, notice, paged, table};
@@ -70,7 +71,7 @@ pub(super) async fn show(
         @if listed.stale || quotas.stale {
             (notice(Tone::Warning, "Warning", "This list may be out of date", "No quorum has confirmed it.", None))
         }
-        (card("Grants", &["Principal", "Permission", "Topics"], grants, grant_cells))
+        (card("Grants", &["Principal", "Permission", "Applies to"], grants, grant_cells))
         (card("Quotas of principals, on each server", &principal_headings, principals, principal_cells))
         (card("Quotas of topic prefixes", &prefix_headings, prefixes, prefix_cells))
     };
@@ -91,8 +92,9 @@ fn card<T>(
     }
 }
 
-fn topics(prefix: &str) -> Markup {
-    html! { td.name { @if prefix.is_empty() { "all topics" } @else { (prefix) span.muted { "*" } } } }
+/// Returns the cell of a prefix. `all` describes the empty one.
+fn prefix_cell(prefix: &str, all: &str) -> Markup {
+    html! { td.name { @if prefix.is_empty() { (all) } @else { (prefix) span.muted { "*" } } } }
 }
 
 fn limit(limit: Option<u64>, show: impl Fn(u64) -> String) -> Markup {
@@ -101,7 +103,8 @@ fn limit(limit: Option<u64>, show: impl Fn(u64) -> String) -> Markup {
 
 fn grant_cells(grant: &AccessGrant) -> Markup {
     let permission = grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase();
-    html! { td.name { (grant.principal) } td { (permission) } (topics(&grant.prefix)) }
+    let all = if grant.permission() == Permission::Group { "all consumer groups" } else { "all topics" };
+    html! { td.name { (grant.principal) } td { (permission) } (prefix_cell(&grant.prefix, all)) }
 }
 
 fn principal_cells(quota: &PrincipalQuota) -> Markup {
@@ -119,7 +122,7 @@ fn prefix_cells(quota: &PrefixQuota) -> Markup {
     let percent = used.and_then(|(used, limit)| used.saturating_mul(100).checked_div(limit));
     let tone = if percent >= Some(USED_PERCENT_HIGH) { Tone::Warning } else { Tone::Good };
     html! {
-        (topics(&quota.prefix))
+        (prefix_cell(&quota.prefix, "all topics"))
         (limit(quota.topics, format::count))
         (limit(quota.subscriptions, format::count))
         (limit(quota.retention_age_ms, format::millis))

@@ -341,7 +341,7 @@ fn deletion_form(action: &str, Names { topic, consumer }: &Names, name: &str) ->
     }
 }
 
-fn deletion_page(section: Section, title: String, loss: &str, form: &Markup) -> Page {
+pub(super) fn deletion_page(section: Section, title: String, loss: &str, form: &Markup) -> Page {
     let body = html! {
         div.narrow.stack { (heading(&title, "This cannot be undone", "")) (notice(Tone::Warning, "Delete", loss, "", None)) (form) }
     };

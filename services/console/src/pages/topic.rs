@@ -127,6 +127,7 @@ pub(super) async fn show(
     let controls = html! {
         div.row {
             a.button href={ (url("/subscriptions")) "&exact=true" } { "Subscriptions" }
+            a.button href=(url("/consumer-groups")) { "Consumer groups" }
             a.button.primary href=(url("/push")) { "Push a message" }
         }
     };

@@ -83,6 +83,17 @@ async fn assert_retained_until_acked(dev: &TestCluster) {
     .await;
 }
 
+/// Checks that an offset keeps the unread messages of the topic `offsets` past their retention age, until it is deleted.
+async fn assert_retained_until_offset_is_deleted(dev: &TestCluster) {
+    let retained = async || dev.at("mci").read("offsets", 1).await.ok().map(|read| read.messages.len());
+    eventually(WAIT, "the read message to expire", async || retained().await.filter(|count| *count < 3))
+        .await;
+    assert_eq!(retained().await, Some(2));
+    dev.cli(&["consumer-groups", "delete-offsets", "group", "offsets", "--yes"]);
+    eventually(WAIT, "the unread messages to expire", async || retained().await.filter(|count| *count == 0))
+        .await;
+}
+
 #[tokio::test]
 async fn expiry_notifies_readers_and_frees_space() {
     let mut dev = TestCluster::dev("none").await;
@@ -93,6 +104,13 @@ async fn expiry_notifies_readers_and_frees_space() {
     for text in ["one", "two", "three"] {
         dev.at("sea").push("waits", text, AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     }
+    dev.cli(&[&["topics", "create", "offsets"][..], &waits].concat());
+    let reset = ["consumer-groups", "reset", "group", "offsets", "--yes", "--offset"];
+    dev.cli(&[&reset[..], &["0"]].concat());
+    for text in ["one", "two", "three"] {
+        dev.at("sea").push("offsets", text, AckLevel::Everywhere, PUSH_TIMEOUT).await.expect("everywhere");
+    }
+    dev.cli(&[&reset[..], &["1"]].concat());
     dev.at("nyc").subscribe("brief", "behind").await.expect("subscribed");
     dev.at("nyc").push("kept", "stays", AckLevel::Everywhere, PUSH_TIMEOUT).await.expect("everywhere");
     fill_payload_files(&dev, "brief").await;
@@ -111,7 +129,8 @@ async fn expiry_notifies_readers_and_frees_space() {
         let all = ExpiredRange { from: 1, to: 501, ..ExpiredRange::default() };
         assert_eq!(read.expired, [all], "{datacenter}");
     }
-    assert_retained_until_acked(&dev).await;
+    // Together, because each waits for the position groups to be queried again.
+    tokio::join!(assert_retained_until_acked(&dev), assert_retained_until_offset_is_deleted(&dev));
     // A lagging subscription receives the expired range and then continues.
     let next = dev.at("mci").push("brief", "next", AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
     assert_eq!(next.message_id, 501);
