@@ -1,4 +1,4 @@
-<!-- The jars of the Kafka broker for the comparison. The benchmark runner has Maven download them. -->
+<!-- Apache Kafka's jars. The benchmark runner installs the broker, and tests/kafka-clients/apache-kafka adds a profile. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>trunkline</groupId>
@@ -26,4 +26,30 @@
       <version>1.7.36</version>
     </dependency>
   </dependencies>
+  <profiles>
+    <profile>
+      <id>tools</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.kafka</groupId>
+          <artifactId>kafka-tools</artifactId>
+          <version>${kafka.version}</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <!-- MirrorMaker 2 has its own version, and therefore its own classpath. -->
+    <profile>
+      <id>mirror</id>
+      <properties>
+        <kafka.version>4.3.1</kafka.version>
+      </properties>
+      <dependencies>
+        <dependency>
+          <groupId>org.apache.kafka</groupId>
+          <artifactId>connect-mirror</artifactId>
+          <version>${kafka.version}</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>
