@@ -123,6 +123,27 @@ groups:
           summary: "The probe in {{ $labels.datacenter }} cannot send 100 MB messages between datacenters"
           runbook: docs/operations/alerts.md#trunklinelargemessagesfail
 
+  # A probe checks its datacenter's broker every 5 s.
+  - name: trunkline-kafka
+    rules:
+      - alert: TrunklineKafkaFails
+        expr: >-
+          sum by (datacenter) (rate(trunkline_probe_kafka_checks_total{outcome="failed"}[5m]))
+          / sum by (datacenter) (rate(trunkline_probe_kafka_checks_total[5m])) > 0.1
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the checks of the Kafka broker in {{ $labels.datacenter }} fail"
+          runbook: docs/operations/alerts.md#trunklinekafkafails
+      - alert: TrunklineKafkaClientsRedirected
+        expr: >-
+          sum by (datacenter) (rate(trunkline_probe_kafka_checks_total{outcome="redirected"}[5m])) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "The Kafka clients of {{ $labels.datacenter }} are sent to another datacenter"
+          runbook: docs/operations/alerts.md#trunklinekafkaclientsredirected
+
   # Missing measurements can hide an outage.
   - name: trunkline-probes
     rules:
@@ -176,6 +197,16 @@ groups:
         annotations:
           summary: "{{ with $labels.topic }}Consumer {{ $labels.consumer }} of topic {{ . }}{{ else }}A subscription{{ end }} is {{ $value | humanizeDuration }} behind"
           runbook: docs/operations/alerts.md#trunklinesubscriptionbehind
+      # Tools and finished jobs leave consumer groups behind, whose lag grows until their offsets expire.
+      - alert: TrunklineConsumerGroupBehind
+        expr: >-
+          max by (topic, consumer_group) (trunkline_consumer_group_lag_seconds{active="true", topic!~"trunkline-probe\\..*"}) > 900
+          or on () max(trunkline_consumer_groups_omitted_lag_max_seconds) > 900
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ with $labels.topic }}Consumer group {{ $labels.consumer_group }} in topic {{ . }}{{ else }}A consumer group{{ end }} is {{ $value | humanizeDuration }} behind"
+          runbook: docs/operations/alerts.md#trunklineconsumergroupbehind
       - alert: TrunklineDeadLettersGrowing
         expr: >-
           sum by (topic, consumer) (increase(trunkline_subscription_dead_letters_total[15m])) > 0
