@@ -28,13 +28,13 @@ def kafka_records_stay_at_their_offsets(history):
 
 
 def kafka_producers_keep_their_order(history):
-    """G19: a producer's records are in order, except that new records overtake the backlog of an outage."""
+    """G19: a producer's records are in order, also across outages."""
     offset_of = offsets_by_value(history)
     for datacenter in DATACENTERS:
         writes = [write for write in history.of("kafka_write") if write["datacenter"] == datacenter]
-        sent = sorted(((value, write) for write in writes for value in write["values"] if value in offset_of), key=lambda one: one[0])
-        for (first, earlier), (second, later) in zip(sent, sent[1:]):
-            if offset_of[second] < offset_of[first] and not history.may_overtake(earlier, later, DATACENTERS):
+        sent = sorted(value for write in writes for value in write["values"] if value in offset_of)
+        for first, second in zip(sent, sent[1:]):
+            if offset_of[second] < offset_of[first]:
                 yield f"value {second} is at offset {offset_of[second]}, before value {first} at {offset_of[first]}"
 
 

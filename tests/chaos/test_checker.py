@@ -175,7 +175,7 @@ EXAMPLES = [
     (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0]), kafka(log=[0, 3, 6])),
     (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0, 3, 3]), kafka()),
     (kafka_rules.kafka_records_stay_at_their_offsets, kafka(log=[0, 1, 3]), kafka(log=[0, 1, 3], written=((0, -1), (0, 3)))),
-    (kafka_rules.kafka_producers_keep_their_order, kafka(**SWAPPED), kafka(state(10, cut=NYC_CUT_OFF), **SWAPPED)),
+    (kafka_rules.kafka_producers_keep_their_order, kafka(state(10, cut=NYC_CUT_OFF), **SWAPPED), kafka()),
     (kafka_rules.offset_is_the_last_commit, kafka(call("kafka_offset", 35, offset=-1)), kafka(call("kafka_offset", 30, offset=-1))),
     (
         kafka_rules.offset_is_the_last_commit,

@@ -163,7 +163,7 @@ impl RecordBatch {
             return self;
         }
         let (header, records) = self.bytes.split_at(HEADER_BYTES);
-        let compressed = compression::compress(compression, records);
+        let compressed = compression::compress(compression, None, records);
         if compressed.len() >= records.len() {
             return self;
         }

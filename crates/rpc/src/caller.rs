@@ -26,6 +26,9 @@ pub struct Caller {
     /// Set by a gateway on the calls that only prepare or complete a client's request. Quotas neither delay nor reject
     /// them. Their messages count toward the principal's rates, but their lookups do not.
     pub is_admitted: bool,
+    /// Set by a gateway on the stream that it keeps for a client's connection. The limits on connections apply to it, in
+    /// place of the quota of open streams.
+    pub is_connection: bool,
     /// The audit record of the call. `None` unless every call of its method gets one.
     pub record: Option<Arc<dyn AuditRecord>>,
     /// The trace of the call.
@@ -63,6 +66,7 @@ impl Caller {
             address: None,
             forwarded_for: None,
             is_admitted: false,
+            is_connection: false,
             record: None,
             trace: CallTrace::NONE,
         }

@@ -14,6 +14,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
@@ -40,6 +42,8 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const UNKNOWN_OFFSET: i64 = -(1 << 40);
 /// Once this many partitions of a connection are stopped, all are.
 const STOPPED_MAX: usize = 1_024;
+/// Maximum number of topics that one request looks up at once.
+const LOOKUPS_MAX: usize = 16;
 
 /// Returns a random ID, which needs no consensus.
 pub(crate) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {
@@ -102,7 +106,7 @@ impl Producer {
         let find = move |name: String| async move {
             let known = topics.find(call, &name).await?;
             let (local_acks, bytes_max, rules) = (known.local_acks, known.batch_bytes_max, known.rules);
-            Ok::<_, Status>(Destination { local_acks, bytes_max, rules })
+            Ok::<_, Status>(Destination { local_acks, everywhere: known.everywhere, bytes_max, rules })
         };
         self.produce_with(call, request, find).await
     }
@@ -118,13 +122,21 @@ impl Producer {
         let started = Instant::now();
         let deadline = started + millis(request.timeout_ms).clamp(TIMEOUT_MIN, DEADLINE_MAX);
         let (refusal, acks) = (refusal(call, &request), request.acks);
-        let mut destinations = Vec::with_capacity(request.topics.len());
-        for topic in &request.topics {
-            destinations.push(match &refusal {
-                Some(refusal) => Err(refusal.clone()),
-                None => within(call, deadline, find(topic.name.clone())).await,
-            });
-        }
+        let destinations: Vec<Result<Destination, Failure>> = if let Some(refusal) = refusal {
+            vec![Err(refusal); request.topics.len()]
+        } else {
+            let (mut found, mut lookups) = (Vec::with_capacity(request.topics.len()), FuturesOrdered::new());
+            for topic in &request.topics {
+                if lookups.len() == LOOKUPS_MAX {
+                    found.extend(lookups.next().await);
+                }
+                lookups.push_back(within(call, deadline, find(topic.name.clone())));
+            }
+            while let Some(destination) = lookups.next().await {
+                found.push(destination);
+            }
+            found
+        };
         // This has no timeout, or the next request could pass the previous one. That one's deadline limits the wait.
         if let Some(previous) = previous {
             let _ = previous.await;

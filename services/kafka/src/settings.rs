@@ -164,6 +164,14 @@ impl Settings {
             use_push_time: self.value("message.timestamp.type") == "LogAppendTime",
             requires_key: self.has_policy("compact"),
             compression: self.compression().map(i32::from),
+            compression_level: match self.compression() {
+                // -1 selects gzip's default.
+                Some(Compression::Gzip) => {
+                    self.value("compression.gzip.level").parse::<i32>().ok().filter(|level| *level >= 0)
+                }
+                Some(Compression::Zstd) => self.value("compression.zstd.level").parse().ok(),
+                _ => None,
+            },
         }
     }
 

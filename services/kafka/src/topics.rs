@@ -7,7 +7,9 @@ use std::time::Duration;
 use lru::LruCache;
 use tokio::time::Instant;
 use trunkline_api::status::{invalid, not_found, permission_denied};
-use trunkline_api::v1::{BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service};
+use trunkline_api::v1::{
+    AckLevel, BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service,
+};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::CallContext;
 use trunkline_types::TopicName;
@@ -29,6 +31,8 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct KnownTopic {
     /// Whether producers are acknowledged at LOCAL.
     pub(crate) local_acks: bool,
+    /// Whether the default ack level is EVERYWHERE.
+    pub(crate) everywhere: bool,
     /// The size limit of a record batch as it is sent.
     pub(crate) batch_bytes_max: usize,
     pub(crate) rules: BatchRules,
@@ -41,6 +45,7 @@ impl KnownTopic {
         let settings = Settings::of(options);
         Self {
             local_acks: options.kafka_local_acks,
+            everywhere: options.default_ack_level() == AckLevel::Everywhere,
             batch_bytes_max: settings.batch_bytes_max(),
             rules: settings.rules(),
         }

@@ -220,8 +220,12 @@ impl Coordinator {
         if let Some(barrier) = append.barrier {
             return self.barrier(store, push, barrier, append.timeout_ms);
         }
-        if let Some(open) = self.streams.get(&push.stream) {
+        if let Some(open) = self.streams.get_mut(&push.stream) {
             open.stopped.check(Flow::of(&append))?;
+            // A batch that is acknowledged without an ID can be overtaken anyway, from another stream.
+            if matches!(level, Some(AppendStage::Ordered | AppendStage::Everywhere)) {
+                open.stopped.keep_in_one_log(Flow::of(&append))?;
+            }
         }
         let stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
@@ -491,8 +495,8 @@ impl Coordinator {
     pub(crate) fn on_remote_follower(&mut self, store: &StoreState, node: NodeId) {
         let now = store.now();
         for (bucket, rollover) in (0u16..).zip(self.rollovers.iter_mut()) {
-            if store.topology().is_replica(node, Bucket(bucket)) {
-                rollover.follower_connected(now);
+            if store.topology().is_replica(node, Bucket(bucket)) && rollover.follower_connected(now) {
+                self.streams.values_mut().for_each(|open| open.stopped.end_log(Bucket(bucket)));
             }
         }
     }

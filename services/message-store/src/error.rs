@@ -96,7 +96,7 @@ pub(crate) enum StoreError {
         "a store's disk is full: its free space is below the reserve. `trunkline status` names the store"
     )]
     DiskFull,
-    #[error("an earlier batch of the stream was rejected; retry both on a new stream")]
+    #[error("the batch could overtake an earlier one of the stream; retry on a new stream")]
     FollowsRejected,
     #[error("the store is draining")]
     Draining,

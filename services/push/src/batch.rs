@@ -149,7 +149,8 @@ impl CheckedBatch {
             return Ok((checked, Some(Message { producer_id, producer_sequence, ttl, timestamp, ..record })));
         }
         if rules.compression.is_some() && rules.compression() != checked.records.compression() {
-            let converted = checked.records.with_compression(&opened, rules.compression());
+            let converted =
+                checked.records.with_compression(&opened, rules.compression(), rules.compression_level);
             if converted.as_bytes().len() <= ENCODED_BATCH_BYTES_MAX {
                 checked.records = converted;
             }

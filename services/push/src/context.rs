@@ -19,6 +19,7 @@ use crate::lanes::LaneBarriers;
 use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replicas::Replicas;
+use crate::stream::Gaps;
 
 /// The time after its start in which a server normally learns the commit time.
 const FIRST_TIME_REPORT: Duration = Duration::from_secs(2);
@@ -38,6 +39,7 @@ pub(crate) struct PushContext {
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) coordinators: Coordinators,
     pub(crate) lanes: LaneBarriers,
+    pub(crate) gaps: Gaps,
     pub(crate) replicas: Replicas,
     pub(crate) metrics: Metrics,
     pub(crate) started_at: Instant,

@@ -104,6 +104,7 @@ pub async fn start(
     let storage = StorageQuotas::start(&ctx);
     let context = Arc::new(PushContext {
         lanes: LaneBarriers::new(coordinators.clone()),
+        gaps: stream::Gaps::new(),
         replicas: Replicas::new(&ctx),
         metrics: Metrics::new(metrics, storage.clone()),
         authorizer: Authorizer::new(ctx.map.clone()),

@@ -35,6 +35,7 @@ use crate::error::PushError;
 use crate::spans::SendSpans;
 use access::StreamAccess;
 use reader::Reader;
+pub(crate) use sequences::Gaps;
 use submitter::Submitter;
 use window::StreamWindow;
 use writer::Writer;

@@ -13,6 +13,8 @@ use crate::v1::Compression;
 
 /// The default of both Zstandard and Kafka.
 const ZSTD_LEVEL: i32 = 3;
+/// The highest level of gzip. Zstandard's higher ones would occupy a thread for seconds.
+const LEVEL_MAX: i32 = 9;
 /// The decoder allocates the window that a frame declares. No batch can use a larger one than its own size.
 const ZSTD_WINDOW_LOG_MAX: u32 = DECOMPRESSED_BYTES_MAX.ilog2();
 /// The start of snappy-java's framing: its magic number and two versions. Each block then follows its length.
@@ -40,11 +42,13 @@ pub(super) fn from_bits(bits: u16) -> Result<Compression, BatchError> {
         .ok_or(BatchError::Unsupported("an unknown compression"))
 }
 
-pub(super) fn compress(compression: Compression, data: &[u8]) -> Vec<u8> {
+/// For `level`, see `BatchRules.compression_level`.
+pub(super) fn compress(compression: Compression, level: Option<i32>, data: &[u8]) -> Vec<u8> {
     match compression {
         Compression::Unspecified => data.to_vec(),
         Compression::Gzip => {
-            let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::default());
+            let level = level.map(|level| flate2::Compression::new(level.clamp(0, LEVEL_MAX).unsigned_abs()));
+            let mut encoder = GzEncoder::new(Vec::new(), level.unwrap_or_default());
             encoder.write_all(data).expect("writing to memory cannot fail");
             encoder.finish().expect("writing to memory cannot fail")
         }
@@ -63,7 +67,10 @@ pub(super) fn compress(compression: Compression, data: &[u8]) -> Vec<u8> {
             encoder.write_all(data).expect("writing to memory cannot fail");
             encoder.finish().expect("writing to memory cannot fail")
         }
-        Compression::Zstd => zstd::bulk::compress(data, ZSTD_LEVEL).expect("writing to memory cannot fail"),
+        Compression::Zstd => {
+            let level = level.unwrap_or(ZSTD_LEVEL).min(LEVEL_MAX);
+            zstd::bulk::compress(data, level).expect("writing to memory cannot fail")
+        }
     }
 }
 

@@ -35,10 +35,10 @@ impl RecordBatch {
         self.with_header(attributes(&self.bytes) | LOG_APPEND_TIME, push_time_ms.cast_signed())
     }
 
-    /// Returns a copy that has `algorithm`, even if that makes it larger.
+    /// Returns a copy that has `algorithm`, even if that makes it larger. For `level`, see `BatchRules.compression_level`.
     #[must_use]
-    pub fn with_compression(&self, opened: &Records, algorithm: Compression) -> Self {
-        let records = compression::compress(algorithm, opened.as_bytes());
+    pub fn with_compression(&self, opened: &Records, algorithm: Compression, level: Option<i32>) -> Self {
+        let records = compression::compress(algorithm, level, opened.as_bytes());
         let mut bytes = [&self.bytes[..HEADER_BYTES], &records[..]].concat();
         let others = attributes(&bytes) & !COMPRESSION_BITS;
         bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].copy_from_slice(&others.to_be_bytes());

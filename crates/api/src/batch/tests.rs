@@ -157,7 +157,7 @@ fn sample_records() -> Bytes {
 #[test]
 fn compressed_data_must_end_with_the_batch() {
     for algorithm in ALGORITHMS {
-        let data = compression::compress(algorithm, &sample_records());
+        let data = compression::compress(algorithm, None, &sample_records());
         assert_eq!(decode(with_data(algorithm, &data)).unwrap(), sample());
         // The last four bytes of LZ4 are its end mark.
         for wrong in [&data[..data.len() - 4], &[&data[..], &[0_u8][..]].concat()[..]] {
@@ -193,4 +193,13 @@ fn highest_timestamp_is_corrected() {
     let opened = wrong.open().unwrap();
     assert_eq!(wrong.timestamp_range(&opened), Some((999, 1_000)));
     assert_eq!(wrong.with_correct_timestamp(&opened), batch);
+}
+
+#[test]
+fn higher_level_compresses_more() {
+    let data = Vec::from_iter((0..5_000).map(|number| format!("record {number}"))).join(" ");
+    for (algorithm, lowest) in [(Compression::Gzip, 0), (Compression::Zstd, -131_072)] {
+        let bytes = |level| compression::compress(algorithm, Some(level), data.as_bytes()).len();
+        assert!(bytes(22) < bytes(lowest), "{algorithm:?}");
+    }
 }

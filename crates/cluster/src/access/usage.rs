@@ -191,7 +191,9 @@ impl QuotaTracker {
     /// # Errors
     /// [`QuotaExceeded`] if the caller already has as many streams as its quota allows.
     pub fn open_stream(&self, caller: &Caller) -> Result<StreamPermit, QuotaExceeded> {
-        let Some((name, quota)) = self.quota(caller) else { return Ok(StreamPermit { _counted: None }) };
+        let Some((name, quota)) = self.quota(caller).filter(|_| !caller.is_connection) else {
+            return Ok(StreamPermit { _counted: None });
+        };
         let mut state = self.state();
         let usage = state.usage(name);
         match quota.streams {
@@ -436,6 +438,7 @@ mod tests {
             let _first = tracker.open_stream(&caller("alice"));
             let error = Status::from(tracker.open_stream(&caller("alice")).unwrap_err());
             assert_eq!(status::throttle_delay(&error), delay);
+            tracker.open_stream(&Caller { is_connection: true, ..caller("alice") }).unwrap();
         }
     }
 

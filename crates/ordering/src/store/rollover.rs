@@ -42,10 +42,12 @@ impl LogRollover {
     /// It counts as an outage if the current origin log has had unreplicated records for longer than
     /// [`OVERTAKE_AFTER`], with no acknowledgement from another datacenter. The next call of [`Self::take_due`] then
     /// requests a new origin log, unless it has already requested one within the last [`OVERTAKE_INTERVAL`].
-    pub fn follower_connected(&mut self, now: Duration) {
+    /// Returns whether it will.
+    pub fn follower_connected(&mut self, now: Duration) -> bool {
         let stuck = self.stuck_since.is_some_and(|since| now.saturating_sub(since) > OVERTAKE_AFTER);
         let recent = self.rolled_over_at.is_some_and(|at| now.saturating_sub(at) < OVERTAKE_INTERVAL);
         self.due |= stuck && !recent;
+        self.due
     }
 
     /// Returns `true` if the store must start a new log (an [origin log](crate#logs)) for the next pushed message. Call
@@ -76,11 +78,11 @@ mod tests {
         let mut bucket = LogRollover::default();
         bucket.appended(at(10));
         assert!(!bucket.take_due(at(16)), "not during the outage");
-        bucket.follower_connected(at(17));
+        assert!(bucket.follower_connected(at(17)));
         bucket.follower_connected(at(17));
         assert!(bucket.take_due(at(17)));
         bucket.appended(at(17));
-        bucket.follower_connected(at(23));
+        assert!(!bucket.follower_connected(at(23)));
         assert!(!bucket.take_due(at(23)), "the same outage");
     }
 

@@ -7,7 +7,7 @@ use crate::format;
 use crate::layout::{Tone, notice, table};
 
 const TITLE: &str =
-    "These producers send one small batch at a time, and wait for another datacenter after each";
+    "These producers send only a few small batches at a time, and then wait for another datacenter";
 const BATCHING: &str = "Let them send more records before they wait: raise `batch.size` and `linger.ms`, and do not flush \
                         after each record. Java keeps five batches in flight with `enable.idempotence=true`.";
 const LOCAL_ACKS: &str = "For logs and metrics, you can instead update the topic with `--kafka-local-acks`. Producers then get \

@@ -16,6 +16,7 @@ const ZSTD_VERSION: i16 = 7;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Destination {
     pub(super) local_acks: bool,
+    pub(super) everywhere: bool,
     /// `max.message.bytes`, which limits the compressed batch.
     pub(super) bytes_max: usize,
     pub(super) rules: BatchRules,
@@ -60,7 +61,13 @@ impl Destination {
             batch.producer_sequence = u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1);
             batch.sequence_wraps = true;
         }
-        let level = if acks == 0 || self.local_acks { AckLevel::Local } else { AckLevel::Ordered };
+        let level = if acks == 0 || self.local_acks {
+            AckLevel::Local
+        } else if acks == -1 && self.everywhere {
+            AckLevel::Everywhere
+        } else {
+            AckLevel::Ordered
+        };
         Ok(PushStreamRequest {
             topic: topic.to_owned(),
             ack_level: level.into(),

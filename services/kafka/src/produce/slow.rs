@@ -1,6 +1,6 @@
-//! Finds producers that the WAN limits, because they wait for each small batch before they send the next.
+//! Finds producers that the WAN limits, because they may have only one or a few small batches in flight.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,7 +18,11 @@ const PERIOD: Duration = Duration::from_secs(10);
 const BUSY_SHARE_MIN: f64 = 0.8;
 /// Its batches are smaller than this on average.
 const BATCH_BYTES_MAX: u64 = 64 << 10;
-/// They take longer than this on average.
+/// The number of requests that most clients may have in flight.
+const PIPELINE_DEPTH: u32 = 5;
+/// A client that reaches this depth with smaller batches has nothing more to send. Java's are full at 16 KiB.
+const PIPELINED_BYTES_MIN: u64 = 8 << 10;
+/// The batches of a slow producer take longer than this on average.
 const LATENCY_MIN: Duration = Duration::from_millis(20);
 const LISTED_FOR: Duration = Duration::from_secs(60);
 const LISTED_MAX: NonZeroUsize = NonZeroUsize::new(32).expect("not zero");
@@ -63,8 +67,8 @@ pub(super) struct Detector {
 
 #[derive(Debug)]
 struct Activity {
-    /// The partitions that have a batch in flight.
-    in_flight: BTreeSet<i32>,
+    /// The number of batches in flight, for the partitions that have any.
+    in_flight: BTreeMap<i32, u32>,
     /// The time up to which `totals.busy` is counted.
     counted_until: Instant,
     period_start: Instant,
@@ -74,8 +78,8 @@ struct Activity {
 #[derive(Debug, Default)]
 struct Totals {
     busy: Duration,
-    /// Whether a partition has had two batches in flight.
-    has_overlap: bool,
+    /// The most batches that a partition has had in flight.
+    depth: u32,
     batches: u32,
     bytes: u64,
     messages: u64,
@@ -90,7 +94,7 @@ impl Detector {
     /// Records a batch whose request has `arrived` at that time.
     pub(super) fn on_sent(&mut self, topic: &str, partition: i32, arrived: Instant) {
         if !self.topics.contains(topic) {
-            let (in_flight, totals) = (BTreeSet::new(), Totals::default());
+            let (in_flight, totals) = (BTreeMap::new(), Totals::default());
             self.topics.put(
                 topic.to_owned(),
                 Activity { in_flight, counted_until: arrived, period_start: arrived, totals },
@@ -100,14 +104,18 @@ impl Detector {
         if activity.in_flight.is_empty() {
             activity.counted_until = activity.counted_until.max(arrived);
         }
-        activity.totals.has_overlap |= !activity.in_flight.insert(partition);
+        let depth = activity.in_flight.entry(partition).or_default();
+        *depth += 1;
+        activity.totals.depth = activity.totals.depth.max(*depth);
     }
 
     /// Records the end of a batch. It has a `latency` only if its client has waited for it, and it was stored.
     pub(super) fn on_done(&mut self, client_id: &str, topic: &str, entry: Entry, latency: Option<Duration>) {
         let Some(activity) = self.topics.get_mut(topic) else { return };
         let (now, totals) = (Instant::now(), &mut activity.totals);
-        activity.in_flight.remove(&entry.partition);
+        if let Some(depth) = activity.in_flight.remove(&entry.partition).filter(|depth| *depth > 1) {
+            activity.in_flight.insert(entry.partition, depth - 1);
+        }
         totals.busy += now - std::mem::replace(&mut activity.counted_until, now);
         if let Some((latency, summary)) = latency.zip(entry.summary) {
             totals.batches += 1;
@@ -133,7 +141,9 @@ impl Totals {
     fn if_slow(self, period: Duration) -> Option<SlowProducer> {
         let (latency, batch_bytes) =
             (self.latency.checked_div(self.batches)?, self.bytes / u64::from(self.batches));
-        let is_waiting = !self.has_overlap && self.busy >= period.mul_f64(BUSY_SHARE_MIN);
+        let is_at_limit =
+            self.depth <= 1 || (self.depth == PIPELINE_DEPTH && batch_bytes >= PIPELINED_BYTES_MIN);
+        let is_waiting = is_at_limit && self.busy >= period.mul_f64(BUSY_SHARE_MIN);
         (is_waiting && batch_bytes < BATCH_BYTES_MAX && latency > LATENCY_MIN).then(|| SlowProducer {
             messages_per_second: self.messages as f64 / period.as_secs_f64(),
             batch_bytes,

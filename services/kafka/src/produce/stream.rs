@@ -16,7 +16,7 @@ use trunkline_rpc::{CallContext, Caller};
 
 use crate::call::{Backend, Call};
 
-/// An unused stream is closed after this time, because it counts toward the principal's quota of open streams.
+/// An unused stream is closed after this time, to free its memory.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// The deadline of the stream as a whole.
 const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -46,7 +46,11 @@ impl BatchStream {
         let ((queue, queued), has_failed) = (mpsc::channel(QUEUED_MAX), Arc::new(AtomicBool::new(false)));
         // The stream outlives the request, and so belongs to neither its trace nor its audit record.
         let client = &call.context.caller;
-        let caller = Caller { address: client.address, ..Caller::new(client.authentication.clone()) };
+        let caller = Caller {
+            address: client.address,
+            is_connection: true,
+            ..Caller::new(client.authentication.clone())
+        };
         let task = StreamTask {
             backend: call.backend.clone(),
             caller,

@@ -71,8 +71,12 @@ impl Fixture {
     async fn respond(&self, call: &Call, request: ProduceRequest, lookup: Duration) -> ProduceResult {
         let find = move |name: String| async move {
             sleep(lookup).await;
-            let destination =
-                Destination { local_acks: name == "local", bytes_max: 500, rules: BatchRules::default() };
+            let destination = Destination {
+                local_acks: name == "local",
+                everywhere: name == "everywhere",
+                bytes_max: 500,
+                rules: BatchRules::default(),
+            };
             if name == "missing" { Err(status::not_found("")) } else { Ok(destination) }
         };
         self.producer.produce_with(call, request, find).await.topics.remove(0).partitions.remove(0)
@@ -130,6 +134,29 @@ async fn local_acks_have_no_offset() {
         let result = fixture.produce(request).await;
         assert_eq!((result.error_code, result.base_offset), (ErrorCode::NONE, UNKNOWN_OFFSET));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_acks_all_waits_for_every_datacenter() {
+    let fixture = Fixture::new();
+    for acks in [-1, 1] {
+        fixture.produce(ProduceRequest { acks, ..request("everywhere") }).await;
+    }
+    assert!(
+        fixture
+            .received()
+            .iter()
+            .map(PushStreamRequest::ack_level)
+            .eq([AckLevel::Everywhere, AckLevel::Ordered])
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn topics_are_looked_up_concurrently() {
+    let (fixture, started, mut many) = (Fixture::new(), Instant::now(), request("missing"));
+    many.topics.extend((0..LOOKUPS_MAX).flat_map(|_| request("missing").topics));
+    fixture.respond(&fixture.call(8), many, LATENCY).await;
+    assert!((2 * LATENCY..3 * LATENCY).contains(&started.elapsed()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -196,6 +223,22 @@ async fn idle_stream_is_replaced_and_reports_the_throttle_time() {
         ErrorCode::NONE
     );
     assert_eq!((call.throttle_time_ms(), fixture.streams.lock().unwrap().len()), (100, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn producer_with_five_full_batches_in_flight_is_slow() {
+    for (in_flight, bytes, is_slow) in [(5, 16_000, true), (5, 100, false), (6, 16_000, false)] {
+        let slow = Arc::<SlowProducers>::default();
+        let mut detector = Detector::new(slow.clone());
+        let entry = Entry { partition: 0, bytes, summary: Summary::of(&records(1, 1).into_bytes()) };
+        (0..in_flight).for_each(|_| detector.on_sent("t", 0, Instant::now()));
+        for _ in 0..110 {
+            sleep(LATENCY).await;
+            detector.on_done("java", "t", entry, Some(LATENCY));
+            detector.on_sent("t", 0, Instant::now());
+        }
+        assert_eq!(slow.recent().len(), usize::from(is_slow));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,10 +1,12 @@
-//! Keeps a batch from overtaking a rejected one that its client will retry. See `TaggedBatch.rejects_following`.
+//! Keeps a batch from overtaking a rejected one that its client will retry, or one in the backlog of an outage. See
+//! `TaggedBatch.rejects_following`.
 //!
 //! The network side and the worker of an Append stream each remember their own rejections, because each sees the batches
 //! in order, but at another time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_types::{Bucket, TopicId};
 use trunkline_wire::internal::TaggedBatch;
 
 use crate::error::StoreError;
@@ -28,28 +30,51 @@ impl Flow {
 
 /// The flows of one Append stream whose further batches are rejected.
 #[derive(Debug, Default)]
-pub(super) struct StoppedFlows(BTreeSet<Flow>);
+pub(super) struct StoppedFlows {
+    rejected: BTreeSet<Flow>,
+    /// For each bucket, the highest `push_stream` that must stay in one log.
+    newest: BTreeMap<Bucket, u64>,
+    /// The value of `newest` when the bucket's last log ended.
+    ended: BTreeMap<Bucket, u64>,
+}
 
 impl StoppedFlows {
     pub(super) fn check(&self, flow: Option<Flow>) -> Result<(), StoreError> {
-        if flow.is_some_and(|flow| self.0.contains(&flow)) {
+        if flow.is_some_and(|flow| self.rejected.contains(&flow)) {
             Err(StoreError::FollowsRejected)
         } else {
             Ok(())
         }
     }
 
+    /// Fails if the flow may have batches in a log that the bucket's current one overtakes.
+    pub(super) fn keep_in_one_log(&mut self, flow: Option<Flow>) -> Result<(), StoreError> {
+        let Some(Flow { push_stream, topic }) = flow else { return Ok(()) };
+        let bucket = TopicId(topic).bucket();
+        if self.ended.get(&bucket).is_some_and(|ended| push_stream <= *ended) {
+            return Err(StoreError::FollowsRejected);
+        }
+        let newest = self.newest.entry(bucket).or_default();
+        *newest = push_stream.max(*newest);
+        Ok(())
+    }
+
+    /// Notes that the bucket's next batch starts an overtaking log.
+    pub(super) fn end_log(&mut self, bucket: Bucket) {
+        self.ended.extend(self.newest.get(&bucket).map(|newest| (bucket, *newest)));
+    }
+
     /// Stops the flow if a retry can cure `error`.
     pub(super) fn record(&mut self, flow: Option<Flow>, error: &StoreError) {
         if !matches!(error, StoreError::Invalid(..) | StoreError::Malformed(_) | StoreError::ProducerLimit(_))
         {
-            self.0.extend(flow);
+            self.rejected.extend(flow);
         }
     }
 
     /// Returns whether the Append stream must end, because no flow can be forgotten while it is open.
     pub(super) fn is_full(&self) -> bool {
-        self.0.len() >= FLOWS_MAX
+        self.rejected.len() >= FLOWS_MAX
     }
 }
 
@@ -73,5 +98,18 @@ mod tests {
         let accepted =
             [(1, 1), (1, 2), (2, 1)].map(|(stream, topic)| stopped.check(flow(stream, topic, true)).is_ok());
         assert_eq!(accepted, [false, true, true]);
+    }
+
+    #[test]
+    fn only_a_new_flow_enters_an_overtaking_log() {
+        let mut stopped = StoppedFlows::default();
+        let [topic, elsewhere] = [3, 4].map(|bucket| TopicId::new(1, Bucket(bucket)).0);
+        for topic in [topic, elsewhere] {
+            stopped.keep_in_one_log(flow(5, topic, true)).unwrap();
+        }
+        stopped.end_log(Bucket(3));
+        let flows =
+            [flow(5, topic, true), flow(6, topic, true), flow(5, elsewhere, true), flow(4, topic, false)];
+        assert_eq!(flows.map(|flow| stopped.keep_in_one_log(flow).is_ok()), [false, true, true, true]);
     }
 }

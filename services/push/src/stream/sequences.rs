@@ -1,6 +1,12 @@
-//! Extends sequence numbers that wrap after 2^31, so that new messages do not count as duplicates (I6).
+//! Extends sequence numbers that wrap after 2^31, so that new messages do not count as duplicates (I6), and keeps a batch
+//! from overtaking its predecessor on another stream.
+//!
+//! After a change of the leader, Kafka's Java client sends new batches while earlier ones are in flight at the old leader.
+//! Such a gap in the numbers looks like that of a batch which the client has given up. Clients retry a batch only after or
+//! behind all earlier ones, so a batch after a gap is rejected once, and its retry is accepted.
 
 use std::num::NonZeroUsize;
+use std::sync::{Mutex, PoisonError};
 
 use lru::LruCache;
 use tokio::time::Instant;
@@ -12,42 +18,72 @@ use crate::context::PushContext;
 use crate::error::PushError;
 
 const PERIOD: u64 = 1 << 31;
-const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("not zero");
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(16_384).expect("not zero");
 
-/// The highest sequence numbers of one stream's producers, by partition. They may be too low by up to 2^30, so any voter
-/// knows them well enough.
+/// A partition, and a producer's ID as the stores see it.
+type Key = (TopicId, ProducerId);
+
+/// For each producer of one stream, the sequence number that follows its last batch.
 #[derive(Debug)]
-pub(super) struct Sequences(LruCache<(TopicId, ProducerId), u64>);
+pub(super) struct Sequences(LruCache<Key, u64>);
 
 impl Sequences {
     pub(super) fn new() -> Self {
         Self(LruCache::sparse(CACHED_MAX))
     }
 
-    /// Returns the full number for `sequence`. `producer` is the ID that the stores see.
+    /// Returns the full number for a batch that starts at `sequence`.
+    ///
+    /// # Errors
+    /// With `keeps_order`, [`PushError::RejectedToKeepOrder`] if its predecessor may be in flight elsewhere.
     pub(super) async fn extend(
         &mut self,
         ctx: &PushContext,
-        (partition, producer): (TopicId, ProducerId),
+        key: Key,
         sequence: u64,
+        keeps_order: bool,
         deadline: Instant,
     ) -> Result<u64, PushError> {
         if !(1..=PERIOD).contains(&sequence) {
             let problem = format!("is {sequence}, 1 to {PERIOD} are allowed with sequence_wraps");
             return Err(PushError::Invalid(invalid("batch.producer_sequence", problem)));
         }
-        let highest = match self.0.get(&(partition, producer)).copied() {
-            Some(highest) => highest,
-            None => {
-                let lookup = ctx.topics.client().find_with_producer(partition, producer, deadline);
-                let ranges = Box::pin(lookup).await.map_err(LookupError::Failed)?.producer_sequences;
-                // With this default, streams agree on both sides of the wrap even before the first message is ordered.
-                ranges.last().map_or(PERIOD, |range| range.to.saturating_sub(1))
-            }
-        };
+        let next = self.0.get(&key).copied();
+        if let Some(next) = next.filter(|next| !keeps_order || nearest(sequence, *next) == *next) {
+            return Ok(nearest(sequence, next));
+        }
+        // Any voter will do. The highest number may be too low by up to 2^30, and a false gap costs one retry.
+        let lookup = ctx.topics.client().find_with_producer(key.0, key.1, deadline);
+        let ranges = Box::pin(lookup).await.map_err(LookupError::Failed)?.producer_sequences;
+        // With this default, streams agree on both sides of the wrap even before the first message is ordered.
+        let highest = next.or(ranges.last().map(|range| range.to.saturating_sub(1))).unwrap_or(PERIOD);
         let extended = nearest(sequence, highest);
-        self.0.put((partition, producer), highest.max(extended));
+        let is_first = sequence == 1 && ranges.is_empty();
+        let follows = ranges.iter().any(|range| (range.from..=range.to).contains(&extended));
+        if keeps_order && !is_first && !follows && !ctx.gaps.is_retry(key, extended) {
+            return Err(PushError::RejectedToKeepOrder);
+        }
         Ok(extended)
+    }
+
+    /// Records a batch that has its place in the stream. `end` follows its last full number.
+    pub(super) fn record(&mut self, key: Key, end: u64) {
+        self.0.put(key, end);
+    }
+}
+
+/// For each producer of a push server, the number of its last batch that was rejected because of a gap.
+#[derive(Debug)]
+pub(crate) struct Gaps(Mutex<LruCache<Key, u64>>);
+
+impl Gaps {
+    pub(crate) fn new() -> Self {
+        Self(Mutex::new(LruCache::sparse(CACHED_MAX)))
+    }
+
+    /// Records a batch, and returns whether it was the last one too.
+    fn is_retry(&self, key: Key, sequence: u64) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).put(key, sequence) == Some(sequence)
     }
 }
 

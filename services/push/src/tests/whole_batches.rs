@@ -95,6 +95,19 @@ async fn rejected_batch_is_not_overtaken() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn batch_does_not_overtake_its_predecessor_on_another_stream() {
+    let cluster = Cluster::start().await;
+    let (mut old, mut new) = (open(&cluster).await, open(&cluster).await);
+    push(&mut new, "orders", produced(1, 2)).await.unwrap();
+    for sequence in [5, 6] {
+        let error = push(&mut new, "orders", produced(sequence, 1)).await.unwrap_err();
+        assert_eq!(reason_of(&error).as_deref(), Some(reason::ORDER_NOT_KEPT));
+    }
+    assert_eq!(push(&mut old, "orders", produced(3, 2)).await.unwrap().message_id, 3);
+    assert_eq!(push(&mut open(&cluster).await, "orders", produced(5, 1)).await.unwrap().message_id, 5);
+}
+
+#[tokio::test(start_paused = true)]
 async fn longer_retry_has_one_result_and_stores_each_record_once() {
     let cluster = Cluster::start().await;
     let original = ResolveResponse { sequenced: true, duplicate: true, message_id: 1, ..Default::default() };
@@ -109,8 +122,12 @@ async fn longer_retry_has_one_result_and_stores_each_record_once() {
 async fn sequence_numbers_continue_across_wraps_and_streams() {
     let cluster = Cluster::start().await;
     for sequence in [1, WRAP / 3, WRAP / 3 * 2, WRAP, 1] {
-        let result = push(&mut open(&cluster).await, "orders", produced(sequence, 1)).await.unwrap();
-        assert!(!result.duplicate, "{sequence}");
+        let mut result = push(&mut open(&cluster).await, "orders", produced(sequence, 1)).await;
+        if sequence > 1 {
+            assert!(result.is_err(), "{sequence} follows a gap");
+            result = push(&mut open(&cluster).await, "orders", produced(sequence, 1)).await;
+        }
+        assert!(!result.unwrap().duplicate, "{sequence}");
     }
     assert_eq!(cluster.ranked("orders")[0].producer_sequences()[3..], [2 * WRAP, 2 * WRAP + 1]);
 }

@@ -200,8 +200,6 @@ impl Kafka {
                 self.report(format!("{record:?} is at the offsets {first} and {offset}"));
             }
         }
-        // As in I8, new records may overtake the backlog of an outage.
-        let may_reorder = self.clients.oracle.with(|record| !record.overtakes.is_empty());
         for (number, producer) in (0..).zip(&self.producers) {
             let (bases, mut previous) = (producer.offsets.borrow(), -1);
             for position in 0..producer.acknowledged() * BATCH_RECORDS {
@@ -213,7 +211,7 @@ impl Kafka {
                             "{record:?} was acknowledged at offset {expected}, and is at {offset}"
                         ));
                     }
-                    Some(&offset) if offset < previous && !may_reorder => {
+                    Some(&offset) if offset < previous => {
                         self.report(format!(
                             "{record:?} is at offset {offset}, and its predecessor at {previous}"
                         ));

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 use trunkline_api::status::invalid;
-use trunkline_api::v1::{EncodedBatch, Message, PayloadChunk, PushStreamRequest};
+use trunkline_api::v1::{AckLevel, EncodedBatch, Message, PayloadChunk, PushStreamRequest};
 use trunkline_types::access::Permission;
 use trunkline_wire::convert::producer;
 
@@ -79,9 +79,14 @@ impl WholeBatchReader {
             if whole.is_stopped() {
                 return Err(PushError::RejectedToKeepOrder);
             }
-            if let Some(id) = producer(&batch.producer_id).ok().filter(|_| batch.sequence_wraps) {
-                let key = (partition_id(ctx, &topic, partition), reader.producers.scope(id));
-                batch.producer_sequence = self.sequences.extend(ctx, key, sequence, deadline).await?;
+            let id = producer(&batch.producer_id).ok().filter(|_| batch.sequence_wraps);
+            let key = id.map(|id| (partition_id(ctx, &topic, partition), reader.producers.scope(id)));
+            if let Some(key) = key {
+                // At the lower levels, even an acknowledged predecessor may have no ID yet.
+                let keeps_order =
+                    matches!(topic.effective_level(reader.level), AckLevel::Ordered | AckLevel::Everywhere);
+                batch.producer_sequence =
+                    self.sequences.extend(ctx, key, sequence, keeps_order, deadline).await?;
             }
             let fields = [Message { ttl: batch.ttl, ..Message::default() }];
             ctx.await_commit_time(&topic, &fields, deadline).await;
@@ -98,6 +103,9 @@ impl WholeBatchReader {
                 Err(PushError::OverQuota(_)) => continue,
                 admitted => admitted?,
             };
+            if let Some(key) = key {
+                self.sequences.record(key, batch.producer_sequence + checked.count() as u64);
+            }
             let mut whole = whole.clone();
             if batch.rules.is_some_and(|rules| rules.use_push_time) {
                 whole.push_time_ms = now.wall_ms;
