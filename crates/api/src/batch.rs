@@ -32,7 +32,7 @@ use thiserror::Error;
 use trunkline_types::limits::{DECOMPRESSED_BYTES_MAX, ENCODED_BATCH_RECORDS_MAX};
 
 pub use self::records::{Record, Records};
-pub use self::selection::header_timestamp_ms;
+pub use self::selection::{empty_batch, header_timestamp_ms};
 pub use self::summary::Summary;
 use crate::content;
 use crate::v1::{Compression, Message};

@@ -27,6 +27,8 @@ use crate::topics::{self, Topics, managed_name, options_to_change};
 const RESOURCES_MAX: usize = 1_000;
 /// Maximum number of concurrent native calls of one request.
 const CONCURRENT_CALLS_MAX: usize = 16;
+/// Trims have a higher limit, because each waits for up to two seconds, and a request can name all partitions of a topic.
+const CONCURRENT_TRIMS_MAX: usize = 128;
 /// Maximum length of the name of a new topic, as in Kafka.
 const NAME_BYTES_MAX: usize = 249;
 
@@ -273,44 +275,65 @@ async fn delete_topic(call: &Call, topics: &Topics, name: String) -> Result<(), 
 pub(crate) async fn delete_records(
     call: &Call,
     topics: &Topics,
-    request: DeleteRecordsRequest,
+    mut request: DeleteRecordsRequest,
 ) -> DeleteRecordsResponse {
+    request.topics.retain(|topic| !topic.partitions.is_empty());
+    let count: usize = request.topics.iter().map(|topic| topic.partitions.len()).sum();
+    let names = BTreeSet::from_iter(request.topics.iter().map(|topic| topic.name.clone()));
+    let checked = run_all(Vec::from_iter(names), move |name: String| async move {
+        let result = check_trim(call, topics, &name, count).await.map_err(|error| error.report(call).code);
+        (name, result)
+    });
+    let checked = BTreeMap::from_iter(checked.await);
     let mut wanted = Vec::new();
     for (position, topic) in request.topics.iter().enumerate() {
-        wanted.extend(topic.partitions.iter().map(|partition| (position, partition.clone())));
+        let allowed = checked[&topic.name];
+        wanted.extend(topic.partitions.iter().map(|partition| (position, allowed, partition.clone())));
     }
     let named = &request.topics;
-    let results = run_all(wanted, move |(position, partition): (usize, DeleteRecordsPartition)| async move {
+    let trims = stream::iter(wanted).map(move |(position, allowed, partition): Trim| async move {
         let index = partition.index;
-        match trim(call, topics, &named[position].name, partition).await {
-            Ok(low_watermark) => DeleteRecordsResult { index, low_watermark, error_code: ErrorCode::NONE },
-            Err(error) => {
-                DeleteRecordsResult { index, low_watermark: -1, error_code: error.report(call).code }
+        let result = match allowed {
+            Ok(()) => {
+                trim(call, &named[position].name, partition).await.map_err(|error| error.report(call).code)
             }
-        }
+            Err(code) => Err(code),
+        };
+        let error_code = result.err().unwrap_or(ErrorCode::NONE);
+        DeleteRecordsResult { index, low_watermark: result.unwrap_or(-1), error_code }
     });
-    let mut results = results.await.into_iter();
+    let results: Vec<DeleteRecordsResult> = trims.buffered(CONCURRENT_TRIMS_MAX).collect().await;
+    let mut results = results.into_iter();
     let answered =
         request.topics.into_iter().map(|topic| topic.map(|_, _| results.next().unwrap_or_default()));
     DeleteRecordsResponse { throttle_time_ms: call.throttle_time_ms(), topics: answered.collect() }
 }
 
-/// Returns the partition's first offset after the trim.
-async fn trim(
-    call: &Call,
-    topics: &Topics,
-    name: &str,
-    wanted: DeleteRecordsPartition,
-) -> Result<i64, AdminError> {
+/// The position of a topic in the request, the result of its [`check_trim`], and one of its partitions.
+type Trim = (usize, Result<(), ErrorCode>, DeleteRecordsPartition);
+
+/// Checks that a request with `count` partitions may delete records of the topic `name`.
+async fn check_trim(call: &Call, topics: &Topics, name: &str, count: usize) -> Result<(), AdminError> {
+    if count > PARTITIONS_MAX as usize {
+        return reject(
+            ErrorCode::INVALID_REQUEST,
+            format!("a request can name at most {PARTITIONS_MAX} partitions"),
+        );
+    }
     if !call.view.is_leader {
         return reject(ErrorCode::NOT_LEADER_OR_FOLLOWER, "this broker is not the leader");
     }
     managed_name(call, name)?;
     let options = topics.load(call, name, call.context.deadline).await?.options.unwrap_or_default();
-    let partition = u32::try_from(wanted.index).map_err(|_| not_found("the partition is negative"))?;
     if Settings::of(&options).is_only_compacted() {
         return reject(ErrorCode::POLICY_VIOLATION, "the topic's cleanup.policy does not include delete");
     }
+    Ok(())
+}
+
+/// Returns the partition's first offset after the trim.
+async fn trim(call: &Call, name: &str, wanted: DeleteRecordsPartition) -> Result<i64, AdminError> {
+    let partition = u32::try_from(wanted.index).map_err(|_| not_found("the partition is negative"))?;
     // The offset -1 selects the end, and so does the ID 0.
     let below = u64::try_from(i128::from(wanted.offset) + 1)
         .map_err(|_| Status::out_of_range("the offset is negative"))?;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use trunkline_api::batch::RecordBatch;
+use trunkline_api::batch::{RecordBatch, empty_batch};
 use trunkline_api::v1::{self, log_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
@@ -162,6 +162,12 @@ impl Reader<'_> {
             return Err(call.fail(&status::from_message(error), Operation::Read).code);
         }
         let mut chunks = Vec::with_capacity(2 * read.batches.len());
+        let from = entry.fetch_offset.cast_unsigned().saturating_add(1);
+        // Without a batch, the client would never get past lost offsets.
+        if read.batches.is_empty() && read.next > from {
+            let gap = empty_batch((read.next - from - 1).try_into().unwrap_or(i32::MAX));
+            chunks.extend([prefix(from, &gap), gap.slice(PREFIX_BYTES..)]);
+        }
         for batch in read.batches {
             let (id, mut records) = (batch.first_id, batch.records);
             if let Some(large) = batch.large {

@@ -90,7 +90,7 @@ impl Topics {
     /// Like [`Self::find`], but always asks a voter, and updates the cache. `NOT_FOUND` is confirmed by a quorum.
     pub(crate) async fn load(&self, call: &Call, name: &str, deadline: Instant) -> Result<Topic, Status> {
         visible_name(call, name)?;
-        let mut result = listed(call, name, false, deadline).await;
+        let mut result = listed(call, name, deadline).await;
         if result.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
             // Unlike the listing, this call confirms the absence, so it counts toward the client's quota.
             let (timeout, request) = (
@@ -124,7 +124,9 @@ impl Topics {
 /// Returns the options of a topic that the client may manage, with a linearizable read.
 pub(crate) async fn options_to_change(call: &Call, name: &str) -> Result<TopicOptions, Status> {
     managed_name(call, name)?;
-    Ok(listed(call, name, true, call.context.deadline).await?.options.unwrap_or_default())
+    let request = ListTopicsRequest { consistent: true, ..listing_of(name) };
+    let page = call.native(topic_service::LIST_TOPICS, request).await?;
+    Ok(select(page.topics, name)?.options.unwrap_or_default())
 }
 
 /// Returns the names and the numbers of partitions of all topics on which the client has any permission.
@@ -145,19 +147,20 @@ pub(crate) async fn list(call: &Call) -> Result<Vec<(String, u32)>, Status> {
 }
 
 /// Looks up a topic without the stores, which `GetTopic` would ask about every partition.
-async fn listed(call: &Call, name: &str, consistent: bool, deadline: Instant) -> Result<Topic, Status> {
+/// The read is local, so quotas do not apply to it.
+async fn listed(call: &Call, name: &str, deadline: Instant) -> Result<Topic, Status> {
     let mut context = CallContext { deadline, ..call.context.clone() };
-    // A consistent read takes a round trip between datacenters, so quotas apply to it.
-    context.caller.is_admitted = !consistent;
-    let request = ListTopicsRequest {
-        prefix: name.to_owned(),
-        page_size: 1,
-        consistent,
-        ..ListTopicsRequest::default()
-    };
-    let page = call.backend.router.call(topic_service::LIST_TOPICS, &context, request).await?;
-    page.topics
-        .into_iter()
+    context.caller.is_admitted = true;
+    let page = call.backend.router.call(topic_service::LIST_TOPICS, &context, listing_of(name)).await?;
+    select(page.topics, name)
+}
+
+fn listing_of(name: &str) -> ListTopicsRequest {
+    ListTopicsRequest { prefix: name.to_owned(), page_size: 1, ..ListTopicsRequest::default() }
+}
+
+fn select(page: Vec<Topic>, name: &str) -> Result<Topic, Status> {
+    page.into_iter()
         .find(|topic| topic.name == name)
         .ok_or_else(|| not_found(format!("there is no topic {name}")))
 }

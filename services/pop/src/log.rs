@@ -102,12 +102,8 @@ impl LogService for LogServer {
                 *target = Err(PopError::from(denied).into());
             }
         }
-        let finder = IdFinder {
-            topics: &self.topics,
-            stores: &self.stores,
-            principal: caller.principal_tag(),
-            deadline,
-        };
+        let finder =
+            IdFinder { topics: &self.topics, stores: &self.stores, access: &self.access, caller, deadline };
         let failed =
             |error: Status| v1::FoundId { error: Some(status::to_message(&error)), ..Default::default() };
         let results = finder.find_all(queries, &targets).await;

@@ -1,18 +1,31 @@
 //! The parts of a batch that a reader by offset or by time needs.
 
+use bytes::Bytes;
+
 use super::{
-    ATTRIBUTES_AT, COMPRESSION_BITS, COUNT_AT, HEADER_BYTES, LAST_OFFSET_AT, LOG_APPEND_TIME, RecordBatch,
-    Records, attributes,
+    ATTRIBUTES_AT, COMPRESSION_BITS, COUNT_AT, HEADER_BYTES, HIGHEST_TIMESTAMP_AT, LAST_OFFSET_AT,
+    LOG_APPEND_TIME, RecordBatch, Records, VERSION, VERSION_AT, attributes,
 };
 use crate::v1::Compression;
 
-const HIGHEST_AT: usize = 35;
 const PRODUCER_AT: usize = 43;
 
 /// Returns the highest timestamp in the header of an encoded batch, in milliseconds since the Unix epoch, or `None` if it
 /// has none. Does not verify the batch.
 pub fn header_timestamp_ms(batch: &[u8]) -> Option<u64> {
-    i64::from_be_bytes(*batch.get(HIGHEST_AT..)?.first_chunk()?).try_into().ok()
+    i64::from_be_bytes(*batch.get(HIGHEST_TIMESTAMP_AT..)?.first_chunk()?).try_into().ok()
+}
+
+/// Returns a batch without records that ends `last_offset_delta` after its base offset. Kafka's clients skip these offsets,
+/// as they do after compaction. It is not a valid [`RecordBatch`].
+pub fn empty_batch(last_offset_delta: i32) -> Bytes {
+    // The timestamps and the producer are -1.
+    let mut bytes = vec![0xff_u8; HEADER_BYTES];
+    bytes[VERSION_AT] = VERSION;
+    bytes[ATTRIBUTES_AT..LAST_OFFSET_AT].fill(0);
+    bytes[LAST_OFFSET_AT..][..4].copy_from_slice(&last_offset_delta.to_be_bytes());
+    bytes[COUNT_AT..].fill(0);
+    RecordBatch::seal(bytes, Compression::Unspecified).into_bytes()
 }
 
 impl RecordBatch {
@@ -45,7 +58,7 @@ impl RecordBatch {
         let mut set = |at: usize, field: &[u8]| bytes[at..at + field.len()].copy_from_slice(field);
         set(ATTRIBUTES_AT, &(attributes(&self.bytes) & !COMPRESSION_BITS).to_be_bytes());
         set(LAST_OFFSET_AT, &(count - 1).to_be_bytes());
-        set(HIGHEST_AT, &highest.map_or(-1, u64::cast_signed).to_be_bytes());
+        set(HIGHEST_TIMESTAMP_AT, &highest.map_or(-1, u64::cast_signed).to_be_bytes());
         set(PRODUCER_AT, &[0xff; COUNT_AT - PRODUCER_AT]);
         set(COUNT_AT, &count.to_be_bytes());
         Self::seal(bytes, Compression::Unspecified).compress(self.compression)

@@ -38,6 +38,11 @@ pub(super) enum PrefixQuotaError {
     )]
     Bytes { value: u64, prefix: TopicPrefix, limit: u64 },
     #[error(
+        "options.retain_forever is set without retention_bytes, but the quota of prefix \"{prefix}\" allows at most \
+         {limit} bytes; set a size limit, or use a quota on the stored bytes, which deletes nothing"
+    )]
+    Unlimited { prefix: TopicPrefix, limit: u64 },
+    #[error(
         "options.retention_bytes applies to each of {partitions} partitions, and the quota of prefix \"{prefix}\" allows \
          {limit} for all of them; use fewer partitions, or set it to at most {share} (its minimum is {RETENTION_BYTES_MIN})"
     )]
@@ -154,6 +159,10 @@ impl TopicLimits {
         if let Some((limit, prefix)) = self.bytes.clone() {
             let share = limit / u64::from(partitions);
             if is_changed("retention_bytes") && options.retention_bytes == 0 {
+                // A default would delete messages that the caller has asked to keep.
+                if options.retain_forever {
+                    return Err(PrefixQuotaError::Unlimited { prefix, limit });
+                }
                 options.retention_bytes = share.clamp(RETENTION_BYTES_MIN, RETENTION_BYTES_MAX);
             }
             // New partitions never lower the option, because that would delete messages.

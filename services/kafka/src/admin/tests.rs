@@ -23,6 +23,7 @@ struct Cluster {
     options: Option<TopicOptions>,
     is_down: bool,
     masks: Vec<Vec<String>>,
+    listings: usize,
 }
 
 impl Cluster {
@@ -40,16 +41,33 @@ impl Cluster {
 
 fn start() -> (Call, Topics, Arc<Mutex<Cluster>>) {
     let cluster = Arc::new(Mutex::new(Cluster::default()));
-    let [listed, created, updated] = [(); 3].map(|()| cluster.clone());
+    let [listed, got, created, updated, deleted] = [(); 5].map(|()| cluster.clone());
     let router = Router::new()
         .unary(topic_service::LIST_TOPICS, move |_, _| {
             let page = |topic: Option<v1::Topic>| v1::ListTopicsResponse {
                 topics: Vec::from_iter(topic),
                 ..Default::default()
             };
-            ready(listed.lock().unwrap().topic().map(page))
+            let mut cluster = listed.lock().unwrap();
+            cluster.listings += 1;
+            ready(cluster.topic().map(page))
         })
-        .unary(topic_service::GET_TOPIC, |_, _| ready(Err(not_found("no such topic"))))
+        .unary(topic_service::GET_TOPIC, move |_, _| {
+            let topic = got.lock().unwrap().topic().ok().flatten();
+            let partition = |retained_bytes| v1::PartitionInfo {
+                stats: Some(v1::TopicStats { retained_bytes, ..Default::default() }),
+                ..Default::default()
+            };
+            let found = |topic| v1::GetTopicResponse {
+                topic: Some(topic),
+                partitions: [10, 20, 30].map(partition).into(),
+                ..Default::default()
+            };
+            ready(topic.map(found).ok_or_else(|| not_found("no such topic")))
+        })
+        .unary(topic_service::DELETE_TOPIC, move |_, _| {
+            ready(Ok(v1::DeleteTopicResponse { deleted: deleted.lock().unwrap().options.take().is_some() }))
+        })
         .unary(topic_service::CREATE_TOPIC, move |_, request: CreateTopicRequest| {
             let mut cluster = created.lock().unwrap();
             let created = cluster.options.is_none();
@@ -185,4 +203,44 @@ async fn records_are_deleted_below_an_offset() {
             response.topics[0].partitions.iter().map(|result| (result.low_watermark, result.error_code));
         assert_eq!(Vec::from_iter(results), expected);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn deleting_records_looks_a_topic_up_once_and_limits_the_partitions() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[])], false).await;
+    for (count, expected) in [(1_024, ErrorCode::NONE), (1_025, ErrorCode::INVALID_REQUEST)] {
+        let partitions = (0..count).map(|index| DeleteRecordsPartition { index, offset: 1 }).collect();
+        let request =
+            DeleteRecordsRequest { topics: vec![Topic { name: "t".to_owned(), partitions }], timeout_ms: 0 };
+        let results = delete_records(&call, &topics, request).await.topics.remove(0).partitions;
+        assert!(results.iter().map(|result| result.error_code).eq((0..count).map(|_| expected)));
+        assert_eq!(cluster.lock().unwrap().listings, 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn topic_is_measured_grown_and_deleted() {
+    let (call, topics, _) = start();
+    create(&call, &topics, vec![new_topic(&[])], false).await;
+    let selected = Some(vec![Topic { name: "t".to_owned(), partitions: vec![2, 7] }]);
+    let dirs = describe_log_dirs(&call, &topics, DescribeLogDirsRequest { topics: selected }).await.results;
+    let sizes = dirs[0].topics[0].partitions.iter().map(|partition| (partition.index, partition.size));
+    assert_eq!(Vec::from_iter(sizes), [(2, 30)]);
+
+    let (none, invalid) = (ErrorCode::NONE, ErrorCode::INVALID_PARTITIONS);
+    for (count, validate_only, expected) in
+        [(3, false, invalid), (4, true, none), (4, false, none), (4, false, invalid), (1_025, false, invalid)]
+    {
+        let new = vec![NewPartitions { name: "t".to_owned(), count, assignments: None }];
+        let request = CreatePartitionsRequest { topics: new, timeout_ms: 0, validate_only };
+        assert_eq!(create_partitions(&call, &topics, request).await.results[0].error_code, expected);
+    }
+
+    topics.find(&call, "t").await.unwrap();
+    for expected in [none, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION] {
+        let request = DeleteTopicsRequest { topic_names: vec!["t".to_owned()], timeout_ms: 0 };
+        assert_eq!(delete_topics(&call, &topics, request).await.results[0].error_code, expected);
+    }
+    assert_eq!(topics.find(&call, "t").await.unwrap_err().code(), Code::NotFound);
 }

@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use trunkline_api::batch::header_timestamp_ms;
+use trunkline_api::batch::{BatchError, header_timestamp_ms};
 use trunkline_api::v1::pop_service;
 use trunkline_rpc::{Receiver, Responder, Router};
 
@@ -33,6 +33,7 @@ fn call(version: i16, partitions: Vec<Vec<v1::LogBatch>>) -> Call {
             batches: partitions[read.partition as usize].clone(),
             watermark: 9,
             earliest: 3,
+            next: 8,
         };
         let results = request.partitions.iter().map(result).collect();
         ready(Ok(v1::ReadBatchesResponse { results, throttle: None }))
@@ -72,6 +73,14 @@ async fn batch_gets_its_offset_and_is_not_copied() {
     assert_eq!(read.records.0[0], [&4_i64.to_be_bytes()[..], &stored.records[8..12], &[0xff; 4]].concat());
     assert_eq!(read.records.0[1].as_ptr(), stored.records[PREFIX_BYTES..].as_ptr());
     assert_eq!(results[1], FetchResult { index: 1, ..failed(ErrorCode::OFFSET_OUT_OF_RANGE) });
+}
+
+#[tokio::test]
+async fn lost_offsets_without_a_later_record_are_an_empty_batch() {
+    let gap = results(&call(11, vec![Vec::new()]), &[4]).await[0].records.0.concat();
+    assert_eq!((&gap[..8], &gap[23..27]), (&4_i64.to_be_bytes()[..], &2_i32.to_be_bytes()[..]));
+    // The count is checked after the length and the CRC.
+    assert_eq!(RecordBatch::parse(gap.into()), Err(BatchError::Count(0)));
 }
 
 #[tokio::test]

@@ -9,10 +9,11 @@ use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
 use trunkline_api::v1::{FoundId, IdQuery, IdQueryKind};
 use trunkline_cluster::topics::TopicResolver;
-use trunkline_delivery::token::PrincipalTag;
+use trunkline_rpc::Caller;
 use trunkline_types::{MessageId, TopicId};
 
 use super::targets::{Ranges, Target};
+use crate::calls::access::AccessControl;
 use crate::error::PopError;
 use crate::reading::partitions::CONCURRENCY_MAX;
 use crate::stores::{ReadRange, StoreClient};
@@ -35,7 +36,8 @@ struct Candidates {
 pub(super) struct IdFinder<'a> {
     pub(super) topics: &'a TopicResolver,
     pub(super) stores: &'a StoreClient,
-    pub(super) principal: Option<PrincipalTag>,
+    pub(super) access: &'a AccessControl,
+    pub(super) caller: &'a Caller,
     pub(super) deadline: Instant,
 }
 
@@ -108,7 +110,7 @@ impl IdFinder<'_> {
         Ok(best)
     }
 
-    /// Opens the batch that [`StoreClient::find_timestamp`] finds.
+    /// Opens the batch that [`StoreClient::find_timestamp`] finds. It counts toward the rate quota as one message.
     async fn candidates(
         &self,
         partition: TopicId,
@@ -122,7 +124,7 @@ impl IdFinder<'_> {
         };
         let read = self.stores.read_unopened(ReadRange {
             topic: partition,
-            principal: self.principal,
+            principal: self.caller.principal_tag(),
             from,
             messages_max: 1,
             overrun_max: 0,
@@ -141,6 +143,7 @@ impl IdFinder<'_> {
                 include_highest: false,
             }));
         };
+        self.access.charge(self.caller, [batch.uncompressed_bytes]);
         let mut timestamps = batch.timestamps()?;
         timestamps.retain(|(id, _)| ids.contains(id));
         let highest_ms = timestamps.iter().map(|(_, ms)| *ms).max();

@@ -84,6 +84,15 @@ async fn lost_and_large_messages_do_not_block_a_partition() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn read_passes_a_lost_message_at_the_end() {
+    let cluster = TestCluster::new().await;
+    cluster.topics.push("t", 2);
+    cluster.topics.declare_lost(2);
+    let result = read(&cluster, &request(&[2], 0)).await.remove(0);
+    assert_eq!((extents(&result), result.next), (Ok(vec![]), 3));
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_first_batch_exceeds_the_limits() {
     let cluster = TestCluster::new().await;
     cluster.topics.create_partitioned("t", 2);
@@ -168,4 +177,20 @@ async fn content_needs_the_consume_permission_also_after_a_wait() {
     assert_eq!((extents(&results[0]), results[0].batches.len()), (Err(Code::PermissionDenied), 0));
     assert_eq!(find(&cluster, IdQueryKind::Next, 0).await, Ok((2, 0)));
     assert_eq!(find(&cluster, IdQueryKind::Timestamp, 0).await, Err(Code::PermissionDenied));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rate_quota_limits_and_then_rejects_reads() {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.push("t", 100);
+    let mut limited = policy(&[("alice", Consume, "t")]);
+    limited.default_quota.messages_per_second = std::num::NonZeroU64::new(10);
+    cluster.set_policy(&limited);
+    cluster.act_as(principal("alice"));
+    let request = request(&[1], 0);
+    for _ in 0..2 {
+        assert_eq!(counts(&read(&cluster, &request).await), [10]);
+    }
+    let error = cluster.call("nyc", log_service::READ_BATCHES, &request, TIMEOUT).await.unwrap_err();
+    assert!(status::throttle_delay(&error).is_some(), "{error:?}");
 }

@@ -203,3 +203,15 @@ async fn partitions_share_the_retention_bytes() {
     assert_eq!(update(&session, partitioned(0, MIB), &[]).await.expect("lower"), partitioned(2, MIB));
     assert_eq!(update(&session, partitioned(8, 0), grow).await.expect("it fits"), partitioned(8, MIB));
 }
+
+#[tokio::test(start_paused = true)]
+async fn topic_that_keeps_everything_gets_no_default_size() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("a.", PrefixQuota { retention_bytes: Some(8 * MIB), ..PrefixQuota::default() })]);
+    let forever = |bytes| TopicOptions { retain_forever: true, ..retention(0, bytes) };
+    let expected = "options.retain_forever is set without retention_bytes";
+    assert_exceeded(create(&session, "a.1", forever(0)).await.err(), expected);
+    create(&session, "a.1", forever(MIB)).await.expect("it has a size limit");
+    let mask = ["retention_age", "retention_bytes"];
+    assert_exceeded(update(&session, forever(0), &mask).await.err(), expected);
+}

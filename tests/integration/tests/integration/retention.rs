@@ -94,9 +94,23 @@ async fn assert_retained_until_offset_is_deleted(dev: &TestCluster) {
         .await;
 }
 
+async fn assert_trim_removes_only_earlier_messages(dev: &TestCluster) {
+    dev.cli(&["topics", "create", "trimmed", "--retain-forever"]);
+    for text in ["one", "two", "three"] {
+        dev.at("sea").push("trimmed", text, AckLevel::Ordered, PUSH_TIMEOUT).await.expect("ordered");
+    }
+    dev.cli(&["topics", "trim", "trimmed", "--below", "3", "--yes"]);
+    eventually(WAIT, "only the last message to remain", async || {
+        let read = dev.at("mci").read("trimmed", 1).await.ok()?;
+        (read.messages.len() == 1 && read.expired.len() == 1).then_some(())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn expiry_notifies_readers_and_frees_space() {
     let mut dev = TestCluster::dev("none").await;
+    assert_trim_removes_only_earlier_messages(&dev).await;
     dev.cli(&["topics", "create", "brief"]);
     let waits = ["--retention-age", "5s", "--retain-until-acknowledged", "1h"];
     dev.cli(&[&["topics", "create", "waits"][..], &waits].concat());

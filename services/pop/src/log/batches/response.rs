@@ -15,6 +15,8 @@ use crate::stores::unopened::UnopenedBatch;
 
 /// The maximum number of batches in a response, because their framing does not count as their size.
 const BATCHES_MAX: usize = 20_000;
+/// The maximum number of reads that return only lost IDs. A store reports those one at a time.
+const GAPS_MAX: usize = 1_000;
 
 /// The amounts that may still be added to a response.
 #[derive(Clone, Copy)]
@@ -52,6 +54,7 @@ enum Progress {
 struct Cursor {
     target: Result<Target, Status>,
     progress: Progress,
+    from: MessageId,
     next: MessageId,
     bytes_left: u64,
     /// The factor by which compression has shrunk the last batch.
@@ -80,6 +83,7 @@ pub(super) struct Response {
     /// The bytes for which the call still waits.
     missing_bytes: u64,
     batch_count: usize,
+    gap_count: usize,
     /// Whether a partition is closed.
     has_closed: bool,
     meter: Option<Arc<dyn ResponseMeter>>,
@@ -104,6 +108,7 @@ impl Response {
             Cursor {
                 progress: if target.is_ok() { Progress::Unread } else { Progress::Closed },
                 target,
+                from: MessageId(read.from),
                 next: MessageId(read.from),
                 bytes_left: read.max_bytes,
                 ratio: 1,
@@ -114,7 +119,16 @@ impl Response {
         let cursors = Vec::from_iter(request.partitions.iter().zip(targets).map(cursor));
         let has_closed = cursors.iter().any(|cursor| cursor.progress == Progress::Closed);
         let missing_bytes = request.min_bytes;
-        Self { cursors, room, missing_bytes, batch_count: 0, has_closed, meter, reservations: Vec::new() }
+        Self {
+            cursors,
+            room,
+            missing_bytes,
+            batch_count: 0,
+            gap_count: 0,
+            has_closed,
+            meter,
+            reservations: Vec::new(),
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -213,6 +227,12 @@ impl Response {
                 self.cursors[index].next = read.next(from);
             }
         }
+        if read.unopened.is_empty() && self.cursors[index].next > from {
+            self.gap_count += 1;
+            if self.gap_count >= GAPS_MAX {
+                self.close(index);
+            }
+        }
         self.take_bounds(index, &read);
         let cursor = &mut self.cursors[index];
         // A message can have an ID before a store has it.
@@ -290,11 +310,12 @@ impl Response {
         }
     }
 
-    /// A partition that has batches keeps them. The caller's next read reports the error.
+    /// A partition that has advanced keeps its result. The caller's next read reports the error.
     fn fail(&mut self, index: usize, error: Status) {
         self.close(index);
-        if self.cursors[index].sizes.is_empty() {
-            self.cursors[index].target = Err(error);
+        let cursor = &mut self.cursors[index];
+        if cursor.next == cursor.from {
+            cursor.target = Err(error);
         }
     }
 
@@ -316,7 +337,7 @@ impl Response {
 
     pub(super) fn into_results(self) -> Vec<v1::PartitionBatches> {
         let result = |cursor: Cursor| match cursor.target {
-            Ok(_) => cursor.result,
+            Ok(_) => v1::PartitionBatches { next: cursor.next.0, ..cursor.result },
             Err(error) => {
                 v1::PartitionBatches { error: Some(status::to_message(&error)), ..Default::default() }
             }
