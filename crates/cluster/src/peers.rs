@@ -47,6 +47,15 @@ pub struct Candidate {
     round_trip: Duration,
 }
 
+/// The response of the first candidate that gave one.
+#[derive(Debug)]
+pub struct Answer<A> {
+    /// The response to the last attempt.
+    pub response: A,
+    /// False if an earlier attempt may have taken effect, or still can. A rejection in `response` is then not final.
+    pub is_only_attempt: bool,
+}
+
 /// Cached rankings. Every call needs one, and they change only with the cluster map.
 #[derive(Debug, Default)]
 struct Rankings {
@@ -178,7 +187,8 @@ impl PeerSelector {
         let failure_timeout = self.ctx.process.failure_timeout();
         let attempt_timeout = |_: &Candidate, is_last: bool| (!is_last).then_some(failure_timeout);
         let unreachable = || "no replica is reachable; retry, or use another datacenter".to_owned();
-        self.fail_over(candidates, method, request, deadline, attempt_timeout, unreachable).await
+        let answer = self.fail_over(candidates, method, request, deadline, attempt_timeout, unreachable);
+        Ok(answer.await?.response)
     }
 
     /// Calls the voters of `group`, nearest first, until one responds. Use it only for idempotent requests.
@@ -195,6 +205,20 @@ impl PeerSelector {
         request: &Q,
         deadline: Instant,
     ) -> Result<A, Status> {
+        Ok(self.propose_to_voters(group, method, request, deadline).await?.response)
+    }
+
+    /// Like [`Self::call_voters`], for a change whose rejection is reported to a client.
+    ///
+    /// # Errors
+    /// The same as [`Self::call`].
+    pub async fn propose_to_voters<Q: Message, A: Message + Default>(
+        &self,
+        group: GroupId,
+        method: Unary<Q, A>,
+        request: &Q,
+        deadline: Instant,
+    ) -> Result<Answer<A>, Status> {
         let worst_round_trip = self.ctx.map().round_trip_worst();
         let attempt_timeout = |voter: &Candidate, is_last: bool| {
             // One round trip to the voter, and one each for forwarding to the leader, the commit and a preceding lookup.
@@ -213,7 +237,7 @@ impl PeerSelector {
         deadline: Instant,
         attempt_timeout: impl Fn(&Candidate, bool) -> Option<Duration>,
         unreachable: impl FnOnce() -> String,
-    ) -> Result<A, Status> {
+    ) -> Result<Answer<A>, Status> {
         let (mut reported, mut is_not_stored) = (None, true);
         for (index, candidate) in candidates.iter().enumerate() {
             let timeout = attempt_timeout(candidate, index + 1 == candidates.len());
@@ -231,7 +255,7 @@ impl PeerSelector {
                         reported = Some(status::unavailable(&reason, error.message()));
                     }
                 }
-                result => return result,
+                result => return result.map(|response| Answer { response, is_only_attempt: is_not_stored }),
             }
             if Instant::now() >= deadline {
                 break;

@@ -50,7 +50,8 @@ pub(crate) fn find_coordinator(call: &Call, request: &FindCoordinatorRequest) ->
 
 /// Makes the call of a member, or a commit. Fails unless this broker is the client's coordinator.
 ///
-/// No quota delays the call. Responses are in order, so it would delay heartbeats too, and cause a rebalance.
+/// A rate quota can delay or reject a commit or a join. It sets no throttle time, because the connection must go on reading
+/// heartbeats.
 async fn call_as_member<Q: 'static, A: 'static>(
     call: &Call,
     deadline: Instant,
@@ -60,8 +61,7 @@ async fn call_as_member<Q: 'static, A: 'static>(
     if !call.view.is_leader {
         return Err(not_leader());
     }
-    let mut context = CallContext { deadline, ..call.context.clone() };
-    context.caller.is_admitted = true;
+    let context = CallContext { deadline, ..call.context.clone() };
     call.backend.router.call(method, &context, request).await
 }
 

@@ -1,4 +1,6 @@
-//! Counts hours in the Raft logs of the position groups that this node leads. Offsets and consumer groups expire by that count.
+//! Counts hours in the Raft logs of the position groups. Offsets and consumer groups expire by that count.
+//!
+//! Every voter counts the minutes, so that a new leader continues the hour. Only the leader proposes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,17 +19,18 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Never returns. It counts its own wake-ups, so that a jump of the monotonic clock adds at most a minute.
 pub(crate) async fn run(groups: Arc<PositionGroups>) {
-    // By position group, term and hour.
-    let mut minutes: BTreeMap<(GroupId, u64, u64), u32> = BTreeMap::new();
+    // By position group and hour.
+    let mut minutes: BTreeMap<(GroupId, u64), u32> = BTreeMap::new();
     loop {
         sleep(MINUTE).await;
         let before = std::mem::take(&mut minutes);
         for member in groups.iter() {
-            let Some((term, hour_seen)) = term_and_hour(member) else { continue };
-            let key = (member.group.id(), term, hour_seen);
+            let Some(hour_seen) = hour(member) else { continue };
+            let key = (member.group.id(), hour_seen);
             let passed = before.get(&key).copied().unwrap_or(0) + 1;
             minutes.insert(key, passed);
-            if passed < MINUTES_PER_HOUR {
+            let is_leader = member.group.leadership().borrow().is_leader;
+            if passed < MINUTES_PER_HOUR || !is_leader {
                 continue;
             }
             // A failed proposal is repeated after a minute.
@@ -40,10 +43,9 @@ pub(crate) async fn run(groups: Arc<PositionGroups>) {
     }
 }
 
-/// Returns `None` unless this node leads the position group, and that has consumer groups.
-fn term_and_hour(member: &GroupMember) -> Option<(u64, u64)> {
-    let leadership = *member.group.leadership().borrow();
+/// Returns `None` if the position group has no consumer groups.
+fn hour(member: &GroupMember) -> Option<u64> {
     let positions = member.state.read();
     let groups = positions.consumer_groups();
-    (leadership.is_leader && !groups.is_empty()).then_some((leadership.term, groups.hour()))
+    (!groups.is_empty()).then_some(groups.hour())
 }

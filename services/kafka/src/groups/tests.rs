@@ -166,7 +166,8 @@ async fn old_leave_has_the_error_of_its_member() {
 async fn commits_share_the_next_call_and_only_heartbeats_pass_them() {
     let received = Received::<Vec<i64>>::default();
     let shared = received.clone();
-    let commits = move |_: CallContext, request: v1::CommitOffsetsRequest| {
+    let commits = move |context: CallContext, request: v1::CommitOffsetsRequest| {
+        assert!(!context.caller.is_admitted, "quotas apply to commits");
         let offsets = Vec::from_iter(request.offsets.iter().map(|one| one.offset));
         let error =
             |offset: &i64| if *offset == 7 { GroupError::OffsetMetadataTooLarge.into() } else { 0_i32 };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use trunkline_api::Message as _;
 use trunkline_api::v1::{self, GroupError};
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::topics::TopicResolver;
@@ -48,6 +49,7 @@ impl OffsetHandler {
         request: v1::CommitOffsetsRequest,
         deadline: Instant,
     ) -> Result<v1::CommitOffsetsResponse, PopError> {
+        let encoded_bytes = request.encoded_len() as u64;
         let mut resolved =
             topics::resolve(&self.topics, &self.access, caller, &request.offsets, deadline).await?;
         for (result, offset) in resolved.iter_mut().zip(&request.offsets) {
@@ -70,9 +72,10 @@ impl OffsetHandler {
             let response = self.change(caller, name, change, deadline).await?;
             if response.proposed {
                 // Only now is it known that the call was more than a lookup, so it is counted and cannot be rejected.
+                // It counts as much as the lookup, whose quota thus bounds this debt.
                 let mut admitted = caller.clone();
                 admitted.is_admitted = true;
-                self.guard.admit(&admitted, Cost::Change, bytes as u64, deadline).await?;
+                self.guard.admit(&admitted, Cost::Change, encoded_bytes, deadline).await?;
             }
             response.error()
         };

@@ -24,7 +24,7 @@ const INTERVAL: Duration = Duration::from_secs(10);
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const PAGE_SIZE: u32 = 1_000;
 const ACQUISITIONS_MAX: usize = 64;
-/// How long a server refrains from taking the same consumer group from the same unreachable server again. Two servers that reach
+/// How long a server refrains from taking the same consumer group from a server that stays unreachable. Two servers that reach
 /// the voters but not each other would otherwise restart all sessions at every scan.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 
@@ -84,10 +84,12 @@ impl Scanner {
             let Ok(name) = ConsumerGroupName::new(stored.summary.unwrap_or_default().name) else { continue };
             let Some(previous) = stored.coordinator else { continue };
             let takeover = (previous.node, hash64(name.as_str().as_bytes()));
-            if !self.tasks.is_running(&name)
-                && !self.takeovers.contains_key(&takeover)
-                && !self.is_live_peer(&previous).await
-            {
+            if self.tasks.is_running(&name) {
+                continue;
+            }
+            if self.is_live_peer(&previous).await {
+                self.takeovers.remove(&takeover);
+            } else if !self.takeovers.contains_key(&takeover) {
                 let acquisition =
                     Acquisition { token_seen: stored.fencing_token, create: false, owner: stored.owner };
                 orphans.push((name, acquisition, takeover));

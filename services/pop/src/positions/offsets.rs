@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex};
 
 use futures::future::try_join_all;
 use tokio::time::Instant;
+use trunkline_api::status::{self, reason};
 use trunkline_api::{Message as _, Status};
-use trunkline_cluster::peers::PeerSelector;
+use trunkline_cluster::peers::{Answer, PeerSelector};
 use trunkline_types::limits::PAGE_BYTES_MAX;
 use trunkline_types::{ConsumerGroupName, GroupId};
 use trunkline_wire::internal::change_consumer_group_request::Change;
@@ -40,6 +41,9 @@ impl OffsetClient {
     }
 
     /// Makes one change, and repeats it while its outcome is `CONFLICT`. `owner` is a principal's tag, or 0.
+    ///
+    /// A commit fails with `UNAVAILABLE` if one attempt has an unknown outcome and the next does not succeed. The first may be
+    /// stored, so a rejection would be untrue, and a repetition could undo a later commit (I12).
     pub(crate) async fn change(
         &self,
         name: &ConsumerGroupName,
@@ -48,6 +52,7 @@ impl OffsetClient {
         deadline: Instant,
     ) -> Result<ChangeConsumerGroupResponse, Status> {
         let group = self.peers.ctx().map().position_group_of(name);
+        let is_commit = matches!(change, Change::Commit(_));
         let mut request = ChangeConsumerGroupRequest {
             envelope: Some(self.peers.ctx().envelope()),
             consumer_group: name.as_str().to_owned(),
@@ -56,8 +61,13 @@ impl OffsetClient {
             change: Some(change),
         };
         loop {
-            let response = self.peers.call_voters(group, CHANGE_CONSUMER_GROUP, &request, deadline).await?;
+            let Answer { response, is_only_attempt } =
+                self.peers.propose_to_voters(group, CHANGE_CONSUMER_GROUP, &request, deadline).await?;
             let highest = self.observe(group, response.index);
+            if is_commit && !is_only_attempt && response.outcome() != ConsumerGroupOutcome::Done {
+                let message = "a voter did not respond, so the offsets may or may not be stored; retry";
+                return Err(status::unavailable(reason::UNREACHABLE, message));
+            }
             if response.outcome() != ConsumerGroupOutcome::Conflict {
                 return Ok(response);
             }

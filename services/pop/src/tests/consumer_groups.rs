@@ -8,6 +8,7 @@ use trunkline_api::v1::GroupError::{
 };
 use trunkline_api::v1::{backup_service, consumer_group_service as service};
 use trunkline_testkit::fixture::{policy, principal};
+use trunkline_types::Role;
 use trunkline_types::access::Permission::{Consume, Group, Manage, Push};
 
 use super::*;
@@ -102,6 +103,23 @@ async fn valid_entries_of_a_commit_are_read_in_another_datacenter() {
     cluster.set_quorum(false);
     assert!(get(&cluster, &[]).await.is_err());
     assert!(commit(&cluster, "nyc", "g", &[offset("t", 0, 1)]).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_is_not_rejected_after_an_attempt_with_an_unknown_outcome() {
+    let cluster = with_topics().await;
+    commit(&cluster, "nyc", "other", &[offset("t", 0, 1)]).await.unwrap();
+    let mut voters = cluster.map.nodes_of(Role::SubscriptionPosition);
+    let voter = voters.find(|node| node.datacenter == "nyc".into()).unwrap();
+    cluster.network.cut_one_way(&Side::node(voter.name.clone()), &Side::node("nyc-pop-1"));
+    let member = Some(v1::MemberIdentity { member_id: "m".to_owned(), instance_id: None, generation: 1 });
+    let request =
+        v1::CommitOffsetsRequest { consumer_group: "g".to_owned(), member, offsets: vec![offset("t", 0, 1)] };
+    let unknown = cluster.call("nyc", service::COMMIT_OFFSETS, &request, TIMEOUT).await.unwrap_err();
+    assert_eq!(unknown.code(), Code::Unavailable);
+    // The server now avoids that voter.
+    let rejected = cluster.call("nyc", service::COMMIT_OFFSETS, &request, TIMEOUT).await.unwrap();
+    assert_eq!(Vec::from_iter(rejected.errors()), [IllegalGeneration]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -103,10 +103,13 @@ async fn scan_filters_and_pages() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_counts_the_hours_after_which_an_empty_consumer_group_expires() {
+async fn empty_consumer_group_expires_although_the_leader_changes() {
     let cluster = Cluster::start_all().await;
     cluster.change(0, "g", 0, acquire()).await;
-    tokio::time::sleep(Duration::from_secs(115 * 60)).await;
+    for node in cluster.nodes().iter().cycle().take(5) {
+        tokio::time::sleep(Duration::from_secs(23 * 60)).await;
+        cluster.memory.set_leader(cluster.position_group_of("g"), Some(node.id));
+    }
     assert!(cluster.consumer_group("g").await.is_some());
     tokio::time::sleep(Duration::from_secs(10 * 60)).await;
     assert_eq!(cluster.consumer_group("g").await, None);
