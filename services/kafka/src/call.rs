@@ -34,6 +34,9 @@ pub(crate) struct ClusterView {
     /// Whether that is this gateway's datacenter. If not, requests for a leader or a coordinator must fail, so that the
     /// client moves.
     pub(crate) is_leader: bool,
+    /// The ID of this broker, if it is not the leader and has been cut off for a while. It then accepts writes at LOCAL from
+    /// the clients that reach no other broker.
+    pub(crate) fallback_id: Option<i32>,
 }
 
 /// One admitted request.
@@ -154,6 +157,7 @@ impl Call {
             brokers: vec![leader.clone()],
             leader,
             is_leader: true,
+            fallback_id: None,
         };
         let context = CallContext {
             deadline: Instant::now() + Duration::from_secs(20),

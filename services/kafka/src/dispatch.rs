@@ -8,6 +8,7 @@ use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A};
 use crate::call::Call;
 use crate::connection::Handlers;
 use crate::groups::{self, CommitQueue};
+use crate::locator::Fallback;
 use crate::produce::{self, Producer, SlowProducers};
 use crate::topics::Topics;
 use crate::{admin, configs, fetch, metadata, offsets};
@@ -17,11 +18,17 @@ pub(crate) struct ConnectionHandlers {
     topics: Arc<Topics>,
     producer: Producer,
     commits: CommitQueue,
+    fallback: Fallback,
 }
 
 impl ConnectionHandlers {
     pub(crate) fn new(topics: Arc<Topics>, slow_producers: Arc<SlowProducers>) -> Self {
-        Self { topics, producer: Producer::new(slow_producers), commits: CommitQueue::default() }
+        Self {
+            topics,
+            producer: Producer::new(slow_producers),
+            commits: CommitQueue::default(),
+            fallback: Fallback::default(),
+        }
     }
 
     async fn dispatch(&self, call: &Call, request: Q) -> A {
@@ -34,7 +41,10 @@ impl ConnectionHandlers {
             Q::InitProducerId(request) => A::InitProducerId(produce::init_producer_id(call, request).await),
             Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
-            Q::Metadata(request) => A::Metadata(metadata::metadata(call, topics, request).await),
+            Q::Metadata(request) => {
+                let response = metadata::metadata(call, topics, request).await;
+                A::Metadata(self.fallback.apply(call.view.fallback_id, response))
+            }
             Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),
             Q::DeleteTopics(request) => A::DeleteTopics(admin::delete_topics(call, topics, request).await),
             Q::CreatePartitions(request) => {

@@ -3,6 +3,7 @@
 //! Every gateway reports to a message-id node of each datacenter whether it can serve, and receives the reports of the
 //! others. [`leader`] derives the choice from them. Gateways may disagree for a few seconds, which only makes clients retry.
 
+mod fallback;
 mod leader;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use trunkline_types::{ClusterMap, DatacenterName, GroupId, Role};
 use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
+pub(crate) use self::fallback::Fallback;
 use self::leader::{BrokerState, choose};
 use crate::call::ClusterView;
 use crate::options::Brokers;
@@ -32,6 +34,8 @@ use crate::produce::SlowProducers;
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a gateway that cannot serve checks whether it can.
 const RECOVERY_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// A broker that is cut off rejects all writes for this long, so that the producers move that can.
+const FALLBACK_AFTER: Duration = Duration::from_secs(15);
 
 /// Keeps the [`ClusterView`] of each home current, until it is dropped.
 #[derive(Debug)]
@@ -64,6 +68,7 @@ impl Locator {
             brokers,
             own,
             slow,
+            started: Instant::now(),
             serving_since: watch::Sender::new(None),
             responses: Mutex::default(),
             views: senders,
@@ -88,6 +93,7 @@ struct Exchange {
     /// The ID of this gateway's broker.
     own: u16,
     slow: Arc<SlowProducers>,
+    started: Instant,
     /// `None` while this gateway cannot serve.
     serving_since: watch::Sender<Option<Instant>>,
     /// The last response of each datacenter, with the time of its arrival.
@@ -163,12 +169,15 @@ impl Exchange {
     fn update_views(&self) {
         let map = self.ctx.map();
         let mut responses = self.responses.lock().unwrap_or_else(PoisonError::into_inner);
-        if responses.is_empty() {
+        if responses.is_empty() && self.started.elapsed() < GATEWAY_STATE_LIFETIME {
             // Until the first response, each home is its own leader.
             return;
         }
         let is_recent = |at: &Instant| at.elapsed() < GATEWAY_STATE_LIFETIME;
         responses.values_mut().filter(|(at, _)| !is_recent(at)).for_each(|(_, gateways)| gateways.clear());
+        let others = responses.iter().filter(|(name, _)| **name != self.ctx.identity.datacenter);
+        let last_contact = others.map(|(_, (at, _))| *at).max().unwrap_or(self.started);
+        let is_isolated = last_contact.elapsed() >= FALLBACK_AFTER;
         for ((home, home_name), sender) in (0..).zip(self.brokers.datacenters()).zip(&self.views) {
             let state = |name: &DatacenterName| {
                 let gateways = responses.values().flat_map(|(_, gateways)| gateways);
@@ -186,7 +195,8 @@ impl Exchange {
             let current = sender.borrow().clone();
             let leader =
                 choose(&states, home, self.own, u16::try_from(current.leader.node_id).unwrap_or(home));
-            let next = view(&map, &self.brokers, home, leader, self.own);
+            let mut next = view(&map, &self.brokers, home, leader, self.own);
+            next.fallback_id = (is_isolated && !next.is_leader).then_some(i32::from(self.own));
             if next.leader != current.leader {
                 tracing::debug!(home = %home_name, leader, "the leader for Kafka's clients has changed");
             }
@@ -210,6 +220,7 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
         brokers: listed.map(|(broker, _)| broker).collect(),
         leader: leading,
         is_leader: leader == own,
+        fallback_id: None,
     }
 }
 

@@ -35,7 +35,14 @@ pub(crate) async fn metadata(call: &Call, topics: &Topics, request: MetadataRequ
             let may_create = request.allow_auto_topic_creation && topics.auto_create;
             let mut seen = BTreeSet::new();
             let names = names.into_iter().filter(move |name| seen.insert(name.clone())).collect();
-            run_all(names, |name| describe(call, topics, name, may_create, deadline)).await
+            let found =
+                run_all(names, |name| count_partitions(call, topics, name, may_create, deadline)).await;
+            // No budget counts the entries of the partitions, so they must not exist while lookups wait.
+            let describe = |(name, partitions): (String, Result<u32, ErrorCode>)| match partitions {
+                Ok(partitions) => existing(call, name, partitions),
+                Err(error_code) => TopicMetadata { error_code, name, ..TopicMetadata::default() },
+            };
+            found.into_iter().map(describe).collect()
         }
         None => match topics::list(call).await {
             Ok(all) => all.into_iter().map(|(name, partitions)| existing(call, name, partitions)).collect(),
@@ -63,13 +70,13 @@ pub(crate) async fn metadata(call: &Call, topics: &Topics, request: MetadataRequ
     }
 }
 
-async fn describe(
+async fn count_partitions(
     call: &Call,
     topics: &Topics,
     name: String,
     may_create: bool,
     deadline: Instant,
-) -> TopicMetadata {
+) -> (String, Result<u32, ErrorCode>) {
     let mut found = topics.load(call, &name, deadline).await;
     let is_missing = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
     if is_missing && may_create && topics::managed_name(call, &name).is_ok() {
@@ -79,13 +86,13 @@ async fn describe(
         };
     }
     match found {
-        Ok(topic) => existing(call, name, topic.partition_count().get()),
+        Ok(topic) => (name, Ok(topic.partition_count().get())),
         Err(error) => {
             let error_code = match call.fail(&error, Operation::Admin).code {
                 ErrorCode::REQUEST_TIMED_OUT => ErrorCode::LEADER_NOT_AVAILABLE,
                 code => code,
             };
-            TopicMetadata { error_code, name, ..TopicMetadata::default() }
+            (name, Err(error_code))
         }
     }
 }

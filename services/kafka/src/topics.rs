@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use lru::LruCache;
 use tokio::time::Instant;
-use trunkline_api::status::{invalid, not_found, permission_denied};
+use trunkline_api::status::{invalid, not_found, permission_denied, with_metadata};
 use trunkline_api::v1::{BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::CallContext;
@@ -182,7 +182,9 @@ fn check_name(call: &Call, name: &str, any_of: &[Permission], described: &str) -
         return Ok(());
     }
     let client = &call.context.caller.authentication;
-    Err(permission_denied(format!(
+    let denial = permission_denied(format!(
         "{client} does not have the {described} permission on topic {name}; see `trunkline acl grant`"
-    )))
+    ));
+    // The audit log takes the name from this entry.
+    Err(with_metadata(&denial, "topic", name.to_string()))
 }

@@ -14,10 +14,12 @@ use crate::markdown::{Markdown, code};
 use crate::page::{self, description};
 
 /// The title of each section and the name prefix of its metrics. The first match counts.
-const SECTIONS: [(&str, &str); 15] = [
+const SECTIONS: [(&str, &str); 17] = [
     ("Subscriptions", "trunkline_subscription"),
+    ("Consumer groups", "trunkline_consumer_group"),
     ("Topics", "trunkline_topic"),
     ("Client listener", "trunkline_client_"),
+    ("Kafka gateway", "trunkline_kafka_"),
     ("Push", "trunkline_push_"),
     ("Pop", "trunkline_pop_"),
     ("Message store", "trunkline_message_store_"),
@@ -34,8 +36,21 @@ const SECTIONS: [(&str, &str); 15] = [
 /// The labels that identify the node, and the histogram bound.
 const IMPLICIT_LABELS: [&str; 4] = ["node", "role", "datacenter", "le"];
 /// The labels whose values depend on the cluster or on its history.
-const OPEN_LABELS: &[&str] =
-    &["at", "from", "to", "reason", "topic", "consumer", "group", "peer_datacenter", "version", "commit"];
+const OPEN_LABELS: &[&str] = &[
+    "at",
+    "from",
+    "to",
+    "reason",
+    "topic",
+    "consumer",
+    "group",
+    "peer_datacenter",
+    "version",
+    "commit",
+    "home",
+    "api",
+    "error",
+];
 
 #[derive(Default)]
 struct Metric<'a> {
@@ -124,6 +139,8 @@ async fn page_is_current() {
         "trunkline_subscription_lag_seconds{",
         "trunkline_subscription_redeliveries_total{",
         "trunkline_topic_bytes_total{",
+        "trunkline_kafka_leader{",
+        "trunkline_consumer_groups_omitted_lag_max_seconds",
     ];
     let text = eventually(Duration::from_secs(60), "all nodes to export their metrics", async || {
         Some(dev.page("/metrics")).filter(|text| last.iter().all(|series| text.contains(series)))

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use trunkline_kafka::Brokers;
 use trunkline_transport::Wan;
 use trunkline_types::{ClusterMap, Datacenter, DatacenterName, Role};
 
@@ -131,6 +132,14 @@ impl Layout {
             Some(port) => format!("127.0.0.1:{port}"),
             None => self.address(datacenter, KAFKA_PORT_OFFSET),
         }
+    }
+
+    /// Returns the addresses at which the other datacenters serve Kafka's clients of `home`.
+    pub(super) fn kafka_failover(&self, home: &DatacenterName) -> String {
+        let brokers: Brokers = self.brokers().parse().expect("the ports fit");
+        let id = brokers.position(home).expect("every datacenter is a broker");
+        let others = brokers.advertised(id).into_iter().filter(|broker| broker.node_id != i32::from(id));
+        others.map(|broker| format!("{}:{}", broker.host, broker.port)).collect::<Vec<_>>().join(",")
     }
 
     /// Returns the value of the setting `kafka.brokers`.
@@ -301,6 +310,7 @@ mod tests {
         let usual = Layout { kafka_port: Some(USUAL_KAFKA_PORT), ..layout("real") };
         assert_eq!(usual.brokers(), "nyc=127.0.0.1:9092,mci=127.0.0.1:7240,sea=127.0.0.1:7340");
         assert_eq!(layout("real").kafka(&"nyc".into()), "127.0.0.1:7140");
+        assert_eq!(usual.kafka_failover(&"sea".into()), "127.0.0.1:9095,127.0.0.1:7243");
     }
 
     #[test]

@@ -35,6 +35,8 @@ struct Datacenter {
     admin: String,
     /// The value of `bootstrap.servers` for Kafka's clients.
     kafka: String,
+    /// Further entries for it, with which a client can start while this datacenter is down.
+    kafka_failover: String,
 }
 
 impl Welcome {
@@ -43,6 +45,7 @@ impl Welcome {
             clients: layout.clients(&name),
             admin: layout.admin(&name),
             kafka: layout.kafka(&name),
+            kafka_failover: layout.kafka_failover(&name),
             name: name.0,
         });
         let datacenters: Vec<Datacenter> = datacenters.collect();
@@ -115,9 +118,12 @@ impl Welcome {
     }
 
     fn write_kafka_settings(&self, out: &mut dyn Write) -> io::Result<()> {
-        writeln!(out, "Kafka's clients:")?;
-        for Datacenter { name, kafka, .. } in &self.datacenters {
-            writeln!(out, "  {name}  bootstrap.servers={kafka}")?;
+        writeln!(out, "Kafka's clients use one of these lines, which selects their datacenter:")?;
+        for Datacenter { name, kafka, kafka_failover, .. } in &self.datacenters {
+            writeln!(
+                out,
+                "  {name}  bootstrap.servers={kafka}  (to start while it is down, add {kafka_failover})"
+            )?;
         }
         if let (Some(ca), Some(token)) = (&self.ca, &self.token) {
             writeln!(

@@ -260,8 +260,8 @@ impl CallRecord {
                 !self.is_administrative || target.is_none() || status::is_not_stored(error)
             }
             None if is_routine_of_probe(caller, action, resource) => return,
-            // Administrative methods are unary, so no handler has run unless there is a target.
-            None => outcome.is_err_and(|error| target.is_none() || is_rejection(error)),
+            // Nothing has changed unless there is a target. A gateway's request can even succeed without one, if it is empty.
+            None => target.is_none() || outcome.is_err_and(is_rejection),
         };
         if !is_limited {
             write(caller, action, resource, outcome);
@@ -448,6 +448,16 @@ mod tests {
             ..from_address(9, Caller::new(Authentication::Anonymous))
         });
         assert_ne!(source(&first, false), source(&second, false));
+    }
+
+    #[test]
+    fn empty_requests_cannot_flood_the_log() {
+        let _guard = tracing::subscriber::set_default(tracing_subscriber::registry());
+        let log = AuditLog::default();
+        for _ in 0..1_000 {
+            CallRecord::new(log.clone(), "/kafka/DeleteTopics", true, principal("flooder")).finish(Ok(()));
+        }
+        assert!(log.suppressed()["flooder"] > 500);
     }
 
     #[test]

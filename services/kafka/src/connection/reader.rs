@@ -26,6 +26,8 @@ use super::{IN_FLIGHT_MAX, PendingReply, Reply, Session, socket_error};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size of the read buffer, and the memory that a request gets before its bytes have arrived.
 const BUFFER_BYTES: usize = 8 << 10;
+/// The factor by which the buffer of a request grows. Each step can copy the buffer.
+const GROWTH_FACTOR: usize = 16;
 /// Maximum size of a request that needs no credential. No budget counts these. It has room for the largest token.
 const STARTUP_BYTES_MAX: usize = 16 << 10;
 
@@ -166,13 +168,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         Ok((decoded, Memory { _encoded: encoded, _entries: entries }))
     }
 
-    /// Reads `size` bytes. The buffer doubles when it is full, so that announcing a size reserves little.
+    /// Reads `size` bytes. The buffer grows when it is full, so that announcing a size reserves little.
     async fn read_counted(&mut self, call: &Call, size: usize) -> Result<(Vec<u8>, Reservation), Status> {
         let (mut body, mut capacity) = (Vec::new(), size.min(BUFFER_BYTES));
         let mut reservation = reserve(call, capacity).await?;
         self.extend(&mut body, capacity).await?;
         while capacity < size {
-            let growth = capacity.min(size - capacity);
+            let growth = size.min(GROWTH_FACTOR * capacity) - capacity;
             reservation.absorb(reserve(call, growth).await?);
             capacity += growth;
             self.extend(&mut body, capacity).await?;

@@ -22,6 +22,8 @@ use crate::call::{Call, Outcome};
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest time for which one response stops its connection from reading.
 const THROTTLE_MAX: Duration = Duration::from_secs(30);
+/// A listing up to this size is sent even if other responses, such as those of fetches, have used up the client's budget.
+const SMALL_RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The reservations of a request in the listener's budget.
 pub(super) struct Memory {
@@ -64,12 +66,16 @@ impl AdmittedRequest {
         let meter = in_flight.call().meter();
         let chunks = response.and_then(|response| {
             if is_silent {
-                check_silent(&response).map(|()| Vec::new())
-            } else if limits(api).backpressure == Backpressure::Discard && meter.headroom() == 0 {
-                Err(Status::resource_exhausted("too many responses of this client are unread"))
-            } else {
-                Ok(response.encode(head.version, head.correlation_id))
+                return check_silent(&response).map(|()| Vec::new());
             }
+            let chunks = response.encode(head.version, head.correlation_id);
+            if limits(api).backpressure == Backpressure::Discard
+                && chunks.iter().map(Bytes::len).sum::<usize>() > SMALL_RESPONSE_BYTES_MAX
+                && meter.headroom() == 0
+            {
+                return Err(Status::resource_exhausted("too many responses of this client are unread"));
+            }
+            Ok(chunks)
         });
         let chunks = chunks.inspect_err(|reason| session.stop(reason)).ok();
         if service.handlers.must_close() {

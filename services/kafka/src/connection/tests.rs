@@ -7,7 +7,8 @@ use tokio::io::{AsyncReadExt as _, DuplexStream};
 use trunkline_kafka_wire::frame::{decode_response, encode_request};
 use trunkline_kafka_wire::messages::{
     ApiVersionsRequest, DeleteTopicResult, DeleteTopicsRequest, DeleteTopicsResponse, FetchRequest,
-    FetchResponse, ProducePartition, ProduceRequest, ProduceResponse, ProduceResult,
+    FetchResponse, MetadataRequest, MetadataResponse, ProducePartition, ProduceRequest, ProduceResponse,
+    ProduceResult, TopicMetadata,
 };
 use trunkline_kafka_wire::{ApiKey, Client, ErrorCode, Topic};
 use trunkline_rpc::Router;
@@ -27,6 +28,8 @@ const REQUEST_BUDGET_BYTES: usize = 1 << 20;
 struct Fake {
     finished: Arc<AtomicUsize>,
     must_close: AtomicBool,
+    /// `Metadata` uses up the budget for responses.
+    unread: Mutex<Option<Reservation>>,
 }
 
 impl Fake {
@@ -67,6 +70,13 @@ impl Handlers for Fake {
                     let results =
                         request.topic_names.into_iter().map(|name| Self::delete(call, name)).collect();
                     AnyResponse::DeleteTopics(DeleteTopicsResponse { throttle_time_ms: 0, results })
+                }
+                AnyRequest::Metadata(request) => {
+                    let bytes = ClientOptions::default().response_bytes_max / 2;
+                    *self.unread.lock().unwrap() = call.context.meter.as_ref().unwrap().reserve(bytes);
+                    let topic = TopicMetadata { name: "t".repeat(1_000), ..TopicMetadata::default() };
+                    let topics = vec![topic; request.topics.unwrap().len()];
+                    AnyResponse::Metadata(MetadataResponse { topics, ..MetadataResponse::default() })
                 }
                 other => panic!("unexpected {other:?}"),
             }
@@ -244,6 +254,15 @@ async fn throttle_delays_the_next_request() {
     for (topic, seconds) in [("throttled", 0), ("a", 5)] {
         client.call(&produce(topic, 0, 0)).await.unwrap();
         assert_eq!(started.elapsed().as_secs(), seconds);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_response_budget_discards_only_large_listings() {
+    for (count, is_answered) in [(1, true), (100, false)] {
+        let server = Server::open();
+        let request = MetadataRequest { topics: Some(vec![String::new(); count]), ..Default::default() };
+        assert_eq!(server.client().call(&request).await.is_ok(), is_answered);
     }
 }
 

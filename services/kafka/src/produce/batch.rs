@@ -61,6 +61,10 @@ impl Destination {
             batch.sequence_wraps = true;
         }
         let level = if acks == 0 || self.local_acks { AckLevel::Local } else { AckLevel::Ordered };
+        if level == AckLevel::Ordered && !call.view.is_leader {
+            let message = "this datacenter is cut off, and accepts only writes with local acks or acks=0";
+            return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
+        }
         Ok(PushStreamRequest {
             topic: topic.to_owned(),
             ack_level: level.into(),

@@ -109,6 +109,22 @@ fn request(topic: &str) -> ProduceRequest {
 }
 
 #[tokio::test(start_paused = true)]
+async fn broker_that_is_cut_off_stores_only_local_writes() {
+    for (fallback_id, topic, code) in [
+        (None, "local", ErrorCode::NOT_LEADER_OR_FOLLOWER),
+        (Some(0), "local", ErrorCode::NONE),
+        (Some(0), "a", ErrorCode::NOT_LEADER_OR_FOLLOWER),
+    ] {
+        let fixture = Fixture::new();
+        let mut call = fixture.call(8);
+        let view = Arc::make_mut(&mut call.view);
+        (view.is_leader, view.fallback_id) = (false, fallback_id);
+        assert_eq!(fixture.respond(&call, request(topic), Duration::ZERO).await.error_code, code);
+        assert_eq!(fixture.received().len(), usize::from(code == ErrorCode::NONE));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn batches_keep_their_order_and_each_epoch_is_a_producer() {
     let fixture = Fixture::new();
     let (call, batch) = (fixture.call(8), records(1, 1));
