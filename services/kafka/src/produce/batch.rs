@@ -68,6 +68,10 @@ impl Destination {
         } else {
             AckLevel::Ordered
         };
+        if level != AckLevel::Local && !call.view.is_leader {
+            let message = "this datacenter is cut off, and accepts only writes with local acks or acks=0";
+            return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
+        }
         Ok(PushStreamRequest {
             topic: topic.to_owned(),
             ack_level: level.into(),
