@@ -154,6 +154,7 @@ impl Readers {
             ReadInput::CountSequenced { topic, key, reply } => {
                 lookup::count_sequenced(store, topic, key, is_copying, reply)
             }
+            ReadInput::Flush { reply } => store.batcher.notify_when_durable(reply),
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {
                 let _ = reply.send(lookup::declared_lost_below(store, topic));

@@ -424,8 +424,8 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
 }
 
 /// Returns samples of the other calls that the workload does not make: those that create the cluster map or change its
-/// policy, an index copy, and a measurement of stored bytes.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
+/// policy, copies of an index and of a log, and a measurement of stored bytes.
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
     let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
     let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
     let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
@@ -442,16 +442,25 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 12] {
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
     let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1 };
+    let envelope = Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, incarnation: None });
     let copy = internal::CopyIndexRequest {
-        envelope: Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, incarnation: None }),
+        envelope,
         group: GroupId::ordering(0).to_u32(),
         buckets: vec![0, 1],
         cursors: Some(internal::IndexCursors { topics: vec![topic], ..Default::default() }),
     };
-    let (path, requests) =
-        (internal::replication_service::COPY_INDEX.path(), vec![copy.encode_to_vec().into()]);
+    let incarnation = Some(internal::Incarnation { counter: 1, random: 1 });
+    let log = Some(internal::LogId { node: store.id.0, incarnation, ordinal: 1, ..Default::default() });
+    let copy_log = internal::CopyLogRequest { envelope, log, from: 1 };
+    let stream = |path, request: Vec<u8>| Call {
+        path,
+        address: store.address.clone(),
+        requests: vec![request.into()],
+        responses: Vec::new(),
+    };
     [
-        Call { path, address: store.address.clone(), requests, responses: Vec::new() },
+        stream(internal::replication_service::COPY_INDEX.path(), copy.encode_to_vec()),
+        stream(internal::replication_service::COPY_LOG.path(), copy_log.encode_to_vec()),
         call(&admin, access_service::GRANT, &grant),
         call(&admin, access_service::REVOKE, &revoke),
         call(&admin, access_service::LIST_GRANTS, &internal::ListGrantsRequest { principal: shop.into() }),

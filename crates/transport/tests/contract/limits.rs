@@ -258,7 +258,7 @@ async fn requests_count_at_their_decoded_size() {
     let messages = vec![v1::Message::default(); 1_000];
     let request = v1::PushStreamRequest { messages, ..Default::default() }.encode_to_vec();
     let _stream = client.open(PUSH_STREAM, prefixed(0, &request));
-    assert_eq!(server.metric("client_request_bytes").await, 2_000 + 384_000);
+    assert_eq!(server.metric("client_request_bytes").await, 2_000 + 576_000);
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,6 +24,9 @@ pub struct StoredMessage {
     pub producer_seq: Option<ProducerSeq>,
 }
 
+/// Adjacent ranges of offsets in a batch, each with a value.
+type Runs<T> = Vec<(Range<u32>, T)>;
+
 impl StoredBatch {
     /// Encodes `messages` as one batch. The caller must limit their size.
     ///
@@ -136,7 +139,7 @@ impl StoredBatch {
     ///
     /// # Errors
     /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
-    pub fn property_runs(&self) -> Result<Vec<(Range<u32>, RecordProperties)>, Malformed> {
+    pub fn property_runs(&self) -> Result<Runs<RecordProperties>, Malformed> {
         let decoded = BatchProperties::decode(self.properties.clone()).ok();
         let runs = decoded.into_iter().flat_map(|decoded| decoded.runs);
         self.with_offsets(runs.map(|run| (run.count, run.properties.unwrap_or_default())))
@@ -148,7 +151,7 @@ impl StoredBatch {
     ///
     /// # Errors
     /// [`Malformed`] if a key is invalid, or the runs do not cover the batch.
-    pub fn producer_runs(&self) -> Result<Vec<(Range<u32>, Option<ProducerSeq>)>, Malformed> {
+    pub fn producer_runs(&self) -> Result<Runs<Option<ProducerSeq>>, Malformed> {
         let mut runs = Vec::with_capacity(self.producers.len().max(1));
         for run in &self.producers {
             runs.push((
@@ -162,7 +165,7 @@ impl StoredBatch {
         self.with_offsets(runs.into_iter()).ok_or(Malformed("batch.producers"))
     }
 
-    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Vec<(Range<u32>, T)>> {
+    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Runs<T>> {
         // Most batches have one run, and a pop server keeps many of them in memory.
         let (mut ranges, mut start) = (Vec::with_capacity(1), 0_u32);
         for (count, value) in runs {
@@ -190,8 +193,8 @@ impl StoredBatch {
 #[derive(Clone, Debug)]
 pub struct OpenedBatch {
     records: Records,
-    properties: Vec<(Range<u32>, RecordProperties)>,
-    producers: Vec<(Range<u32>, Option<ProducerSeq>)>,
+    properties: Runs<RecordProperties>,
+    producers: Runs<Option<ProducerSeq>>,
 }
 
 impl OpenedBatch {

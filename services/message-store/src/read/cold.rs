@@ -149,8 +149,16 @@ pub(crate) async fn resolve(
         count: request.count.max(1),
         ..ResolveResponse::default()
     };
-    if seq < location.ordered
-        && let Some(run) = read_ordered_run(storage, location.log, seq).await?
+    let mut run = None;
+    if seq < location.ordered {
+        run = read_ordered_run(storage, location.log, seq).await?;
+        // The producer can learn an ID before its row is written.
+        if run.is_none() {
+            handle.request(|reply| ReadInput::Flush { reply }).await?;
+            run = read_ordered_run(storage, location.log, seq).await?;
+        }
+    }
+    if let Some(run) = run
         // Topics share logs, so a forged receipt can point to a record of a topic that its sender may not see.
         && (run.topic.0 == request.topic_id || run.topic == TRIMMED_TOPIC)
     {

@@ -39,6 +39,8 @@ pub(crate) enum ReadInput {
     /// Returns the number of consecutive deduplication keys, from this one on, whose messages are known to have had an ID.
     /// Replies only after the index rows of those messages are durable.
     CountSequenced { topic: TopicId, key: ProducerSeq, reply: oneshot::Sender<u64> },
+    /// Replies when all earlier writes are durable.
+    Flush { reply: oneshot::Sender<()> },
     /// Returns the cached index runs of a message, or `None` if it is not readable here.
     LocateMessage {
         topic: TopicId,

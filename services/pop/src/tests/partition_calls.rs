@@ -71,7 +71,7 @@ async fn earlier_messages_of_each_partition_keep_their_filter() {
     change(&cluster, "attributes:missing", None).await.unwrap();
     cluster.topics.grow("t", 4);
     (0..4).for_each(|partition| cluster.topics.partition(partition).push("t", 1));
-    let mut received = super::redrive::drain(&cluster, "nyc").await;
+    let mut received = redrive::drain(&cluster, "nyc").await;
     received.sort_unstable();
     assert_eq!((received, positions(&cluster).await), (vec![1, 1, 2, 2, 3, 4], vec![3, 1, 5, 1]));
 }

@@ -11,7 +11,7 @@ use trunkline_types::access::{AccessPolicy, PrefixQuota};
 use trunkline_wire::convert::StoredMessage;
 
 use super::Cluster;
-use super::streaming::{end, error, open, request};
+use super::streaming::{end, error, open, request, results};
 
 const MIB: u64 = 1 << 20;
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -93,9 +93,7 @@ async fn compressed_batch_needs_room_only_for_its_compressed_size() {
     let batch = Some(EncodedBatch { records, ..EncodedBatch::default() });
     let mut stream = open(&cluster).await;
     stream.0.send(&PushStreamRequest { batch, ..request("a.1", AckLevel::Local, &[]) }).await.expect("sent");
-    let (results, ended) = end(&mut stream).await;
-    ended.expect("room");
-    assert!(error(&results[0]).is_none());
+    assert!(error(&results(&mut stream, 1).await[0]).is_none());
 }
 
 #[tokio::test(start_paused = true)]

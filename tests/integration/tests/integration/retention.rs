@@ -105,7 +105,7 @@ async fn expiry_notifies_readers_and_frees_space() {
     for datacenter in DATACENTERS {
         let read = eventually(WAIT, &format!("all to expire at {datacenter}"), async || {
             let read = dev.at(datacenter).read("brief", 1).await.ok()?;
-            (read.next > 500).then_some(read)
+            (read.next > 500 && read.messages.is_empty()).then_some(read)
         })
         .await;
         let all = ExpiredRange { from: 1, to: 501, ..ExpiredRange::default() };

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use proptest::prelude::*;
 use trunkline_types::PartitionCount;
+use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
 
 use super::*;
 use crate::dispatcher::merge::{SEGMENTS_KEPT, SEGMENTS_MAX};
@@ -297,8 +298,9 @@ fn earlier_token_covers_merged_finished_and_unread_messages() {
     assert_eq!(world.ack(&[whole_run.into()]), Ok(()));
     assert_eq!(world.committed, set(&["1", "2", "3", "4", "1:3"]));
     let again = world.pop("b", 9);
-    assert_eq!(again.names(), ["1:1", "1:2", "1:4"]);
-    assert_eq!(Vec::from_iter(again.deliveries.iter().map(|delivered| delivered.nacks)), [1, 0, 0]);
+    assert_eq!(again.names(), ["1:1", "1:2"]);
+    assert_eq!(Vec::from_iter(again.deliveries.iter().map(|delivered| delivered.nacks)), [1, 0]);
+    assert_eq!(world.pop("c", 9).names(), ["1:4"]);
     let expired = ExpiredTokens { indexes: vec![1], id: id("1:2") };
     assert_eq!(world.ack(&[tokens[0], tokens[5]]), Err(AckRejection::Expired(expired)), "b has it now");
 }
@@ -425,7 +427,7 @@ fn dead_letter_in_an_acknowledged_expired_range_frees_its_memory_after_a_sweep()
         assert_eq!(world.ack(&tokens), Ok(()));
         tokens = world.pop("a", 400).tokens();
     }
-    assert!(world.segments() <= 3 * SEGMENTS_KEPT, "{}", world.segments());
+    assert!(world.segments() <= SEGMENTS_KEPT + READ_AHEAD_MESSAGES_MAX as usize, "{}", world.segments());
     world.step(Event::DeadLettersPushed { moved: vec![id("1")], failed: Vec::new(), retry_ms: 0 });
     assert_eq!(world.dispatcher.dead_letter_bytes(), 0);
 }
@@ -476,7 +478,7 @@ fn finished_segments_are_dropped_around_a_stuck_message() {
         assert_eq!(world.ack(&tokens), Ok(()));
         tokens = world.pop("a", 400).tokens();
     }
-    assert!(world.segments() <= 3 * SEGMENTS_KEPT, "{}", world.segments());
+    assert!(world.segments() <= SEGMENTS_KEPT + READ_AHEAD_MESSAGES_MAX as usize, "{}", world.segments());
     assert_eq!(world.positions(), [0, 12_000]);
     assert_eq!(world.ack(&[finished.tokens(), stuck.tokens()].concat()), Ok(()), "a repeated ack succeeds");
     assert_eq!(world.committed.len(), 24_000);
