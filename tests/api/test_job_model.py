@@ -61,7 +61,7 @@ class Walk:
 
     def run(self):
         # The filler exceeds the lowest quota on stored bytes, so `fill_storage` takes effect without a new measurement.
-        self.filler.push(*[bytes(MIB * 3 // 4)] * 2)
+        self.filler.push(*[os.urandom(MIB * 3 // 4)] * 2)
         self.cluster.change_policy(self.storage_quota("1GiB"))
         self.await_filler()
         # Every feature then finds a backlog, dead letters, an unfinished copy and a backup.

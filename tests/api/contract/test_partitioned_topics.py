@@ -77,6 +77,7 @@ def test_growth_reaches_an_open_stream_and_cannot_be_undone(nyc, sea):
             sea.push(*into(count - 1))
             assert places(deliveries := stream.take(1)) == [(count - 1, 1)]
             stream.send(acks=tokens(deliveries))
+            stream.take(1, "acked")
     wait_until(lambda: positions(nyc) == [1, 1, 0, 1])
     with fails("INVALID_ARGUMENT", field="options.partitions"):
         nyc.update_topic(partitions=3)

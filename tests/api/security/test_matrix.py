@@ -266,7 +266,7 @@ def test_node_named_like_the_superuser_is_no_principal(matrix, tmp_path):
 def test_push_role_cannot_read_messages(matrix):
     def records(role):
         credential, request = matrix.cluster.certs.node(role), matrix.requests["StoreService/Read"]
-        return call(credential, matrix.address(STORE), "StoreService/Read", **request).records
+        return call(credential, matrix.address(STORE), "StoreService/Read", **request).batches
 
     assert len(wait_until(lambda: records(POP))) == 1
     assert not records(PUSH)
