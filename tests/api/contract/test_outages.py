@@ -2,6 +2,7 @@
 
 import contextlib
 
+import pytest
 from client import TIMEOUT, ApiError, fails, ids, messages, payloads, seconds, tokens, wait_until
 from cluster import BINARY
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL, ACK_LEVEL_ORDERED
@@ -158,6 +159,7 @@ def test_cluster_commands_reject_a_changed_map(processes):
     assert all(processes.cli("cluster", *command, "--map", path, check=False).returncode in (1, 2) for command in commands[:2])
 
 
+@pytest.mark.slow
 def test_replaced_dispatcher_redelivers_until_it_learns(dev):
     nyc, _, sea = dev.clients()
     sea.subscribe()

@@ -79,6 +79,7 @@ def test_extensions_end_at_the_processing_time_limit(nyc):
         assert stream.take(1, "acked") == [second.token]
 
 
+@pytest.mark.slow
 def test_only_an_idle_subscription_is_deleted(shared, nyc):
     streamed, kept, idle = (nyc.using(consumer=name) for name in ("streamed", "kept", "idle"))
     streamed.subscribe(delete_after_idle=seconds(3))

@@ -27,6 +27,7 @@ def call_all(clients, name, **fields):
 
 
 @pytest.mark.timeout(300 + POLLS // 50)
+@pytest.mark.slow
 def test_planned_long_polls_do_not_block_push_or_ack(processes):
     # All calls share one connection, as they do behind a proxy.
     client = processes.launch(["nyc"], f"[clients]\ncalls-max = {CALLS_MAX}\n").client()

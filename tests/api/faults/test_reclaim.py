@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 
+import pytest
 from client import MIB, payloads, wait_until
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_LOCAL
 
@@ -40,6 +41,7 @@ def test_deleted_topic_frees_its_disk_space(processes):
     wait_until(lambda: processes.disk_usage(STORE) < 5e6, 60)
 
 
+@pytest.mark.slow
 def test_reclaiming_keeps_its_rate_and_reports_progress(processes):
     rate = 4 * MIB
     settings = f'[storage]\nreclaim-rate-limit = {rate}\nsegment-size = "4MiB"\nsort-segments = false\n'

@@ -19,6 +19,7 @@ class Recorder:
         message.ack()
 
 
+@pytest.mark.slow
 def test_subscriber_survives_a_rolling_restart(processes):
     processes.launch()
     nyc, recorder, published, stop = PubSub(processes.endpoints["nyc"]), Recorder(), [], threading.Event()

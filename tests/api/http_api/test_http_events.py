@@ -2,6 +2,7 @@
 
 import base64
 
+import pytest
 from client import MIB, outcome, seconds, stays, wait_until
 from web import Web, last_error, take
 
@@ -74,6 +75,7 @@ def test_recreated_topic_is_noticed(plain, nyc):
         assert take(events, 2) == [("start", "0"), ("message", "1")]
 
 
+@pytest.mark.slow
 def test_stalled_reader_holds_little_memory_and_cut_off_ends_the_stream(dev):
     def unread():
         return sum(value for name, value in dev.metrics(dev.admins["nyc"]).items() if name.startswith("trunkline_client_response_bytes"))

@@ -511,6 +511,7 @@ def test_overview_names_a_full_disk(processes):
     assert re.search(r"Critical The disks? of nyc-\S+ .*?full", overview.text), overview.text
 
 
+@pytest.mark.slow
 def test_slos_appear_after_the_probes_are_started(dev):
     console = Console(dev.admins["nyc"])
     assert "Start probes" in console.wait_for("No probe is running", "/slos").text

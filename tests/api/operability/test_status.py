@@ -7,6 +7,7 @@ import shutil
 import signal
 import time
 
+import pytest
 from client import TIMEOUT, wait_until
 from cluster import BINARY, DATACENTERS, Dev
 
@@ -90,6 +91,7 @@ def test_uninitialized_cluster_is_not_healthy(processes):
     assert re.search(r"nyc-message-id .* not ready", done.stdout)
 
 
+@pytest.mark.slow
 def test_filling_and_full_disks_are_named(processes):
     processes.launch(["nyc"])
     # A young node forecasts only the near future, so a large disk gets a reserve that leaves 30 GiB.
@@ -116,6 +118,7 @@ def test_filling_and_full_disks_are_named(processes):
         path.unlink()
 
 
+@pytest.mark.slow
 def test_slos_of_a_probe_that_starts_later(tmp_path):
     with Dev(tmp_path) as dev:
         dev.launch("none", "--secure")

@@ -401,7 +401,10 @@ def test_every_public_method_has_a_request(secured):
 
 
 # Without a rate quota, no debt stops the calls before they reach the quotas of the prefix.
-@pytest.mark.parametrize("permissions, has_rate", [(None, True), ("push", True), ("consume", True), ("manage", True), ("push,consume,manage", False)])
+@pytest.mark.parametrize(
+    "permissions, has_rate",
+    [(None, True), ("push,consume,manage", False), *(pytest.param(one, True, marks=pytest.mark.slow) for one in ("push", "consume", "manage"))],
+)
 def test_hostile_tenant_hurts_no_neighbor(secured, limited, permissions, has_rate):
     principal, neighbor, names = unique("hostile"), Neighbor(secured, secured.principal("neighbor")), limited.names()
     commands = [f"acl grant {principal} {permissions} --prefix {limited.name}"] if permissions else []

@@ -169,7 +169,7 @@ INVALID_TOKENS = {
 }
 
 
-@pytest.mark.parametrize("defect", INVALID_TOKENS)
+@pytest.mark.parametrize("defect", [name if name == "another key" else pytest.param(name, marks=pytest.mark.slow) for name in INVALID_TOKENS])
 def test_invalid_token_is_rejected(matrix, defect):
     token = INVALID_TOKENS[defect](matrix.cluster.certs)
     matrix.assert_rejected(Credential(matrix.cluster.ca, token), unless_health(UNAUTHENTICATED))

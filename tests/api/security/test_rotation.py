@@ -6,6 +6,7 @@ import itertools
 import os
 import threading
 
+import pytest
 from client import ApiError, Client, ids, outcome, payloads, seconds, tokens, wait_until
 from cluster import DATACENTERS, presented_certificate
 from credentials import PLAINTEXT, Credential
@@ -88,6 +89,7 @@ class Load:
         assert client.push(b"no duplicate precedes this") == [len(expected) + 1]
 
 
+@pytest.mark.slow
 def test_plaintext_cluster_moves_to_tls(processes):
     def roll(mode):
         processes.configure_tls(mode)
