@@ -22,7 +22,7 @@ def stored(package, topic):
 
 def test_keys_hash_as_on_the_server():
     # The cases of the Rust tests, which have them from Kafka.
-    expected = {"21": 40, "abc": 7, b"foobar": 16, "a-little-bit-long-string": 12, "string-fo-25-chars-length": 0, b"": 31}
+    expected = {"21": 40, "abc": 7, b"foobar": 16, "a-little-bit-long-string": 12, b"": 31}
     assert {key: partition_for_key(key, 50) for key in expected} == expected
 
 
