@@ -46,7 +46,7 @@ impl StoredBatch {
         let records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
         let uncompressed_bytes = records.as_bytes().len();
         let properties = messages
-            .chunk_by(|one, next| one.properties == next.properties)
+            .chunk_by(|one, next| continues_run(&one.properties, &next.properties))
             .map(|run| PropertyRun { count: narrow(run.len()), properties: Some(run[0].properties.clone()) });
         let producers = messages
             .chunk_by(|one, next| one.producer_seq.map(|key| key.plus(1)) == next.producer_seq)
@@ -134,8 +134,8 @@ impl StoredBatch {
         })
     }
 
-    /// Returns the offsets and properties of each run of records with equal properties. The runs cover the batch. Does
-    /// not verify the checksum.
+    /// Returns the offsets and properties of each [`PropertyRun`]. The runs cover the batch. Does not verify the
+    /// checksum.
     ///
     /// # Errors
     /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
@@ -203,12 +203,13 @@ impl OpenedBatch {
         &self.records
     }
 
-    /// Returns the properties of the record at `offset`.
+    /// Returns the properties of the run with the record at `offset`. Only [`Self::message`] gives a restored record its
+    /// own sequence number.
     pub fn properties(&self, offset: u32) -> &RecordProperties {
         &run_at(&self.properties, offset).1
     }
 
-    /// Returns the properties if all records have the same ones.
+    /// Returns the properties if all records are in one run.
     pub fn shared_properties(&self) -> Option<&RecordProperties> {
         (self.properties.len() == 1).then(|| &self.properties[0].1)
     }
@@ -216,9 +217,10 @@ impl OpenedBatch {
     /// Decodes the record at `offset`. Its bytes share the batch's buffer.
     pub fn message(&self, offset: u32) -> StoredMessage {
         let (offsets, first) = run_at(&self.producers, offset);
+        let (run, properties) = run_at(&self.properties, offset);
         StoredMessage {
             content: self.records.message(offset),
-            properties: self.properties(offset).clone(),
+            properties: properties_in_run(properties, offset - run.start),
             producer_seq: first.map(|first| first.plus(u64::from(offset - offsets.start))),
         }
     }
@@ -263,6 +265,20 @@ impl ReadResponse {
     }
 }
 
+/// Returns the properties of the record at `index` of a [`PropertyRun`] that starts with `first`.
+fn properties_in_run(first: &RecordProperties, index: u32) -> RecordProperties {
+    let mut properties = first.clone();
+    if let Some(restored) = properties.restored.as_mut().filter(|restored| !restored.producer_id.is_empty()) {
+        restored.producer_sequence = restored.producer_sequence.wrapping_add(index.into());
+    }
+    properties
+}
+
+/// Returns whether two adjacent records belong to one [`PropertyRun`].
+fn continues_run(one: &RecordProperties, next: &RecordProperties) -> bool {
+    if one.restored.is_some() { properties_in_run(one, 1) == *next } else { one == next }
+}
+
 fn run_at<T>(runs: &[(Range<u32>, T)], offset: u32) -> &(Range<u32>, T) {
     &runs[runs.partition_point(|(offsets, _)| offsets.end <= offset)]
 }
@@ -276,6 +292,7 @@ mod tests {
     use trunkline_types::ProducerId;
 
     use super::*;
+    use crate::internal::RestoredRecord;
 
     fn message(push_time_ms: u64, sequence: Option<u64>) -> StoredMessage {
         StoredMessage {
@@ -303,6 +320,21 @@ mod tests {
         assert_eq!((batch.property_runs().unwrap().len(), batch.producers.len()), (2, 3));
         assert_eq!(batch.uncompressed_bytes as usize, batch.open().unwrap().records().uncompressed_bytes());
         assert_eq!(batch.stored_bytes_of(0..2) + batch.stored_bytes_of(2..5), batch.stored_bytes());
+        assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
+    }
+
+    #[test]
+    fn restored_records_with_consecutive_sequence_numbers_share_a_run() {
+        let keys = [(16, 5), (16, 6), (16, 7), (16, 7), (16, 8), (0, 0), (0, 0)];
+        let messages = keys.map(|(id_bytes, producer_sequence)| {
+            let (mut message, producer_id) = (message(1, None), vec![1_u8; id_bytes].into());
+            message.properties.restored =
+                Some(RestoredRecord { commit_time_ms: 2, lost: false, producer_id, producer_sequence });
+            message
+        });
+        let batch = StoredBatch::encode(TopicId(1), &messages, v1::Compression::Zstd);
+        let runs = batch.property_runs().unwrap().into_iter().map(|(offsets, _)| offsets);
+        assert_eq!(Vec::from_iter(runs), [0..3, 3..5, 5..7]);
         assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
     }
 
