@@ -70,6 +70,8 @@ pub struct Positions {
     with_idle_limit: BTreeSet<SubscriptionKey>,
     /// The redrives of deleted subscriptions. The next subscription with the same name inherits them.
     orphaned: BTreeMap<SubscriptionKey, BTreeMap<Partition, Redrives>>,
+    /// The sum of [`Subscription::weight`], to which `subscriptions_max` applies.
+    weight: usize,
     subscriptions_max: usize,
 }
 
@@ -89,8 +91,8 @@ pub struct Page<'a> {
 }
 
 impl Positions {
-    /// Creates the state of an empty position group that accepts up to `subscriptions_max` subscriptions. All
-    /// voters must use the same limit, or their states would diverge.
+    /// Creates the state of an empty position group that accepts up to `subscriptions_max` subscriptions, each
+    /// counted once per partition. All voters must use the same limit, or their states would diverge.
     pub fn new(subscriptions_max: usize) -> Self {
         Self {
             subscriptions: BTreeMap::new(),
@@ -98,6 +100,7 @@ impl Positions {
             global_names: BTreeMap::new(),
             with_idle_limit: BTreeSet::new(),
             orphaned: BTreeMap::new(),
+            weight: 0,
             subscriptions_max,
         }
     }
@@ -214,7 +217,7 @@ impl Positions {
         if let Some(&topic) = self.global_names.get(&create.consumer) {
             return ApplyResult::NameTaken(topic);
         }
-        if self.subscriptions.len() >= self.subscriptions_max {
+        if self.weight + create.partitions.len().max(1) > self.subscriptions_max {
             return ApplyResult::Full;
         }
         let mut subscription = create.into_subscription(index);
@@ -242,9 +245,11 @@ impl Positions {
         if !subscription.is_current(commit.instance, commit.generation, commit.fencing_token) {
             return ApplyResult::Fenced(Box::new(subscription.clone()));
         }
+        let weight = subscription.weight();
         if !subscription.merge_partitions(commit.partitions) {
             return ApplyResult::TooManyRanges;
         }
+        self.weight += subscription.weight() - weight;
         subscription.merge_failures(commit.dead_letter_keys, &commit.errors);
         subscription.holds_messages = commit.holds_messages;
         subscription.record_activity();
@@ -267,7 +272,9 @@ impl Positions {
         if !is_same || subscription.generation != seek.generation_seen {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
+        let weight = subscription.weight();
         let previous_dispatcher = subscription.start_generation(seek.partitions, seek.seek_id);
+        self.weight += subscription.weight() - weight;
         ApplyResult::SeekApplied { subscription: Box::new(subscription.clone()), previous_dispatcher }
     }
 
@@ -281,7 +288,9 @@ impl Positions {
             return ApplyResult::Conflict(Box::new(subscription.clone()));
         }
         let (filter, from) = (&update.options.values.filter, &update.filter_from);
+        let weight = subscription.weight();
         let changes_filter = !from.is_empty() && subscription.change_filter(filter, from);
+        self.weight += subscription.weight() - weight;
         if has_options && !changes_filter {
             return ApplyResult::Updated(Box::new(subscription.clone()));
         }
@@ -309,7 +318,9 @@ impl Positions {
         let RecordRedrives { topic_id, consumer, partition, mut copies, replaced, first_redrives } = record;
         let key = (topic_id, consumer);
         if let Some(subscription) = self.subscriptions.get_mut(&key) {
+            let weight = subscription.weight();
             subscription.record_redrives(partition, copies, &replaced, first_redrives);
+            self.weight += subscription.weight() - weight;
             subscription.record_activity();
         } else {
             let mut redrives = self.orphaned.remove(&key).unwrap_or_default();
@@ -393,11 +404,13 @@ impl Positions {
         if consumer.is_global() {
             self.global_names.insert(consumer.clone(), id);
         }
+        self.weight += subscription.weight();
         self.subscriptions.insert((id, consumer), subscription);
     }
 
     fn remove(&mut self, key: &SubscriptionKey) -> Option<Subscription> {
         let removed = self.subscriptions.remove(key)?;
+        self.weight -= removed.weight();
         self.by_name.remove(&(removed.topic.clone(), removed.consumer.clone(), removed.topic_id));
         self.global_names.remove(&removed.consumer);
         self.with_idle_limit.remove(key);

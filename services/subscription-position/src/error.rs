@@ -72,7 +72,9 @@ pub(crate) enum PositionError {
         "cannot check whether the global consumer name is free, because an ordering group has no quorum; retry"
     )]
     HolderUnknown,
-    #[error("{0} has reached its limit of subscriptions; delete unused ones")]
+    #[error(
+        "{0} has reached its limit of subscriptions, which counts each of their partitions; delete unused ones"
+    )]
     Full(GroupId),
     #[error("the subscription has too many ranges of acknowledged messages")]
     TooManyRanges,

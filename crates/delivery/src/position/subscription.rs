@@ -165,6 +165,11 @@ impl Subscription {
         topics.max_by_key(|topic| Some(*topic) == current.as_ref())
     }
 
+    /// Returns how often the subscription counts toward the limit of its group. The number never falls.
+    pub(super) fn weight(&self) -> usize {
+        self.partitions.len().max(1)
+    }
+
     /// Replaces the dispatcher, and returns the previous one.
     pub(super) fn fence(&mut self, successor: Option<DispatcherNode>) -> Option<DispatcherNode> {
         self.fencing_token = FencingToken(self.fencing_token.0.saturating_add(1));

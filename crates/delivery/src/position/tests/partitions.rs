@@ -194,3 +194,20 @@ fn next_subscription_inherits_copies_in_their_partitions() {
         found(&positions).partitions.iter().map(|progress| !progress.history.redrives.is_empty());
     assert_eq!(Vec::from_iter(has_copies), [false, true, false, true]);
 }
+
+#[test]
+fn group_limit_counts_partitions() {
+    let fits = |positions: &mut Positions, name: &str, count: usize| {
+        let Entry::Create(mut create) = create(name, LATEST, 1) else { unreachable!() };
+        create.partitions.resize(count, (MessageId::FIRST, History::default()));
+        positions.apply(9, Entry::Create(create)) != ApplyResult::Full
+    };
+    let mut positions = Positions::new(4);
+    assert!(fits(&mut positions, "c", 2) && !fits(&mut positions, "d", 3));
+    assert_eq!(positions.apply(10, Entry::Commit(commit_in(0, [(2, 1..2)]))), ApplyResult::Committed);
+    assert!(!fits(&mut positions, "d", 2), "an added partition counts");
+    positions.restore(&positions.snapshot()).unwrap();
+    assert!(!fits(&mut positions, "d", 2) && fits(&mut positions, "d", 1));
+    positions.apply(11, Entry::TopicDeleted(TOPIC));
+    assert!(fits(&mut positions, "c", 4));
+}
