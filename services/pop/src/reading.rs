@@ -29,6 +29,8 @@ use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
 /// Stores limit a read by the size of its batches, which includes their framing. A read asks for this many more bytes per
 /// message, and the result is cut by its content.
 const RECORD_OVERHEAD_BYTES: u64 = 128;
+/// A Read counts toward a byte rate with at least the bytes that were decompressed for it, divided by this number.
+const DECOMPRESSED_BYTES_DIVISOR: u64 = 16;
 
 /// The limits of one response.
 #[derive(Clone, Copy)]
@@ -65,8 +67,11 @@ impl ReadHandler {
             let allows_overrun = u64::from(request.max_messages) == messages_max;
             self.read_with(&request, caller.principal_tag(), allows_overrun, deadline).await
         };
-        let response = access.while_consuming(caller, &topic, read).await?;
-        access.charge(caller, response.messages.iter().flat_map(message_sizes));
+        let (response, decompressed_bytes) = access.while_consuming(caller, &topic, read).await?;
+        let mut rest = decompressed_bytes / DECOMPRESSED_BYTES_DIVISOR;
+        let sizes = response.messages.iter().flat_map(message_sizes);
+        access.charge(caller, sizes.inspect(|size| rest = rest.saturating_sub(*size)));
+        access.charge_bytes(caller, rest);
         Ok(response)
     }
 
@@ -78,7 +83,7 @@ impl ReadHandler {
         principal: Option<PrincipalTag>,
         deadline: Instant,
     ) -> Result<v1::ReadResponse, PopError> {
-        self.read_with(request, principal, false, deadline).await
+        self.read_with(request, principal, false, deadline).await.map(|(response, _)| response)
     }
 
     /// Returns the ID of the topic `name`. Fails if a reader expects another one. With 0, it expects none.
@@ -102,17 +107,19 @@ impl ReadHandler {
         }
     }
 
-    /// With `allows_overrun`, a whole batch at the start of the response may exceed `max_messages`.
+    /// With `allows_overrun`, a whole batch at the start of the response may exceed `max_messages`. Also returns
+    /// [`ReadBatch::decompressed_bytes`].
     async fn read_with(
         &self,
         request: &v1::ReadRequest,
         principal: Option<PrincipalTag>,
         allows_overrun: bool,
         deadline: Instant,
-    ) -> Result<v1::ReadResponse, PopError> {
+    ) -> Result<(v1::ReadResponse, u64), PopError> {
         let (name, .., wait) = validate::read(request)?;
-        let is_empty =
-            |response: &v1::ReadResponse| response.messages.is_empty() && response.expired.is_empty();
+        let is_empty = |(response, _): &(v1::ReadResponse, u64)| {
+            response.messages.is_empty() && response.expired.is_empty()
+        };
         let call = pin!(self.read_stores(request, principal, allows_overrun, deadline));
         unless_cut_off(self.topics.client(), &name, wait, call, is_empty).await
     }
@@ -123,7 +130,7 @@ impl ReadHandler {
         principal: Option<PrincipalTag>,
         allows_overrun: bool,
         deadline: Instant,
-    ) -> Result<v1::ReadResponse, PopError> {
+    ) -> Result<(v1::ReadResponse, u64), PopError> {
         let (name, mut begin, messages_max, bytes_max, wait) = validate::read(request)?;
         let batch_messages_max = match (request.accept_batches, allows_overrun) {
             (false, _) => 0,
@@ -172,7 +179,8 @@ impl ReadHandler {
                 // A read from the earliest message (`from` = 0) reports no expired range.
                 let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
                 let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max };
-                return Ok(response(topic, partition.partition(), &batch, requested, limits));
+                let response = response(topic, partition.partition(), &batch, requested, limits);
+                return Ok((response, batch.decompressed_bytes));
             }
         }
     }

@@ -83,6 +83,8 @@ pub(crate) struct ReadBatch {
     pub(crate) filtered: u64,
     /// The size of all messages that were read, including those.
     bytes: u64,
+    /// The uncompressed size of the batches that were decompressed for this read.
+    pub(crate) decompressed_bytes: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
     /// The lowest ID that has not expired.
@@ -573,6 +575,7 @@ impl StoreClient {
                 }
                 break;
             };
+            read.decompressed_bytes += batch.take_decompressed_bytes();
             if !read.add_selected(batch, selected, range) {
                 break;
             }

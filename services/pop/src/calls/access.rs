@@ -180,6 +180,11 @@ impl AccessControl {
         self.quotas.charge(caller, sizes);
     }
 
+    /// Counts `bytes` of a unary call that belong to no message toward the rate quota of `caller`.
+    pub(crate) fn charge_bytes(&self, caller: &Caller, bytes: u64) {
+        self.quotas.charge_bytes(caller, bytes);
+    }
+
     /// Checks that the storage quotas of the topic `name`, whose ID is `topic`, have room for copies of `messages`, and
     /// counts them. Each copy is `added_bytes` larger than its message.
     pub(crate) fn admit_copies<'a>(

@@ -1,5 +1,6 @@
 //! Opens the batches that stores return, and shares them among their readers.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
@@ -28,6 +29,8 @@ pub(super) struct SharedBatch {
     /// See [`Self::whole`].
     whole: Option<BatchSize>,
     memory_bytes: u64,
+    /// See [`Self::take_decompressed_bytes`].
+    decompressed_bytes: AtomicU64,
 }
 
 impl SharedBatch {
@@ -54,7 +57,8 @@ impl SharedBatch {
         let per_record =
             RECORD_OVERHEAD_BYTES + if shared.is_some() { 0 } else { size_of::<RecordProperties>() };
         let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + sizes.len() * per_record;
-        Some(Self { stored, opened, sizes, whole, memory_bytes: memory as u64 })
+        let decompressed_bytes = AtomicU64::new((data - encoded) as u64);
+        Some(Self { stored, opened, sizes, whole, memory_bytes: memory as u64, decompressed_bytes })
     }
 
     /// Returns a batch with its own copy of `messages`, which must come from valid batches. There must be at least one.
@@ -86,6 +90,11 @@ impl SharedBatch {
     /// Returns the approximate memory in bytes that the batch uses.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.memory_bytes
+    }
+
+    /// Returns the bytes that were decompressed to open the batch. Only the first caller gets them, and later ones get 0.
+    pub(super) fn take_decompressed_bytes(&self) -> u64 {
+        self.decompressed_bytes.swap(0, Ordering::Relaxed)
     }
 
     /// Returns an equal share of [`Self::memory_bytes`] for each message.

@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MESSAGE_BYTES: u64 = 100;
 
 /// Returns compressible messages of one producer, with these sequence numbers.
-fn numbered(numbers: Range<u64>) -> Vec<StoredMessage> {
+pub(super) fn numbered(numbers: Range<u64>) -> Vec<StoredMessage> {
     let message = |sequence: u64| StoredMessage {
         producer_seq: Some(ProducerSeq { producer: ProducerId([7; 16]), sequence }),
         ..stored(v1::Message { payload: format!("{sequence:0100}").into(), ..Default::default() })
@@ -30,7 +30,7 @@ fn numbered(numbers: Range<u64>) -> Vec<StoredMessage> {
 }
 
 /// Appends one compressed batch to the topic "t", and returns it.
-async fn append(cluster: &TestCluster, messages: &[StoredMessage]) -> StoredBatch {
+pub(super) async fn append(cluster: &TestCluster, messages: &[StoredMessage]) -> StoredBatch {
     let batch = StoredBatch::encode(cluster.topics.create("t"), messages, v1::Compression::Zstd);
     let store = cluster.map.nodes_of(trunkline_types::Role::MessageStore).next().unwrap();
     let (ctx, to) = (&cluster.pops["nyc"].node.ctx, Peer::new(store.address.as_str(), TrafficClass::Calls));

@@ -7,6 +7,7 @@ use trunkline_testkit::fixture::{policy, principal};
 use trunkline_types::access::{Permission, PrefixQuota, PrincipalQuota};
 
 use super::access::{read, shared_subscription, start};
+use super::batches::{append, numbered};
 use super::dead_letters::with_dead_letters;
 use super::fetching::{fetch, open_fetch};
 use super::modes::{ack, nack};
@@ -247,4 +248,20 @@ async fn prefix_quota_limits_subscriptions() {
     subscribe("a.y", "c").await.expect("the subscription exists");
     cluster.topics.delete("a.y");
     subscribe("a.z", "c").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_is_charged_for_decompressing_a_batch() {
+    let quota = PrincipalQuota { bytes_per_second: NonZeroU64::new(1_000), ..Default::default() };
+    let cluster = with_quota(quota).await;
+    append(&cluster, &numbered(1..1_001)).await;
+    let wait = Some(prost_types::Duration { seconds: 1, nanos: 0 });
+    let request = v1::ReadRequest { topic: "t".to_owned(), max_messages: 1, wait, ..Default::default() };
+    let read_one = || cluster.call("nyc", v1::pop_service::READ, &request, Duration::from_secs(10));
+    assert_eq!(read_one().await.unwrap().messages.len(), 1);
+    let error = read_one().await.unwrap_err();
+    tokio::time::sleep(status::throttle_delay(&error).unwrap() + Duration::from_secs(1)).await;
+    for _ in 0..2 {
+        read_one().await.expect("the batch is cached");
+    }
 }
