@@ -412,7 +412,10 @@ impl Replication {
             let from = batches.last().map_or(read.from, LogBatch::end);
             store.loader.orders(read.log, from, LoadPurpose::Serve(FollowerRead { from, ..read }));
         }
-        if self.follower_connection(read.node, read.stream).is_some() {
+        if self.follower_connection(read.node, read.stream).is_some()
+            && let Some(follower) = self.followers.get_mut(&read.node)
+        {
+            follower.backlogs.on_loaded(read.log, batches.len());
             self.source.on_loaded(read.node, read.log, read.from, batches);
         }
     }

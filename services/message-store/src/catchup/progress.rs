@@ -11,7 +11,8 @@ const BEHIND_FOR: Duration = Duration::from_secs(5);
 /// A store that lacks this many records when it connects to a peer is catching up, however quickly it copies them.
 const BACKLOG_RECORDS_MIN: u64 = 100;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// A store that lacks this many records when it connects to a peer is not ready until it has caught up.
+/// A store that lacks this many records when it connects to a peer is not ready until it has caught up, unless it
+/// has copied as many in the last second. One batch can have more records than this.
 const FAR_BEHIND_RECORDS: u64 = 10_000;
 /// A store with a complete index is ready again if it has copied no record for this long. Its sources are
 /// unreachable then, or the records are lost, and waiting would not help.
@@ -114,7 +115,8 @@ impl CatchUpLog {
         let first =
             Period { began: now, before: previous, is_far_behind: false, active_at: now, logged_at: None };
         let period = self.period.get_or_insert(first);
-        period.is_far_behind |= is_copying || sample.missing_on_connect >= FAR_BEHIND_RECORDS;
+        let far_behind_records = FAR_BEHIND_RECORDS.max(self.records_per_second + 1);
+        period.is_far_behind |= is_copying || sample.missing_on_connect >= far_behind_records;
         if is_copying || sample.copied > previous.copied {
             period.active_at = now;
         }
@@ -172,6 +174,18 @@ mod tests {
         assert_eq!(unready(60, sample(50_000, 20_000)).last(), Some(&11), "cut off after 2 s");
         assert!(unready(60, sample(0, 20_000)).is_empty(), "slow under load, without an absence");
         assert_eq!(unready(60, |_| Sample { indexes_copying: 1, ..Sample::default() }).len(), 60);
+    }
+
+    #[test]
+    fn backlog_of_up_to_one_second_leaves_a_store_ready() {
+        for (on_connect, is_ready) in [(200_000, true), (200_001, false)] {
+            let sample = |second: u64| Sample {
+                missing_on_connect: if second == 2 { on_connect } else { 0 },
+                copied: second * 200_000,
+                ..Sample::default()
+            };
+            assert_eq!(unready(5, sample).is_empty(), is_ready);
+        }
     }
 
     #[test]

@@ -11,6 +11,8 @@ use trunkline_types::Sequence;
 
 /// The number of a log's newest records that are never part of its backlog.
 const RECENT_RECORDS: u64 = 1_024;
+/// The number of batches that are read before a backlog starts, because one batch can exceed [`RECENT_RECORDS`].
+const FIRST_BATCHES: usize = 16;
 /// The number of trimmed ranges after which a backlog is read in small pieces. A bulk read is wasted from the first
 /// such range on, and each range costs a round trip, which limits the rate anyway.
 const SKIPS_MAX: u32 = 16;
@@ -26,13 +28,22 @@ struct Backlog {
     /// The log's durable end at the first disk read.
     end: Sequence,
     skips: u32,
+    /// The number of batches that have been read from disk.
+    batches: usize,
 }
 
 impl Backlogs {
     /// Returns whether the record `seq` belongs to the backlog of a log that is durable below `durable_end`.
     pub(super) fn contains(&mut self, log: LogNo, seq: Sequence, durable_end: Sequence) -> bool {
-        let backlog = self.logs.entry(log).or_insert(Backlog { end: durable_end, skips: 0 });
-        backlog.skips < SKIPS_MAX && backlog.end.saturating_since(seq) > RECENT_RECORDS
+        let backlog = self.logs.entry(log).or_insert(Backlog { end: durable_end, skips: 0, batches: 0 });
+        backlog.batches >= FIRST_BATCHES
+            && backlog.skips < SKIPS_MAX
+            && backlog.end.saturating_since(seq) > RECENT_RECORDS
+    }
+
+    /// Notes that `count` batches of `log` have been read from disk for the follower.
+    pub(super) fn on_loaded(&mut self, log: LogNo, count: usize) {
+        self.logs.entry(log).and_modify(|backlog| backlog.batches = backlog.batches.saturating_add(count));
     }
 
     /// Notes that the follower was told to skip a trimmed range of `log`.
@@ -52,7 +63,12 @@ mod tests {
     #[test]
     fn backlog_excludes_recent_and_later_records() {
         let mut backlogs = Backlogs::default();
+        for (log, end, batches) in [(1, 1_000, FIRST_BATCHES), (2, 5_000, FIRST_BATCHES), (3, 300_000, 1)] {
+            assert!(!backlogs.contains(LogNo(log), Sequence(1), Sequence(end)), "the first read");
+            backlogs.on_loaded(LogNo(log), batches);
+        }
         let mut contains = |log, seq, end| backlogs.contains(LogNo(log), Sequence(seq), Sequence(end));
+        assert!(!contains(3, 100_001, 300_000), "a few large batches behind");
         assert!(!contains(1, 1, 1_000), "slightly behind");
         assert!(contains(2, 1, 5_000) && contains(2, 3_000, 50_000));
         assert!(!contains(2, 4_500, 90_000), "the log has grown, but not its backlog");
