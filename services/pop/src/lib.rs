@@ -118,7 +118,7 @@ pub async fn start(
     let peers = PeerSelector::new(ctx.clone());
     let webhooks = Webhooks::new(&peers, &access, &options, webhooks, registry)?;
     let context = worker_context(&peers, &access, webhooks.clone(), &options, &shutdown, &metrics, registry);
-    let WorkerContext { topics, positions, stores, .. } = context.clone();
+    let WorkerContext { topics, positions, stores, memory, .. } = context.clone();
     let delayed = DelayedHandler::new(&access, &topics, &stores, &metrics);
     let dispatch = DispatchRouter::new(context);
     let backup = BackupServer::new(&access, &peers, &topics, &positions, &stores, &dispatch);
@@ -151,7 +151,7 @@ pub async fn start(
         topics: topics.clone(),
         dispatch: dispatch.clone(),
     });
-    let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts });
+    let reader = Arc::new(ReadHandler { topics: topics.clone(), stores, starts, memory });
     let consumer = ConsumeHandler {
         access: access.clone(),
         shutdown: shutdown.clone(),

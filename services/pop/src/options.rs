@@ -21,9 +21,9 @@ pub struct Options {
     /// 100,000, is twice the number of subscriptions that a cluster is designed for, so that one server can
     /// take over all subscriptions. One principal may use three quarters of it.
     pub subscriptions_max: usize,
-    /// Soft limit on the memory for cached messages of all dispatched subscriptions. Above it, dispatchers
-    /// read in small batches and evict messages that no Pop is waiting for. One principal may use three quarters
-    /// of it. Default: 512 MiB.
+    /// Soft limit on the memory for cached messages of all dispatched subscriptions, and of streams that read all
+    /// partitions. Above it, both read in small batches, and dispatchers evict messages that no Pop is waiting for.
+    /// One principal may use three quarters of it. Default: 512 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub buffer_bytes_max: ByteSize,
     /// How long a dispatcher keeps a subscription that receives no calls and has no pending work. At least 1

@@ -22,7 +22,7 @@ use crate::calls::validate::{self, ReadStart};
 use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
 use crate::reading::starts::StartResolver;
-use crate::stores::memory::CachedMessage;
+use crate::stores::memory::{CachedMessage, MemoryBudget};
 use crate::stores::sizes::message_sizes;
 use crate::stores::{ReadBatch, ReadError, ReadRange, StoreClient};
 
@@ -46,6 +46,8 @@ pub(crate) struct ReadHandler {
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) stores: Arc<StoreClient>,
     pub(crate) starts: Arc<StartResolver>,
+    /// Counts the messages that streams read ahead.
+    pub(crate) memory: Arc<MemoryBudget>,
 }
 
 impl ReadHandler {

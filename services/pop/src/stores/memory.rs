@@ -1,4 +1,4 @@
-//! Cached messages, and the memory budget that all dispatchers of a server share.
+//! Cached messages, and the memory budget that all dispatchers and streams of a server share.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -193,7 +193,7 @@ pub(crate) fn without_content(id: MessageId, properties: &RecordProperties) -> v
     }
 }
 
-/// The memory used by the messages of all dispatchers. The limit is soft: workers check it and evict messages.
+/// The memory used by the messages of all dispatchers and streams. The limit is soft: workers check it and evict messages.
 ///
 /// A principal's share follows the rule of [`trunkline_rpc::Budget`]. That type would take a lock at each step of a worker.
 #[derive(Debug)]
@@ -203,7 +203,7 @@ pub(crate) struct MemoryBudget {
     bytes_max: u64,
 }
 
-/// One subscription's part of the [`MemoryBudget`]. Released on drop.
+/// One subscription's or stream's part of the [`MemoryBudget`]. Released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryReservation {
     memory: Arc<MemoryBudget>,

@@ -283,3 +283,22 @@ async fn stream_must_name_existing_partitions() {
         assert_eq!(cluster.consume("nyc", start.clone(), 9).await.end().await.code(), code, "{start:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn queue_of_a_stream_counts_toward_the_memory_budget() {
+    for (budget_bytes, is_full) in [(10_000, true), (100 << 20, false)] {
+        let mut options = crate::Options::default();
+        options.buffer_bytes_max.0 = budget_bytes;
+        let cluster = TestCluster::with(options).await;
+        let message = stored(v1::Message { payload: vec![0; 4_000].into(), ..Default::default() });
+        super::batches::append(&cluster, &vec![message; 100]).await;
+        let mut without_credit = cluster.consume("nyc", reading(&[1]), 1).await;
+        without_credit.deliveries().await;
+        let (mut stream, mut counts) = (cluster.consume("nyc", reading(&[1]), 100).await, Vec::new());
+        while counts.iter().sum::<usize>() < 100 {
+            counts.push(stream.deliveries().await.len());
+        }
+        // 16 messages fit in a read of 64 KiB.
+        assert_eq!(counts.iter().all(|count| *count <= 16), is_full, "{counts:?}");
+    }
+}

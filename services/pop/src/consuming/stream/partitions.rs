@@ -20,7 +20,7 @@ use crate::consuming::is_full;
 use crate::error::PopError;
 use crate::reading::{ReadHandler, ResponseLimits, entries};
 use crate::stores::ReadError;
-use crate::stores::memory::CachedMessage;
+use crate::stores::memory::{CachedMessage, MemoryReservation};
 use crate::stores::partitions::{PartitionReader, Queued};
 
 /// The interval at which a stream looks for added partitions in this server's cache. It is also the time for which a read
@@ -39,6 +39,8 @@ pub(super) struct AllPartitions {
     from: Vec<MessageId>,
     /// `None` until the topic is found.
     reader: Option<PartitionReader>,
+    /// The memory of the reader's queue.
+    reservation: MemoryReservation,
     /// When to look for added partitions next.
     refresh_at: Instant,
 }
@@ -54,6 +56,7 @@ impl AllPartitions {
         validate::at_most("start.from_ids", start.from_ids.len(), PARTITIONS_MAX as usize, "IDs")?;
         let from = start.from_ids.iter().map(|id| validate::message_id("start.from_ids", *id));
         Ok(Self {
+            reservation: handler.memory.reservation(principal),
             handler,
             principal,
             name,
@@ -68,6 +71,11 @@ impl AllPartitions {
     /// Frees the messages and the long polls of a stream that does not read.
     pub(super) fn pause(&mut self) {
         self.reader.iter_mut().for_each(PartitionReader::stop);
+        self.update_reservation();
+    }
+
+    fn update_reservation(&mut self) {
+        self.reservation.set(self.reader.as_ref().map_or(0, PartitionReader::queued_bytes));
     }
 
     /// Waits up to `wait` for a message, and returns the topic ID and the next messages of any partitions. Fails with
@@ -85,6 +93,7 @@ impl AllPartitions {
             let call = pin!(self.wait(bytes_max, Instant::now() + wait, deadline));
             unless_cut_off(topics.client(), &name, wait, call, |&(_, is_empty)| is_empty).await?
         };
+        self.update_reservation();
         if topics.client().is_known_deleted(topic) {
             return Err(PopError::NoTopic(name));
         }
@@ -93,7 +102,9 @@ impl AllPartitions {
         }
         let batch_messages_max = if self.accept_batches { messages_max } else { 0 };
         let bytes_max = bytes_max.min(RESPONSE_CONTENT_BYTES_MAX);
-        Ok((topic, self.take(ResponseLimits { messages_max, bytes_max, batch_messages_max })))
+        let response = self.take(ResponseLimits { messages_max, bytes_max, batch_messages_max });
+        self.update_reservation();
+        Ok((topic, response))
     }
 
     /// Waits until the reader has a result, or a check after `until` has found none. Returns the topic ID, and whether the
@@ -111,8 +122,11 @@ impl AllPartitions {
         };
         let (started, mut is_checked) = (Instant::now(), false);
         loop {
+            self.update_reservation();
+            // The reader has a lowest limit, so the stream still advances.
+            let queue_bytes_max = if self.reservation.is_full() { 0 } else { bytes_max };
             let reader = self.refreshed_reader(deadline).await?;
-            reader.limit_bytes(bytes_max);
+            reader.limit_bytes(queue_bytes_max);
             reader.start();
             // This also starts the reads of the other partitions while the queue has a result.
             reader.advance().now_or_never().transpose().map_err(&deleted)?;
