@@ -135,7 +135,7 @@ async fn open_streams_are_limited() {
 #[tokio::test(start_paused = true)]
 async fn rust_client_streams_in_order_at_the_quota() {
     let cluster = cluster(messages_per_second(20)).await;
-    let options = StreamOptions { level: AckLevel::Ordered, ..StreamOptions::default() };
+    let options = StreamOptions { level: AckLevel::Ordered, batch_bytes: 10_000, ..StreamOptions::default() };
     let (stream, started) = (rust_client(&cluster).push_stream("a", options), Instant::now());
     let mut pending = Vec::new();
     for bytes in 0..1_200 {
@@ -149,8 +149,8 @@ async fn rust_client_streams_in_order_at_the_quota() {
     for outcome in join_all(pending.into_iter().map(PendingPush::outcome)).await {
         outcome.expect("pushed");
     }
-    // The last request, with up to 1,000 messages, waits only for the earlier ones.
-    assert!((9..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
+    // A request is admitted whole. The burst of 20 and the last request of up to 9 need no wait, which leaves 58.5 to 59 s.
+    assert!((58..62).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
     assert!(cluster.topics.bodies("a").iter().map(|body| body.content.payload.len()).eq(0..1_200));
 }
 
