@@ -310,7 +310,7 @@ mod tests {
             ("abc", 479_470_107, 7),
             ("foobar", -790_332_482, 16),
             ("a-little-bit-long-string", -985_981_536, 12),
-            ("string-fo-25-chars-length", 1_269_511_650, 0),
+            ("order-12345-a", -247_641_997, 1),
         ] {
             assert_eq!(murmur2(key.as_bytes()).cast_signed(), hash, "{key}");
             assert_eq!(

@@ -65,18 +65,18 @@ impl Run<'_> {
         let file = |name| Some(cluster.data(DEV).join(name)).filter(|path| path.exists());
         let [ca, token] =
             ["ca.pem", "admin.token"].map(|name| file(name).map(|path| path.display().to_string()));
-        let scaled = |count: u32| count * self.options.scale / 100;
+        // A polling subscriber needs several topics.
+        let topics = (workload.topics * self.options.scale / 100).max(workload.topics.min(8));
         Ok(LoadSpec {
             rate: workload.rate.map(|rate| self.options.rate.unwrap_or(rate)),
             sizes: workload.sizes,
             duration: self.duration,
             level: workload.level,
-            // A polling subscriber needs several topics.
-            topics: scaled(workload.topics).max(workload.topics.min(8)),
+            topics,
             partitions: PartitionCount::ONE,
             subscribers: match workload.subscribers {
                 Subscribers::Polling { count, topics_each, every } => {
-                    Subscribers::Polling { count: scaled(count), topics_each, every }
+                    Subscribers::Polling { count: count * topics / workload.topics, topics_each, every }
                 }
                 eager => eager,
             },
