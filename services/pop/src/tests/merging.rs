@@ -291,7 +291,7 @@ async fn queue_of_a_stream_counts_toward_the_memory_budget() {
         options.buffer_bytes_max.0 = budget_bytes;
         let cluster = TestCluster::with(options).await;
         let message = stored(v1::Message { payload: vec![0; 4_000].into(), ..Default::default() });
-        super::batches::append(&cluster, &vec![message; 100]).await;
+        batches::append(&cluster, &vec![message; 100]).await;
         let mut without_credit = cluster.consume("nyc", reading(&[1]), 1).await;
         without_credit.deliveries().await;
         let (mut stream, mut counts) = (cluster.consume("nyc", reading(&[1]), 100).await, Vec::new());

@@ -257,7 +257,7 @@ async fn read_is_charged_for_decompressing_a_batch() {
     append(&cluster, &numbered(1..1_001)).await;
     let wait = Some(prost_types::Duration { seconds: 1, nanos: 0 });
     let request = v1::ReadRequest { topic: "t".to_owned(), max_messages: 1, wait, ..Default::default() };
-    let read_one = || cluster.call("nyc", v1::pop_service::READ, &request, Duration::from_secs(10));
+    let read_one = || cluster.call("nyc", pop_service::READ, &request, Duration::from_secs(10));
     assert_eq!(read_one().await.unwrap().messages.len(), 1);
     let error = read_one().await.unwrap_err();
     tokio::time::sleep(status::throttle_delay(&error).unwrap() + Duration::from_secs(1)).await;
