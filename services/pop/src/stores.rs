@@ -98,6 +98,8 @@ pub(crate) struct ReadBatch {
     pub(crate) filtered: u64,
     /// The size of all messages that were read, including those.
     bytes: u64,
+    /// The uncompressed size of the batches that were decompressed for this read.
+    pub(crate) decompressed_bytes: u64,
     /// The highest ID up to which the store can serve every message.
     pub(crate) watermark: MessageId,
     /// The highest ID in the store's index. [`StoreClient::bounds`] does not set it.
@@ -602,9 +604,10 @@ impl StoreClient {
                 break;
             }
             let added = match form {
-                Form::Opened => shared
-                    .open(index, &self.decompressed)
-                    .map(|batch| read.add_selected(batch, selected, range)),
+                Form::Opened => shared.open(index, &self.decompressed).map(|batch| {
+                    read.decompressed_bytes += batch.take_decompressed_bytes();
+                    read.add_selected(batch, selected, range)
+                }),
                 Form::Unopened => read.add_unopened(selected).map(|()| true),
             };
             let Some(is_complete) = added else {

@@ -172,7 +172,7 @@ INVALID_TOKENS = {
 }
 
 
-@pytest.mark.parametrize("defect", INVALID_TOKENS)
+@pytest.mark.parametrize("defect", [name if name == "another key" else pytest.param(name, marks=pytest.mark.slow) for name in INVALID_TOKENS])
 def test_invalid_token_is_rejected(matrix, defect):
     token = INVALID_TOKENS[defect](matrix.cluster.certs)
     matrix.assert_rejected(Credential(matrix.cluster.ca, token), unless_health(UNAUTHENTICATED))
@@ -269,7 +269,7 @@ def test_node_named_like_the_superuser_is_no_principal(matrix, tmp_path):
 def test_push_role_cannot_read_messages(matrix):
     def records(role):
         credential, request = matrix.cluster.certs.node(role), matrix.requests["StoreService/Read"]
-        return call(credential, matrix.address(STORE), "StoreService/Read", **request).records
+        return call(credential, matrix.address(STORE), "StoreService/Read", **request).batches
 
     assert len(wait_until(lambda: records(POP))) == 1
     assert not records(PUSH)

@@ -24,6 +24,9 @@ pub struct StoredMessage {
     pub producer_seq: Option<ProducerSeq>,
 }
 
+/// Adjacent ranges of offsets in a batch, each with a value.
+type Runs<T> = Vec<(Range<u32>, T)>;
+
 impl StoredBatch {
     /// Encodes `messages` as one batch. The caller must limit their size.
     ///
@@ -43,7 +46,7 @@ impl StoredBatch {
         let records = RecordBatch::encode(messages.iter().map(|message| &message.content), push_time_ms);
         let uncompressed_bytes = records.as_bytes().len();
         let properties = messages
-            .chunk_by(|one, next| one.properties == next.properties)
+            .chunk_by(|one, next| continues_run(&one.properties, &next.properties))
             .map(|run| PropertyRun { count: narrow(run.len()), properties: Some(run[0].properties.clone()) });
         let producers = messages
             .chunk_by(|one, next| one.producer_seq.map(|key| key.plus(1)) == next.producer_seq)
@@ -131,12 +134,12 @@ impl StoredBatch {
         })
     }
 
-    /// Returns the offsets and properties of each run of records with equal properties. The runs cover the batch. Does
-    /// not verify the checksum.
+    /// Returns the offsets and properties of each [`PropertyRun`]. The runs cover the batch. Does not verify the
+    /// checksum.
     ///
     /// # Errors
     /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
-    pub fn property_runs(&self) -> Result<Vec<(Range<u32>, RecordProperties)>, Malformed> {
+    pub fn property_runs(&self) -> Result<Runs<RecordProperties>, Malformed> {
         let decoded = BatchProperties::decode(self.properties.clone()).ok();
         let runs = decoded.into_iter().flat_map(|decoded| decoded.runs);
         self.with_offsets(runs.map(|run| (run.count, run.properties.unwrap_or_default())))
@@ -148,7 +151,7 @@ impl StoredBatch {
     ///
     /// # Errors
     /// [`Malformed`] if a key is invalid, or the runs do not cover the batch.
-    pub fn producer_runs(&self) -> Result<Vec<(Range<u32>, Option<ProducerSeq>)>, Malformed> {
+    pub fn producer_runs(&self) -> Result<Runs<Option<ProducerSeq>>, Malformed> {
         let mut runs = Vec::with_capacity(self.producers.len().max(1));
         for run in &self.producers {
             runs.push((
@@ -162,7 +165,7 @@ impl StoredBatch {
         self.with_offsets(runs.into_iter()).ok_or(Malformed("batch.producers"))
     }
 
-    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Vec<(Range<u32>, T)>> {
+    fn with_offsets<T>(&self, runs: impl Iterator<Item = (u32, T)>) -> Option<Runs<T>> {
         // Most batches have one run, and a pop server keeps many of them in memory.
         let (mut ranges, mut start) = (Vec::with_capacity(1), 0_u32);
         for (count, value) in runs {
@@ -190,8 +193,8 @@ impl StoredBatch {
 #[derive(Clone, Debug)]
 pub struct OpenedBatch {
     records: Records,
-    properties: Vec<(Range<u32>, RecordProperties)>,
-    producers: Vec<(Range<u32>, Option<ProducerSeq>)>,
+    properties: Runs<RecordProperties>,
+    producers: Runs<Option<ProducerSeq>>,
 }
 
 impl OpenedBatch {
@@ -200,12 +203,13 @@ impl OpenedBatch {
         &self.records
     }
 
-    /// Returns the properties of the record at `offset`.
+    /// Returns the properties of the run with the record at `offset`. Only [`Self::message`] gives a restored record its
+    /// own sequence number.
     pub fn properties(&self, offset: u32) -> &RecordProperties {
         &run_at(&self.properties, offset).1
     }
 
-    /// Returns the properties if all records have the same ones.
+    /// Returns the properties if all records are in one run.
     pub fn shared_properties(&self) -> Option<&RecordProperties> {
         (self.properties.len() == 1).then(|| &self.properties[0].1)
     }
@@ -213,9 +217,10 @@ impl OpenedBatch {
     /// Decodes the record at `offset`. Its bytes share the batch's buffer.
     pub fn message(&self, offset: u32) -> StoredMessage {
         let (offsets, first) = run_at(&self.producers, offset);
+        let (run, properties) = run_at(&self.properties, offset);
         StoredMessage {
             content: self.records.message(offset),
-            properties: self.properties(offset).clone(),
+            properties: properties_in_run(properties, offset - run.start),
             producer_seq: first.map(|first| first.plus(u64::from(offset - offsets.start))),
         }
     }
@@ -260,6 +265,20 @@ impl ReadResponse {
     }
 }
 
+/// Returns the properties of the record at `index` of a [`PropertyRun`] that starts with `first`.
+fn properties_in_run(first: &RecordProperties, index: u32) -> RecordProperties {
+    let mut properties = first.clone();
+    if let Some(restored) = properties.restored.as_mut().filter(|restored| !restored.producer_id.is_empty()) {
+        restored.producer_sequence = restored.producer_sequence.wrapping_add(index.into());
+    }
+    properties
+}
+
+/// Returns whether two adjacent records belong to one [`PropertyRun`].
+fn continues_run(one: &RecordProperties, next: &RecordProperties) -> bool {
+    if one.restored.is_some() { properties_in_run(one, 1) == *next } else { one == next }
+}
+
 fn run_at<T>(runs: &[(Range<u32>, T)], offset: u32) -> &(Range<u32>, T) {
     &runs[runs.partition_point(|(offsets, _)| offsets.end <= offset)]
 }
@@ -273,6 +292,7 @@ mod tests {
     use trunkline_types::ProducerId;
 
     use super::*;
+    use crate::internal::RestoredRecord;
 
     fn message(push_time_ms: u64, sequence: Option<u64>) -> StoredMessage {
         StoredMessage {
@@ -300,6 +320,21 @@ mod tests {
         assert_eq!((batch.property_runs().unwrap().len(), batch.producers.len()), (2, 3));
         assert_eq!(batch.uncompressed_bytes as usize, batch.open().unwrap().records().uncompressed_bytes());
         assert_eq!(batch.stored_bytes_of(0..2) + batch.stored_bytes_of(2..5), batch.stored_bytes());
+        assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
+    }
+
+    #[test]
+    fn restored_records_with_consecutive_sequence_numbers_share_a_run() {
+        let keys = [(16, 5), (16, 6), (16, 7), (16, 7), (16, 8), (0, 0), (0, 0)];
+        let messages = keys.map(|(id_bytes, producer_sequence)| {
+            let (mut message, producer_id) = (message(1, None), vec![1_u8; id_bytes].into());
+            message.properties.restored =
+                Some(RestoredRecord { commit_time_ms: 2, lost: false, producer_id, producer_sequence });
+            message
+        });
+        let batch = StoredBatch::encode(TopicId(1), &messages, v1::Compression::Zstd);
+        let runs = batch.property_runs().unwrap().into_iter().map(|(offsets, _)| offsets);
+        assert_eq!(Vec::from_iter(runs), [0..3, 3..5, 5..7]);
         assert_eq!(SelectedBatch::whole(batch).messages().unwrap(), messages);
     }
 
