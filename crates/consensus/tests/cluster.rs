@@ -471,7 +471,7 @@ async fn every_voter_limits_batching_by_the_round_trip_to_another_datacenter() {
     tokio::time::sleep(Duration::from_secs(20)).await;
     for voter in &voters {
         let batching = &voter.node.ctx.batching;
-        batching.set_load(100);
+        batching.set_load(80);
         assert_eq!(batching.interval(), Duration::from_millis(8), "{}", voter.name);
     }
 }

@@ -14,14 +14,17 @@ use tokio::time::Instant;
 
 /// The machine's load up to which a node does not wait for ticks, in percent.
 const LOAD_IDLE: u32 = 25;
-/// The load from which the interval is at its limit, in percent.
-const LOAD_BUSY: u32 = 65;
+/// The load from which the interval is half of a round trip, in percent.
+const LOAD_BUSY: u32 = 55;
+/// The loads, in percent, from which the interval is at least 1, 2, 4 and 8 ms, however short the round trip is.
+const LOADS_SATURATED: [u32; 4] = [65, 85, 90, 95];
 
 /// Derives the interval between a node's ticks from the load of its machine. Clones share the measurements.
 ///
-/// The interval grows with the load. It is at most half of a round trip to another datacenter, so that batching adds
-/// only a share of the latency that the WAN causes anyway. It is a power of two of milliseconds, so that the ticks of a
-/// longer interval are also ticks of the shorter ones.
+/// The interval grows with the load. While cores are free, it is at most half of a round trip to another datacenter, so
+/// that batching adds only a share of the latency that the WAN causes anyway. Near saturation it grows regardless,
+/// because work would otherwise wait for a core. It is a power of two of milliseconds, so that the ticks of a longer
+/// interval are also ticks of the shorter ones.
 #[derive(Clone, Debug)]
 pub struct Batching {
     origin: Instant,
@@ -61,13 +64,17 @@ impl Batching {
     /// Returns the current interval between ticks, which is the longest that batching delays one step. It is zero while
     /// the node is not batching.
     pub fn interval(&self) -> Duration {
-        let load = self.measured.load_percent.load(Ordering::Relaxed).clamp(LOAD_IDLE, LOAD_BUSY);
+        let load = self.measured.load_percent.load(Ordering::Relaxed);
         let limit_micros = match self.measured.round_trip_micros.load(Ordering::Relaxed) {
             u64::MAX => 0,
             round_trip => round_trip / 2,
         };
-        let limit_ms = limit_micros.max(1_000).min(micros(self.interval_max)) / 1_000;
-        let ms = limit_ms * u64::from(load - LOAD_IDLE) / u64::from(LOAD_BUSY - LOAD_IDLE);
+        let max_ms = micros(self.interval_max) / 1_000;
+        let above_idle = u64::from(load.clamp(LOAD_IDLE, LOAD_BUSY) - LOAD_IDLE);
+        let wan_ms = (limit_micros / 1_000).min(max_ms) * above_idle / u64::from(LOAD_BUSY - LOAD_IDLE);
+        let saturated_ms =
+            LOADS_SATURATED.iter().rposition(|&from| load >= from).map_or(0, |step| 1_u64 << step);
+        let ms = wan_ms.max(saturated_ms).min(max_ms);
         Duration::from_millis(ms.checked_ilog2().map_or(0, |exponent| 1 << exponent))
     }
 
@@ -118,12 +125,22 @@ mod tests {
         let interval_ms =
             |load, round_trips_ms: &[u64]| batching(load, round_trips_ms).interval().as_millis();
         assert_eq!(
-            [0, 25, 30, 45, 64, 65, 100].map(|load| interval_ms(load, &[150])),
+            [0, 25, 30, 45, 54, 55, 100].map(|load| interval_ms(load, &[150])),
             [0, 0, 2, 8, 8, 16, 16]
         );
-        assert_eq!(interval_ms(100, &[70, 10, 300]), 4);
-        assert_eq!([50, 100].map(|load| interval_ms(load, &[0])), [0, 1]);
-        assert_eq!(interval_ms(100, &[]), 1);
+        assert_eq!(interval_ms(80, &[70, 10, 300]), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interval_grows_with_saturation_without_a_wan() {
+        for round_trips_ms in [&[0_u64][..], &[]] {
+            let intervals =
+                [64, 65, 84, 85, 90, 95].map(|load| batching(load, round_trips_ms).interval().as_millis());
+            assert_eq!(intervals, [0, 1, 1, 2, 4, 8]);
+        }
+        let limited = Batching::new(Duration::from_millis(2));
+        limited.set_load(100);
+        assert_eq!(limited.interval(), Duration::from_millis(2));
     }
 
     #[tokio::test(start_paused = true)]
