@@ -3,10 +3,11 @@
 //! The load is the higher of two shares: the busy time of the whole machine, and the part of its CPU limit that the
 //! process's cgroup has used. A container can exhaust its limit on an idle machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use trunkline_ports::Batching;
@@ -16,6 +17,11 @@ use trunkline_types::limits::HEARTBEAT_INTERVAL;
 
 /// The load that is assumed if the system reports none, in percent.
 const UNKNOWN_PERCENT: u32 = 50;
+/// The load covers this many periods between readings. The kernel counts in steps of 10 ms, so one would be too noisy.
+const PERIODS: usize = 4;
+/// The period after one with a load above [`QUIET_PERCENT`].
+const SHORT_PERIOD: Duration = Duration::from_millis(100);
+const QUIET_PERCENT: u32 = 25;
 
 /// Passes the load to the batching policies of all nodes of the process.
 #[derive(Debug, Default)]
@@ -25,7 +31,8 @@ pub(crate) struct CpuLoad {
 }
 
 impl CpuLoad {
-    /// Starts a task that measures the load until the process exits. It shares its wake-ups with the heartbeats.
+    /// Starts a task that measures the load until the process exits. On a quiet machine, it shares its wake-ups with
+    /// the heartbeats.
     pub(crate) fn start() -> Arc<Self> {
         let load = Arc::new(Self::default());
         OsProcess::new(|_| ()).process().spawn("cpu-load", load.clone().run(PathBuf::from("/")));
@@ -41,13 +48,15 @@ impl CpuLoad {
     async fn run(self: Arc<Self>, root: PathBuf) {
         let cgroup = limited_cgroup(&root);
         let read = || Reading::take(&root, cgroup.as_deref());
-        let (mut before, mut percent) = (read(), 0_u32);
+        let (mut readings, mut period) = (VecDeque::from([read(); PERIODS]), HEARTBEAT_INTERVAL);
         loop {
-            sleep_until(next_multiple(HEARTBEAT_INTERVAL)).await;
+            sleep_until(next_multiple(period)).await;
             let now = read();
-            // Batching lowers the load. Without smoothing, a node could batch in every other period.
-            percent = percent.midpoint(now.percent_since(&before));
-            before = now;
+            let percent = now.percent_since(&readings[0]);
+            let is_quiet = now.percent_since(&readings[PERIODS - 1]) <= QUIET_PERCENT;
+            period = if is_quiet { HEARTBEAT_INTERVAL } else { SHORT_PERIOD };
+            readings.pop_front();
+            readings.push_back(now);
             self.policies().values().for_each(|policy| policy.set_load(percent));
         }
     }
@@ -58,6 +67,7 @@ impl CpuLoad {
 }
 
 /// The kernel's counters at one moment. A part is `None` if it cannot be read.
+#[derive(Clone, Copy)]
 struct Reading {
     at: Instant,
     machine: Option<MachineTicks>,
@@ -142,8 +152,6 @@ fn share(part: u128, whole: u128) -> Option<u32> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::time::{advance, timeout};
 
     use super::*;
