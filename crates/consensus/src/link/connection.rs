@@ -29,6 +29,9 @@ const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::fro
 const FRAMES_MAX: usize = 256;
 /// A message takes no more frames once it has reached this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// The batching interval from which a commit notification waits for the next entries. With a shorter one, they rarely
+/// arrive before the tick, so the wait would only delay the followers.
+const LINGER_INTERVAL_MIN: Duration = Duration::from_millis(4);
 
 /// How often a link without requests checks whether it needs a keepalive.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -167,7 +170,9 @@ async fn write(
             () = next_probe(&mut contact) => RaftFrames::default(),
             first = queue.recv() => {
                 let first = first.ok_or(StreamError::Closed)?;
-                let first = linger(first, batching.flush_at(Instant::now()), queue).await;
+                let now = Instant::now();
+                let until = if batching.interval() < LINGER_INTERVAL_MIN { now } else { batching.next_tick(now) };
+                let first = linger(first, until, queue).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
                 // message.
                 tokio::task::yield_now().await;
