@@ -1,10 +1,11 @@
-//! Monitors the free space of the disk, which is checked before every commit and once per second.
+//! Monitors the free space of the disk, which is checked before commits and once per second.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_ports::{DiskFill, FreeSpace};
 use trunkline_types::ByteSize;
 
@@ -15,6 +16,9 @@ const RESERVE_MAX: u64 = 20 << 30;
 const RESERVE_DIVISOR: u64 = 20;
 /// Added to the reserve, because a caller accepts one more message as long as any space is free above it.
 const LAST_WRITE_BYTES: u64 = 2 << 20;
+/// Writes reuse a query for [`REUSE_MAX`] while this much is free above the reserve. No disk writes as much in that time.
+const AMPLE_BYTES: u64 = 1 << 30;
+const REUSE_MAX: Duration = Duration::from_millis(50);
 
 /// The result of the last check of the free space.
 #[derive(Debug)]
@@ -23,6 +27,7 @@ pub(super) struct DiskSpace {
     reserve: Option<ByteSize>,
     free_bytes: AtomicU64,
     reserve_bytes: AtomicU64,
+    queried_at: Mutex<Option<Instant>>,
     fill: Mutex<Option<DiskFill>>,
     status: Mutex<Option<DiskStatus>>,
     segments: Mutex<Option<SegmentUsage>>,
@@ -71,6 +76,7 @@ impl DiskSpace {
             reserve,
             free_bytes: AtomicU64::new(u64::MAX),
             reserve_bytes: AtomicU64::new(0),
+            queried_at: Mutex::default(),
             fill: Mutex::default(),
             status: Mutex::default(),
             segments: Mutex::default(),
@@ -91,10 +97,15 @@ impl DiskSpace {
         }
     }
 
-    /// Queries the file system, and counts `bytes` as used until the next query. Returns the free bytes that remain, or
-    /// `None` if the query fails.
+    /// Queries the file system unless a recent query found ample space, and counts `bytes` as used until the next query.
+    /// Returns the free bytes that remain, or `None` if the query fails.
     pub(super) fn charge(&self, bytes: u64) -> Option<u64> {
-        let free = self.refresh()?.free.saturating_sub(bytes);
+        let known = self.free_space();
+        let queried_at = *self.queried_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_ample = known.bytes.saturating_sub(bytes) > known.reserve.saturating_add(AMPLE_BYTES);
+        let is_recent = queried_at.is_some_and(|at| at.elapsed() < REUSE_MAX);
+        let free = if is_ample && is_recent { known.bytes } else { self.refresh()?.free };
+        let free = free.saturating_sub(bytes);
         self.free_bytes.store(free, Ordering::Relaxed);
         Some(free)
     }
@@ -111,6 +122,7 @@ impl DiskSpace {
         let reserve = self.reserve(total).saturating_add(LAST_WRITE_BYTES);
         self.free_bytes.store(free, Ordering::Relaxed);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
+        *self.queried_at.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
         // As in `df`, the blocks that only root may use count as neither used nor free.
         let used = total.saturating_sub(disk.free_space());
         let fill = DiskFill { used_bytes: used, capacity_bytes: used.saturating_add(free) };
@@ -158,6 +170,19 @@ mod tests {
     fn default_reserve_is_capped() {
         assert_eq!(default_reserve(100 << 30), 5 << 30);
         assert_eq!(default_reserve(4 << 40), 20 << 30);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_recent_query_with_ample_space_is_reused() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk_space = DiskSpace::new(directory.path(), Some(ByteSize(0)));
+        let is_reused = |free: u64| {
+            disk_space.free_bytes.store(free, Ordering::Relaxed);
+            disk_space.charge(1) == Some(free - 1)
+        };
+        assert_eq!([2 * AMPLE_BYTES, AMPLE_BYTES].map(is_reused), [true, false]);
+        tokio::time::advance(REUSE_MAX).await;
+        assert!(!is_reused(2 * AMPLE_BYTES));
     }
 
     #[test]
