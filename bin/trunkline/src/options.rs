@@ -97,7 +97,7 @@ impl Timeouts {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Batching {
     /// The longest interval at which a node flushes its network traffic and disk writes. The interval grows with the CPU
-    /// load of the machine, up to this value or half of a round trip to another datacenter. A message waits for up to
+    /// load of the machine, and is shorter if the datacenters are close to each other. A message waits for up to
     /// one interval at each of several steps on its way to a consumer. From 1 ms to 32 ms. Default: 16 ms.
     #[serde(with = "humantime_serde")]
     pub interval: Duration,
