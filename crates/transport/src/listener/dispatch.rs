@@ -304,7 +304,8 @@ async fn call_target(request: Request<(InFlight, Exchange)>) -> Result<Response,
             ResponseStream::spawn(handled, deadline, queue_max, call.connection().process()).boxed()
         }
     };
-    Ok(framing::response(in_flight, responding, messages))
+    let is_counted = matches!(route.handler, Handler::Streaming(_));
+    Ok(framing::response(in_flight, responding, messages, is_counted))
 }
 
 /// Calls a service that tonic implements, with the same limits and decompression as our own methods.

@@ -32,7 +32,7 @@ use crate::listener::request_body::{RequestBody, Responding};
 
 /// A message starts with a compression flag and its length as a big-endian `u32`.
 const PREFIX_BYTES: usize = 5;
-/// Response messages that are ready are sent together up to this size.
+/// Response messages that are ready are sent together up to this size. A stream's larger messages are not copied.
 const BATCH_BYTES: usize = 64 * 1024;
 /// The approximate memory of an HTTP/2 stream whose response is queued, apart from the response's content.
 const QUEUED_STREAM_BYTES: usize = 1024;
@@ -285,9 +285,13 @@ fn stalled_body() -> Status {
 /// Appends `message` to `buffer`, uncompressed and with its prefix.
 pub(super) fn put_message(buffer: &mut Vec<u8>, message: &[u8]) {
     buffer.reserve(PREFIX_BYTES + message.len());
+    put_prefix(buffer, message);
+    buffer.put_slice(message);
+}
+
+fn put_prefix(buffer: &mut Vec<u8>, message: &[u8]) {
     buffer.put_u8(0);
     buffer.put_u32(u32::try_from(message.len()).expect("messages are limited to a few MiB"));
-    buffer.put_slice(message);
 }
 
 /// Returns a response that consists of `error` only.
@@ -296,12 +300,17 @@ pub(super) fn error_response(error: Status) -> http::Response<Body> {
 }
 
 /// Returns a response that sends `messages`, and ends with their first error or with `OK`.
+///
+/// `is_counted` means that every message already counts against the response budget, as those of a stream do.
 pub(super) fn response(
     in_flight: InFlight,
     responding: Responding,
     messages: BoxStream<'static, Result<Bytes, Status>>,
+    is_counted: bool,
 ) -> http::Response<Body> {
-    let body = ResponseBody { in_flight, _responding: responding, messages: Some(messages), status: None };
+    let messages = Some(messages);
+    let body =
+        ResponseBody { in_flight, _responding: responding, messages, is_counted, large: None, status: None };
     with_headers(http::Response::new(Body::new(body)))
 }
 
@@ -340,6 +349,10 @@ struct ResponseBody {
     _responding: Responding,
     /// `None` after the last message.
     messages: Option<BoxStream<'static, Result<Bytes, Status>>>,
+    /// Whether the messages carry their own reservations, so that they can be sent as they are.
+    is_counted: bool,
+    /// A message whose prefix ended the previous frame. It is the next frame.
+    large: Option<Bytes>,
     /// Set after the last message, until the trailers are sent.
     status: Option<Status>,
 }
@@ -352,6 +365,9 @@ impl hyper::body::Body for ResponseBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if let Some(message) = self.large.take() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
         let (mut batch, bytes_max) = (Vec::new(), self.in_flight.call().limits().message_bytes_max);
         while batch.len() < BATCH_BYTES
             && let Some(messages) = &mut self.messages
@@ -359,6 +375,11 @@ impl hyper::body::Body for ResponseBody {
         {
             self.status = Some(match next {
                 Some(Ok(message)) if message.len() <= bytes_max => {
+                    if self.is_counted && message.len() > BATCH_BYTES {
+                        put_prefix(&mut batch, &message);
+                        self.large = Some(message);
+                        break;
+                    }
                     put_message(&mut batch, &message);
                     continue;
                 }

@@ -281,6 +281,23 @@ async fn stream_ends_with_handler_status() {
 }
 
 #[tokio::test]
+async fn small_and_large_responses_keep_their_order() {
+    let fixture = Fixture::with(ListenerKind::Clients(ClientLimits::new(ClientOptions::default()))).await;
+    let (sender, mut receiver) =
+        fixture.network.open(&fixture.peer(), CHAT, call_options()).await.expect("open");
+    let sent = [(1, 10), (2, 100_000), (3, 70_000), (4, 10), (5, 100_000)]
+        .map(|(byte, size)| frame(vec![byte; size]));
+    for request in &sent {
+        sender.send(request).await.expect("the stream lives");
+    }
+    sender.send(&frame("")).await.expect("the stream lives");
+    for request in &sent {
+        assert_eq!(receiver.next().await.expect("open").expect("an echo").map, request.map);
+    }
+    assert_eq!(receiver.next().await.expect_err("aborted").code(), Code::Aborted);
+}
+
+#[tokio::test]
 async fn slow_reader_applies_backpressure() {
     for fixture in Fixture::both().await {
         let (sender, mut receiver) =
