@@ -13,6 +13,9 @@ const RECENT_RUNS_MAX: usize = 1 << 19;
 /// Number of recent runs that stay in memory even after their records are evicted, because their rows may not
 /// be on disk yet.
 const RECENT_RUNS_MIN: usize = 8;
+/// Number of commit times that a topic keeps in memory. The lag scan requests that of each subscription's oldest
+/// unacknowledged message. At the planned load, this covers more than three minutes of an average topic.
+const COMMIT_TIMES_MAX: usize = 32;
 /// Number of index runs that a topic keeps in memory while their records have not arrived.
 ///
 /// A topic with more readable runs in memory may keep as many unreadable ones, so that a brief stall does not
@@ -79,8 +82,8 @@ pub struct TopicIndex {
     pub purged_below: MessageId,
     /// The ID that the topic's next message will get, counting also the IDs that readers cannot see yet.
     pub staged_next: MessageId,
-    /// The latest commit time staged since startup, as (first ID with that time, time).
-    last_commit_time: Option<(MessageId, u64)>,
+    /// The latest commit times staged since startup, oldest first, as (first ID with that time, time).
+    commit_times: VecDeque<(MessageId, u64)>,
     /// The next message ID according to published events.
     next_id: MessageId,
     /// The first ID that is not readable.
@@ -103,7 +106,7 @@ impl TopicIndex {
             earliest_id: MessageId::FIRST,
             purged_below: MessageId::FIRST,
             staged_next: MessageId::FIRST,
-            last_commit_time: None,
+            commit_times: VecDeque::new(),
             next_id: MessageId::FIRST,
             readable_end: MessageId::FIRST,
             recent,
@@ -141,24 +144,30 @@ impl TopicIndex {
     /// from the previous one, so that a row must be written.
     pub(super) fn record_commit_time(&mut self, first: MessageId, commit_time_ms: u64) -> bool {
         let changed =
-            commit_time_ms > 0 && self.last_commit_time.is_none_or(|(_, last)| commit_time_ms != last);
+            commit_time_ms > 0 && self.commit_times.back().is_none_or(|&(_, last)| commit_time_ms != last);
         if changed {
-            self.last_commit_time = Some((first, commit_time_ms));
+            if self.commit_times.len() == COMMIT_TIMES_MAX {
+                self.commit_times.pop_front();
+            }
+            self.commit_times.push_back((first, commit_time_ms));
         }
         changed
     }
 
     /// Returns the time at which message `id` got its ID, in milliseconds since the Unix epoch.
     ///
-    /// Only the timestamp of the topic's newest messages is kept in memory. For a message with an earlier timestamp,
-    /// this method returns `None`, and the caller must read the time from disk.
+    /// Only the topic's latest commit times are kept in memory, and for trimmed messages only the last one. For a message
+    /// with an earlier time, this method returns `None`, and the caller must read the time from disk.
     pub fn recent_commit_time(&self, id: MessageId) -> Option<u64> {
-        self.last_commit_time.filter(|&(first, _)| (first..self.staged_next).contains(&id)).map(|(_, ms)| ms)
+        let after = self.commit_times.partition_point(|&(first, _)| first <= id);
+        let (_, ms) = self.commit_times[after.checked_sub(1)?];
+        let is_kept = id >= self.earliest_id || after == self.commit_times.len();
+        (is_kept && id < self.staged_next).then_some(ms)
     }
 
-    /// Drops the cached commit time, so that lookups go to disk.
+    /// Drops the cached commit times, so that lookups go to disk.
     pub(super) fn forget_commit_time(&mut self) {
-        self.last_commit_time = None;
+        self.commit_times.clear();
     }
 
     /// Returns the ID that the topic's next message will get, counting only the IDs that are already visible to
@@ -318,7 +327,10 @@ mod tests {
             topic.staged_next = MessageId(next);
             assert_eq!(topic.record_commit_time(MessageId(first), at_ms), changed, "{first}");
         }
-        assert_eq!(topic.recent_commit_time(MessageId(8)), None, "older times are only on disk");
+        let times = [2, 3, 8].map(|id| topic.recent_commit_time(MessageId(id)));
+        assert_eq!(times, [None, Some(500), Some(500)]);
+        topic.trim(MessageId(4));
+        assert_eq!(topic.recent_commit_time(MessageId(3)), None, "trimmed");
         assert_eq!(
             (topic.recent_commit_time(MessageId(9)), topic.recent_commit_time(MessageId(12))),
             (Some(700), Some(700))
@@ -330,6 +342,16 @@ mod tests {
             topic.record_commit_time(MessageId(13), 9_000) && topic.record_commit_time(MessageId(14), 800),
             "corrected clocks get a row"
         );
+    }
+
+    #[test]
+    fn older_commit_times_are_only_on_disk() {
+        let mut topic = TopicIndex::new("t".to_owned(), Vec::new());
+        for id in 1..=COMMIT_TIMES_MAX as u64 + 1 {
+            topic.staged_next = MessageId(id + 1);
+            topic.record_commit_time(MessageId(id), 100 * id);
+        }
+        assert_eq!([1, 2].map(|id| topic.recent_commit_time(MessageId(id))), [None, Some(200)]);
     }
 
     /// Returns a topic with `count` runs of two messages. ID 2n is record 3n, and the records below `durable`
