@@ -230,10 +230,23 @@ impl LagScanner {
     /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
         let (filter, until) = (ListFilter::default(), Instant::now() + LIST_TIMEOUT);
-        let listed = self.positions.list(group, filter, Default::default(), usize::MAX, until).await;
-        let listed =
-            listed.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
-        let scanned = listed.subscriptions.into_iter().map(|stored| Measured {
+        let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
+        // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
+        loop {
+            let page = self.positions.list(group, filter, after, PAGE_SIZE_MAX, until).await;
+            let page =
+                page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
+            is_current &= !page.is_stale;
+            let last = page.subscriptions.last().filter(|_| page.subscriptions.len() >= PAGE_SIZE_MAX);
+            let next = last.map(|last| (last.topic.clone(), last.consumer.clone()));
+            entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
+            let Some(next) = next else { return Some((entries, is_current)) };
+            after = next;
+        }
+    }
+
+    fn entry(&self, stored: StoredSubscription) -> Measured<Subject> {
+        Measured {
             partitions: self.committed(&stored),
             is_current: true,
             subject: Subject::Subscription(SubscriptionLag {
@@ -244,8 +257,7 @@ impl LagScanner {
                 dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
                 ..SubscriptionLag::default()
             }),
-        });
-        Some((scanned.collect(), !listed.is_stale))
+        }
     }
 
     /// Returns the offsets of the consumer groups in one position group. Returns `None` if no voter responds.
