@@ -51,6 +51,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A caller accepts a snapshot whose age is at most this much per subscription, which is 10 s for 50,000. Callers
 /// therefore see current data in a small cluster, and cannot keep the server scanning in a large one.
 const REUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
+/// The minimum time between periodic scans for each subscription, which limits the CPU time that they take.
+const PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(600);
+/// The limit of that minimum, which 50,000 subscriptions reach.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 type Latest = Option<Arc<LagSnapshot>>;
 
@@ -83,14 +87,18 @@ impl LagScans {
         let (process, request) = (scanner.ctx.process.clone(), requested.clone());
         let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
         process.spawn("lag-scan", async move {
+            let mut pause = interval;
             loop {
                 tokio::select! {
                     biased;
                     () = shutdown.stopped() => return,
                     () = request.notified() => {}
-                    () = sleep(interval) => {}
+                    () = sleep(pause) => {}
                 }
-                publish.send_replace(Some(Arc::new(scanner.scan().await)));
+                let snapshot = scanner.scan().await;
+                let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                pause = interval.max(PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count));
+                publish.send_replace(Some(Arc::new(snapshot)));
             }
         });
         Self { latest, requested, history }
