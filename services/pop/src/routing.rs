@@ -364,7 +364,7 @@ impl DispatchRouter {
                 {
                     handle.invalidate();
                 }
-                self.context.ctx.process.spawn("pop-dispatcher", worker.run(registration));
+                self.context.ctx.process.spawn("pop-dispatcher", Box::new(worker).run(registration));
                 Ok(None)
             }
             Ok(AcquireResult::Conflict(subscription)) => {

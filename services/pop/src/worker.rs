@@ -155,7 +155,9 @@ impl Worker {
     }
 
     /// Serves the subscription until it is released or lost, or the server stops.
-    pub(crate) async fn run(mut self, registration: Registration) {
+    ///
+    /// The worker is boxed because a future stores its arguments twice, and there are tens of thousands of workers.
+    pub(crate) async fn run(mut self: Box<Self>, registration: Registration) {
         let shutdown = self.subscription.context.shutdown.clone();
         let mut stopped = pin!(shutdown.stopped());
         while !self.ownership.has_ended() {
