@@ -90,8 +90,6 @@ pub(crate) struct Worker {
     subscription: Dispatched,
     inbox: Inbox,
     dispatcher: Dispatcher<CachedMessage>,
-    /// A reusable buffer for the effects of one step.
-    effects: Vec<Effect<CachedMessage>>,
     /// The commit time against which the current step checks TTLs, in Unix milliseconds.
     commit_time_ms: Option<u64>,
     /// Tracks where pops come from, to move the dispatcher to their datacenter.
@@ -139,7 +137,6 @@ impl Worker {
             added_rules: (filters.len() > 1).then(|| Box::new(added_rules)),
             reads: Reads::new(&subscription, &dispatcher, filters),
             dispatcher,
-            effects: Vec::new(),
             commit_time_ms: None,
             locality: Locality::default(),
             commits: Commits::new(),
@@ -402,15 +399,14 @@ impl Worker {
         self.dispatcher.set_commit_time(self.commit_time_ms);
         while let Some(event) = events.pop() {
             let now_ms = self.subscription.now_ms();
-            let mut effects = std::mem::take(&mut self.effects);
+            let mut effects = Vec::new();
             self.dispatcher.limit_dead_letter_bytes(self.dead_letters.bytes_max());
             self.dispatcher.step(now_ms, event, &mut effects);
             self.dead_letters.reserve(self.dispatcher.dead_letter_bytes());
-            for effect in effects.drain(..) {
+            for effect in effects {
                 events.extend(self.execute(effect));
             }
             events.extend(self.dead_letters.start_pushes(&self.subscription));
-            self.effects = effects;
         }
     }
 

@@ -85,6 +85,10 @@ impl WaitingPops {
                 true
             }
         });
+        if self.pops.is_empty() {
+            // Most subscriptions are between two Pops most of the time.
+            self.pops.shrink_to_fit();
+        }
     }
 
     /// Removes the Pops that match, without a response.

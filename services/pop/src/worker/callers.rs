@@ -94,6 +94,10 @@ impl PendingCalls {
         ack_deadline_ms: impl FnOnce(&DeliveryOptions) -> u64,
     ) -> bool {
         let caller = self.pops.remove(&pop).filter(|caller| !caller.reply.is_closed());
+        if self.pops.is_empty() {
+            // Most subscriptions are between two Pops most of the time.
+            self.pops.shrink_to_fit();
+        }
         let Some(PendingPop { principal, options, reply }) = caller else { return false };
         let bind = |token| match principal {
             None => token,

@@ -390,6 +390,10 @@ impl AckTracker {
             self.window.confirm(delivered, now_ms);
         }
         self.requeue_after_failure(now_ms);
+        if self.in_flight.is_empty() {
+            // Most subscriptions commit rarely.
+            self.in_flight.shrink_to_fit();
+        }
         acknowledged.into_iter().collect()
     }
 

@@ -67,8 +67,8 @@ pub(super) struct HeldMessages {
     /// The runs by their last ID, which does not change when their first message is removed.
     runs: BTreeMap<MessageId, Run>,
     count: usize,
-    /// Has no entry for [`Client::TokensOnly`].
-    by_client: BTreeMap<Client, ClientDeliveries>,
+    /// Has no entry for [`Client::TokensOnly`]. The values are boxed because a B-tree allocates eleven at once.
+    by_client: BTreeMap<Client, Box<ClientDeliveries>>,
     /// The ack deadline and the last ID of each run.
     due: BTreeSet<(u64, MessageId)>,
 }
@@ -123,7 +123,7 @@ impl HeldMessages {
     }
 
     pub(super) fn client_mut(&mut self, client: &Client) -> Option<&mut ClientDeliveries> {
-        self.by_client.get_mut(client)
+        self.by_client.get_mut(client).map(|held| &mut **held)
     }
 
     /// Returns the IDs whose ack deadline has passed, earliest deadline first.
