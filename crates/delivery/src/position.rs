@@ -416,8 +416,15 @@ impl Positions {
         })
     }
 
-    fn insert(&mut self, subscription: Subscription) {
+    fn insert(&mut self, mut subscription: Subscription) {
         let (id, consumer) = (subscription.topic_id, subscription.consumer.clone());
+        // Most subscriptions have the same options, and clones share their memory.
+        let before = self.subscriptions.range(..(id, consumer.clone())).next_back();
+        let after = self.subscriptions.range((id, consumer.clone())..).next();
+        let mut neighbors = before.into_iter().chain(after).map(|(_, other)| &other.options.values);
+        if let Some(same) = neighbors.find(|values| **values == subscription.options.values) {
+            subscription.options.values = same.clone();
+        }
         self.by_name.insert((subscription.topic.clone(), consumer.clone(), id));
         if subscription.options.delete_after_idle_ms().is_some() {
             self.with_idle_limit.insert((id, consumer.clone()));

@@ -1,6 +1,7 @@
 //! Subscription options that keep their encoding.
 
 use std::ops::Deref;
+use std::sync::Arc;
 
 use prost::bytes::{Buf, BufMut};
 use prost::encoding::{DecodeContext, WireType, bytes, fixed32, fixed64, uint64};
@@ -16,7 +17,8 @@ use crate::v1::SubscriptionOptions;
 #[derive(Clone, Debug, Default)]
 pub struct StoredOptions {
     encoded: Vec<u8>,
-    known: Box<SubscriptionOptions>,
+    /// Shared by clones, because it is large.
+    known: Arc<SubscriptionOptions>,
 }
 
 impl StoredOptions {
@@ -27,7 +29,7 @@ impl StoredOptions {
 
     /// Returns the options that this version knows.
     pub fn into_known(self) -> SubscriptionOptions {
-        *self.known
+        Arc::unwrap_or_clone(self.known)
     }
 
     /// Returns whether there are fields that this version does not know, at any depth.
@@ -38,7 +40,7 @@ impl StoredOptions {
 
 impl From<SubscriptionOptions> for StoredOptions {
     fn from(options: SubscriptionOptions) -> Self {
-        Self { encoded: options.encode_to_vec(), known: Box::new(options) }
+        Self { encoded: options.encode_to_vec(), known: Arc::new(options) }
     }
 }
 
@@ -86,7 +88,7 @@ impl Message for StoredOptions {
             // This fails for groups, which proto3 does not have.
             WireType::LengthDelimited | WireType::StartGroup | WireType::EndGroup => copy_as!(bytes, Vec<u8>),
         }
-        self.known.merge(&self.encoded[start..])
+        Arc::make_mut(&mut self.known).merge(&self.encoded[start..])
     }
 
     fn encoded_len(&self) -> usize {
