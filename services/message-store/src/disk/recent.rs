@@ -109,6 +109,11 @@ impl RecentBatches {
 
     fn find(&self, log: LogNo, seq: Sequence) -> Option<(&VecDeque<CachedBatch>, usize)> {
         let batches = self.logs.get(&log)?;
+        // With many topics, most batches have one record. The guess then saves the cache misses of a search.
+        let guess = usize::try_from(seq.0.checked_sub(batches.front()?.first.0)?).unwrap_or(usize::MAX);
+        if batches.get(guess).is_some_and(|batch| (batch.first..batch.end).contains(&seq)) {
+            return Some((batches, guess));
+        }
         let at = batches.partition_point(|batch| batch.end <= seq);
         (batches.get(at)?.first <= seq).then_some((batches, at))
     }
