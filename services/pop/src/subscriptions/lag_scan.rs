@@ -51,6 +51,10 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// A caller accepts a snapshot whose age is at most this much per subscription, which is 10 s for 50,000. Callers
 /// therefore see current data in a small cluster, and cannot keep the server scanning in a large one.
 const REUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(200);
+/// The minimum time between periodic scans for each subscription, which limits the CPU time that they take.
+const PAUSE_PER_SUBSCRIPTION: Duration = Duration::from_micros(600);
+/// The limit of that minimum, which 50,000 subscriptions reach.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 type Latest = Option<Arc<LagSnapshot>>;
 
@@ -83,14 +87,18 @@ impl LagScans {
         let (process, request) = (scanner.ctx.process.clone(), requested.clone());
         let history = MetricsHistory::start(scanner.ctx.clone(), scanner.topics.clone(), latest.clone());
         process.spawn("lag-scan", async move {
+            let mut pause = interval;
             loop {
                 tokio::select! {
                     biased;
                     () = shutdown.stopped() => return,
                     () = request.notified() => {}
-                    () = sleep(interval) => {}
+                    () = sleep(pause) => {}
                 }
-                publish.send_replace(Some(Arc::new(scanner.scan().await)));
+                let snapshot = scanner.scan().await;
+                let count = u32::try_from(snapshot.lags().len()).unwrap_or(u32::MAX);
+                pause = interval.max(PAUSE_MAX.min(PAUSE_PER_SUBSCRIPTION * count));
+                publish.send_replace(Some(Arc::new(snapshot)));
             }
         });
         Self { latest, requested, history }
@@ -230,10 +238,23 @@ impl LagScanner {
     /// Returns the subscriptions of one group, and whether the voter is up to date. Returns `None` if no voter responds.
     async fn list(&self, group: GroupId) -> Option<(Vec<Measured<Subject>>, bool)> {
         let (filter, until) = (ListFilter::default(), Instant::now() + LIST_TIMEOUT);
-        let listed = self.positions.list(group, filter, Default::default(), usize::MAX, until).await;
-        let listed =
-            listed.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
-        let scanned = listed.subscriptions.into_iter().map(|stored| Measured {
+        let (mut entries, mut after, mut is_current) = (Vec::new(), <(String, String)>::default(), true);
+        // A listed subscription takes several times the memory of its entry, so only one page of them is kept.
+        loop {
+            let page = self.positions.list(group, filter, after, PAGE_SIZE_MAX, until).await;
+            let page =
+                page.inspect_err(|error| debug!(%group, %error, "the lag scan cannot list a group")).ok()?;
+            is_current &= !page.is_stale;
+            let last = page.subscriptions.last().filter(|_| page.subscriptions.len() >= PAGE_SIZE_MAX);
+            let next = last.map(|last| (last.topic.clone(), last.consumer.clone()));
+            entries.extend(page.subscriptions.into_iter().map(|stored| self.entry(stored)));
+            let Some(next) = next else { return Some((entries, is_current)) };
+            after = next;
+        }
+    }
+
+    fn entry(&self, stored: StoredSubscription) -> Measured<Subject> {
+        Measured {
             partitions: self.committed(&stored),
             is_current: true,
             subject: Subject::Subscription(SubscriptionLag {
@@ -244,8 +265,7 @@ impl LagScanner {
                 dispatcher_address: stored.dispatcher.map(|dispatcher| dispatcher.address),
                 ..SubscriptionLag::default()
             }),
-        });
-        Some((scanned.collect(), !listed.is_stale))
+        }
     }
 
     /// Returns the offsets of the consumer groups in one position group. Returns `None` if no voter responds.
