@@ -192,6 +192,7 @@ impl RecordBatch {
         let has_timestamps = attributes(&self.bytes) & LOG_APPEND_TIME == 0;
         let base = i64::from_be_bytes(field(&self.bytes, BASE_TIMESTAMP_AT));
         Records::new(data, self.count(), has_timestamps.then_some(base))
+            .ok_or(BatchError::Malformed("record"))
     }
 
     /// Returns the number of records, which is at least 1.

@@ -55,12 +55,16 @@ impl LargestPayload {
     }
 
     pub(crate) fn of_records(records: &Records) -> Self {
+        let fields = ["batch.records", "value"];
+        if !records.has_keys() && !records.has_headers() {
+            return Self::find(fields, records.sizes().map(|size| (size, false)));
+        }
         let sizes = records.iter().map(|record| {
             let value = record.value.map_or(0, <[u8]>::len);
             let excess = (record.size() - value).saturating_sub(KEY_AND_HEADERS_BYTES);
             (value + excess, excess > 0)
         });
-        Self::find(["batch.records", "value"], sizes)
+        Self::find(fields, sizes)
     }
 
     fn find(fields: [&'static str; 2], sizes: impl Iterator<Item = (usize, bool)>) -> Self {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 use trunkline_types::limits::PEER_NUMBER_MAX;
 
-use super::{BatchError, HEADER_BYTES};
+use super::HEADER_BYTES;
 use crate::convert::timestamp;
 use crate::v1::{Header, Message};
 
@@ -23,11 +23,21 @@ const INT_BYTES_MAX: usize = 5;
 #[derive(Clone, Debug)]
 pub struct Records {
     data: Bytes,
-    /// The position of each record in `data`.
-    starts: Vec<u32>,
+    entries: Vec<Entry>,
+    has_keys: bool,
+    has_headers: bool,
     /// `None` if the records have no timestamps.
     base_timestamp: Option<i64>,
     timestamp_range: Option<(i64, i64)>,
+}
+
+/// The facts about a record that are needed without parsing it again.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    /// The record's position in the data.
+    start: u32,
+    /// See [`Record::size`].
+    size: u32,
 }
 
 /// One record, borrowed from its batch. Reading it allocates nothing.
@@ -46,17 +56,60 @@ pub struct Record<'a> {
 }
 
 impl Records {
-    pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Result<Self, BatchError> {
-        let mut timestamp_range: Option<(i64, i64)> = None;
-        let starts = find_starts(&data, count, |delta| {
-            let at = base_timestamp.map_or(NO_TIMESTAMP, |base| base.saturating_add(delta));
+    /// The memory in bytes that each record needs besides its data.
+    pub const ENTRY_BYTES: usize = size_of::<Entry>();
+
+    /// Returns `None` unless `data` consists of `count` valid records.
+    pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Option<Self> {
+        let (mut reader, mut entries) = (Reader(&data), Vec::with_capacity(data.len().min(count as usize)));
+        let (mut has_keys, mut has_headers, mut timestamp_range) = (false, false, None::<(i64, i64)>);
+        for offset in 0..count {
+            let start = u32::try_from(data.len() - reader.0.len()).ok()?;
+            let record = reader.record(None)?;
+            let (mut headers, mut size) = (Reader(record.headers), length(record.key) + length(record.value));
+            for _ in 0..record.header_count {
+                let (name, value) = headers.header()?;
+                size += name.len() + length(value);
+            }
+            if record.offset != i64::from(offset) || record.header_count < 0 || !headers.0.is_empty() {
+                return None;
+            }
+            entries.push(Entry { start, size: u32::try_from(size).ok()? });
+            has_keys |= record.key.is_some();
+            has_headers |= record.header_count > 0;
+            let at = base_timestamp.map_or(NO_TIMESTAMP, |base| base.saturating_add(record.timestamp_delta));
             if at != NO_TIMESTAMP {
                 let (lowest, highest) = timestamp_range.unwrap_or((at, at));
                 timestamp_range = Some((lowest.min(at), highest.max(at)));
             }
-        });
-        let starts = starts.ok_or(BatchError::Malformed("record"))?;
-        Ok(Self { data, starts, base_timestamp, timestamp_range })
+        }
+        if !reader.0.is_empty() {
+            return None;
+        }
+        Some(Self { data, entries, has_keys, has_headers, base_timestamp, timestamp_range })
+    }
+
+    /// Returns whether any record has a key that is not null.
+    pub fn has_keys(&self) -> bool {
+        self.has_keys
+    }
+
+    /// Returns whether any record has a header.
+    pub fn has_headers(&self) -> bool {
+        self.has_headers
+    }
+
+    /// Returns the [`Record::size`] of the record at `offset`, without parsing it.
+    ///
+    /// # Panics
+    /// If `offset` is not below [`Self::count`].
+    pub fn size(&self, offset: u32) -> usize {
+        self.entries[offset as usize].size as usize
+    }
+
+    /// Returns the [`Self::size`] of each record, in order.
+    pub fn sizes(&self) -> impl Iterator<Item = usize> {
+        self.entries.iter().map(|entry| entry.size as usize)
     }
 
     /// Returns the lowest and the highest timestamp, or `None` if no record has one.
@@ -70,7 +123,7 @@ impl Records {
 
     /// Returns the number of records, which is at least 1.
     pub fn count(&self) -> u32 {
-        u32::try_from(self.starts.len()).expect("the header has the count in 32 bits")
+        u32::try_from(self.entries.len()).expect("the header has the count in 32 bits")
     }
 
     /// Returns the size in bytes that the batch has without compression, including its header.
@@ -83,14 +136,14 @@ impl Records {
     /// # Panics
     /// If `offset` is not below [`Self::count`].
     pub fn get(&self, offset: u32) -> Record<'_> {
-        let start = self.starts[offset as usize] as usize;
+        let start = self.entries[offset as usize].start as usize;
         Reader(&self.data[start..]).record(self.base_timestamp).expect("`new` has checked the records")
     }
 
     /// Appends the record at `offset` to `buffer`, with `new_offset` as its offset.
     pub(super) fn copy_record(&self, offset: u32, new_offset: u32, buffer: &mut Vec<u8>) {
         let split = || {
-            let mut record = Reader(&self.data[self.starts[offset as usize] as usize..]);
+            let mut record = Reader(&self.data[self.entries[offset as usize].start as usize..]);
             let mut fields = Reader(record.bytes()??.get(1..)?);
             let (delta, _) = (fields.long()?, fields.int()?);
             Some((delta, fields.0))
@@ -161,25 +214,6 @@ impl<'a> Record<'a> {
         let headers: usize = self.headers().map(|(name, value)| name.len() + length(value)).sum();
         length(self.key) + length(self.value) + headers
     }
-}
-
-/// Returns the position of each record, or `None` unless `data` consists of `count` valid records. Passes each
-/// timestamp delta to `on_delta`.
-fn find_starts(data: &[u8], count: u32, mut on_delta: impl FnMut(i64)) -> Option<Vec<u32>> {
-    let (mut reader, mut starts) = (Reader(data), Vec::with_capacity(data.len().min(count as usize)));
-    for offset in 0..count {
-        starts.push(u32::try_from(data.len() - reader.0.len()).ok()?);
-        let record = reader.record(None)?;
-        on_delta(record.timestamp_delta);
-        let mut headers = Reader(record.headers);
-        for _ in 0..record.header_count {
-            headers.header()?;
-        }
-        if record.offset != i64::from(offset) || record.header_count < 0 || !headers.0.is_empty() {
-            return None;
-        }
-    }
-    reader.0.is_empty().then_some(starts)
 }
 
 /// The unread part of some records. Each method returns `None` if the input is malformed.

@@ -115,10 +115,14 @@ fn batch_size(batch: &EncodedBatch, max: usize) -> Result<(), Status> {
 }
 
 fn record_sizes(records: &Records, value_max: usize) -> Result<(), Status> {
+    let value_max = value_max.min(PAYLOAD_INLINE_BYTES_MAX);
+    if !records.has_headers() && records.sizes().all(|size| size <= value_max) {
+        return Ok(());
+    }
     for (index, record) in records.iter().enumerate() {
         let value = record.value.map_or(0, <[u8]>::len);
         for (amount, max, unit) in [
-            (value, value_max.min(PAYLOAD_INLINE_BYTES_MAX), "bytes in its value"),
+            (value, value_max, "bytes in its value"),
             (record.headers().count(), RECORD_HEADERS_MAX, "headers"),
             (record.size(), RECORD_BYTES_MAX, "bytes"),
         ] {

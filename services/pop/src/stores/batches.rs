@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use lru::LruCache;
+use trunkline_api::batch::Records;
 use trunkline_api::{Message as _, v1};
 use trunkline_delivery::dispatcher::BatchSize;
 use trunkline_types::TopicId;
@@ -17,7 +18,7 @@ use super::sizes::RecordSize;
 /// An estimate of the memory that an opened batch needs whatever its size.
 const BATCH_OVERHEAD_BYTES: usize = 512;
 /// The memory for the position and the size of a record.
-const RECORD_OVERHEAD_BYTES: usize = size_of::<u32>() + size_of::<u64>();
+const RECORD_OVERHEAD_BYTES: usize = Records::ENTRY_BYTES + size_of::<u32>();
 
 /// A verified and opened batch, with the sizes of its messages.
 #[derive(Debug)]
@@ -25,7 +26,7 @@ pub(super) struct SharedBatch {
     stored: StoredBatch,
     opened: OpenedBatch,
     /// See [`Self::response_bytes`].
-    sizes: Vec<u64>,
+    sizes: Vec<u32>,
     /// See [`Self::whole`].
     whole: Option<BatchSize>,
     memory_bytes: u64,
@@ -40,9 +41,11 @@ impl SharedBatch {
         let size_of_record = |offset: u32| {
             let RecordSize { content, framing } = RecordSize::of(opened.records(), offset);
             let provenance = opened.properties(offset).provenance.as_ref();
-            content + framing + provenance.map_or(0, |provenance| provenance.encoded_len() as u64)
+            let bytes =
+                content + framing + provenance.map_or(0, |provenance| provenance.encoded_len() as u64);
+            u32::try_from(bytes).unwrap_or(u32::MAX)
         };
-        let sizes: Vec<u64> = (0..stored.count).map(size_of_record).collect();
+        let sizes: Vec<u32> = (0..stored.count).map(size_of_record).collect();
         let (encoded, uncompressed) = (stored.records.len(), opened.records().uncompressed_bytes());
         let shared = opened.shared_properties();
         // A producer can pad compressed data, which would break the size limit of a response.
@@ -50,8 +53,10 @@ impl SharedBatch {
             && shared.is_some_and(|shared| shared.provenance.is_none() && shared.large.is_none())
             && encoded <= uncompressed
             && encoded as u64 <= RESPONSE_CONTENT_BYTES_MAX;
-        let whole =
-            can_be_whole.then(|| BatchSize { messages: stored.count.into(), bytes: sizes.iter().sum() });
+        let whole = can_be_whole.then(|| BatchSize {
+            messages: stored.count.into(),
+            bytes: sizes.iter().copied().map(u64::from).sum(),
+        });
         // An uncompressed batch is opened without a copy.
         let data = if encoded == uncompressed { encoded } else { encoded + uncompressed };
         let per_record =
@@ -79,7 +84,7 @@ impl SharedBatch {
     /// Returns the bytes that the message at `offset` counts toward the size limit of a response: its [`RecordSize`] and
     /// its provenance.
     pub(super) fn response_bytes(&self, offset: u32) -> u64 {
-        self.sizes[offset as usize]
+        self.sizes[offset as usize].into()
     }
 
     /// Returns the size of the batch, if one entry of a response can stand for all its messages.

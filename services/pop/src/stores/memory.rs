@@ -47,7 +47,11 @@ impl Payload for CachedMessage {
     }
 
     fn key(&self) -> Option<Key> {
-        self.batch.opened().records().get(self.offset).key.filter(|key| !key.is_empty()).map(hash64)
+        let records = self.batch.opened().records();
+        if !records.has_keys() {
+            return None;
+        }
+        records.get(self.offset).key.filter(|key| !key.is_empty()).map(hash64)
     }
 
     fn redrive(&self) -> Option<Redrive<'_>> {

@@ -21,11 +21,14 @@ pub(super) struct RecordSize {
 impl RecordSize {
     /// Measures the record at `offset`. Decodes it only if its attributes cannot express its headers.
     pub(super) fn of(records: &Records, offset: u32) -> Self {
+        if !records.has_headers() {
+            return Self { content: records.size(offset) as u64, framing: 0 };
+        }
         let record = records.get(offset);
         let is_map = record.headers().is_sorted_by(|one, next| one.0 < next.0)
             && record.headers().all(|(_, value)| value.is_some_and(|value| str::from_utf8(value).is_ok()));
         let (content, entries) = if is_map {
-            (record.size() as u64, record.headers().count())
+            (records.size(offset) as u64, record.headers().count())
         } else {
             let message = records.message(offset);
             (content_bytes(&message), message.attributes.len() + message.headers.len())
@@ -76,10 +79,13 @@ mod tests {
             headers,
             ..Default::default()
         });
-        let batch = RecordBatch::encode(&messages, 1);
-        let records = batch.open().unwrap();
-        let expected = (0..records.count()).map(|offset| content_bytes(&records.message(offset)));
-        let received = v1::ReceivedMessage { records: batch.into_bytes(), ..Default::default() };
-        assert_eq!(Vec::from_iter(message_sizes(&received)), Vec::from_iter(expected));
+        // The first batch has no headers.
+        for messages in [&messages[..1], &messages[..]] {
+            let batch = RecordBatch::encode(messages, 1);
+            let records = batch.open().unwrap();
+            let expected = (0..records.count()).map(|offset| content_bytes(&records.message(offset)));
+            let received = v1::ReceivedMessage { records: batch.into_bytes(), ..Default::default() };
+            assert_eq!(Vec::from_iter(message_sizes(&received)), Vec::from_iter(expected));
+        }
     }
 }
