@@ -220,6 +220,7 @@ impl<'a> Record<'a> {
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
+    #[inline]
     fn record(&mut self, base_timestamp: Option<i64>) -> Option<Record<'a>> {
         let mut fields = Reader(self.bytes()??.get(1..)?);
         let (delta, offset) = (fields.long()?, fields.int()?);
@@ -242,6 +243,7 @@ impl<'a> Reader<'a> {
     }
 
     /// The inner `None` is null.
+    #[inline]
     fn bytes(&mut self) -> Option<Option<&'a [u8]>> {
         let length = self.int()?;
         if length == NULL {
@@ -252,16 +254,33 @@ impl<'a> Reader<'a> {
         Some(Some(bytes))
     }
 
+    #[inline]
     fn int(&mut self) -> Option<i64> {
         let before = self.0.len();
         let number = self.long()?;
         (before - self.0.len() <= INT_BYTES_MAX).then_some(number)
     }
 
+    /// Nearly all numbers have one or two bytes, and are read without a call.
+    #[inline]
     fn long(&mut self) -> Option<i64> {
-        let zigzag = decode_varint(&mut self.0).ok()?;
+        let data: &'a [u8] = self.0;
+        let (zigzag, rest) = match data {
+            [low @ 0..=0x7f, rest @ ..] => (u64::from(*low), rest),
+            [low, high @ 0..=0x7f, rest @ ..] => (u64::from(*low & 0x7f) | (u64::from(*high) << 7), rest),
+            _ => split_varint(data)?,
+        };
+        self.0 = rest;
         Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
     }
+}
+
+/// Returns the varint at the start of `data`, and the bytes after it.
+#[cold]
+#[inline(never)]
+fn split_varint(mut data: &[u8]) -> Option<(u64, &[u8])> {
+    let number = decode_varint(&mut data).ok()?;
+    Some((number, data))
 }
 
 /// Returns the timestamp of `message` in milliseconds since the Unix epoch, or [`NO_TIMESTAMP`].
