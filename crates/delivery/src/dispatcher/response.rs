@@ -237,6 +237,10 @@ impl<'a, M: Payload> Response<'a, M> {
     }
 
     fn push(&mut self, id: MessageId, message: M, attempt: Attempt, state: &mut MessageState<M>) {
+        if self.deliveries.is_empty() {
+            let expected = state.prefetcher.buffer().ahead_count().min(self.messages_max);
+            self.deliveries.reserve(usize::try_from(expected).unwrap_or(0));
+        }
         self.bytes += self.counted_bytes(&message);
         let token = state.ledger.signer().unsigned(id, attempt.number);
         self.deliveries.push(DeliveredMessage {

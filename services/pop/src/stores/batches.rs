@@ -30,6 +30,8 @@ pub(super) struct SharedBatch {
     /// See [`Self::whole`].
     whole: Option<BatchSize>,
     memory_bytes: u64,
+    /// See [`Self::share_bytes`], which a dispatcher calls several times for each message.
+    share_bytes: u64,
     /// See [`Self::take_decompressed_bytes`].
     decompressed_bytes: AtomicU64,
 }
@@ -63,7 +65,8 @@ impl SharedBatch {
             RECORD_OVERHEAD_BYTES + if shared.is_some() { 0 } else { size_of::<RecordProperties>() };
         let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + sizes.len() * per_record;
         let decompressed_bytes = AtomicU64::new((data - encoded) as u64);
-        Some(Self { stored, opened, sizes, whole, memory_bytes: memory as u64, decompressed_bytes })
+        let (memory_bytes, share_bytes) = (memory as u64, (memory / sizes.len()) as u64);
+        Some(Self { stored, opened, sizes, whole, memory_bytes, share_bytes, decompressed_bytes })
     }
 
     /// Returns a batch with its own copy of `messages`, which must come from valid batches. There must be at least one.
@@ -104,7 +107,7 @@ impl SharedBatch {
 
     /// Returns an equal share of [`Self::memory_bytes`] for each message.
     pub(super) fn share_bytes(&self) -> u64 {
-        self.memory_bytes / u64::from(self.stored.count)
+        self.share_bytes
     }
 }
 

@@ -219,6 +219,10 @@ impl<T> TokenBatch<T> {
     }
 
     fn append(&mut self, other: Self) {
+        if self.is_empty() {
+            *self = other;
+            return;
+        }
         self.bytes.extend(other.bytes);
         self.entries.extend(other.entries);
         self.selected += other.selected;
