@@ -3,6 +3,7 @@
 //! The chunks of a large payload are forwarded to the coordinator as they arrive, and the record is appended after the last
 //! one. The record determines the message's position in the order.
 
+mod requests;
 mod whole_batches;
 
 use std::pin::pin;
@@ -23,6 +24,7 @@ use trunkline_types::limits::{
     DEADLINE_MAX, PAYLOAD_IDLE_MAX, THROTTLE_NOTICE_INTERVAL, UPLOAD_CHUNKS_AHEAD,
 };
 
+use self::requests::{RequestStarts, Requests};
 use self::whole_batches::WholeBatchReader;
 use super::access::StreamAccess;
 use super::submitter::{Submission, Submitter};
@@ -65,6 +67,8 @@ pub(super) struct Reader<'a> {
     chunks: Chunks<'a>,
     /// Whether the stream has sent a message with a relative due time.
     has_relative_delays: bool,
+    /// Whether the topic of the last `messages` has several partitions. Requests are joined only then.
+    has_partitions: bool,
 }
 
 /// The destination of arriving chunks.
@@ -116,6 +120,7 @@ impl<'a> Reader<'a> {
             level,
             chunks,
             has_relative_delays: false,
+            has_partitions: false,
         }
     }
 
@@ -125,7 +130,7 @@ impl<'a> Reader<'a> {
         let ended = tokio::select! {
             biased;
             denied = access.revoked() => Err(denied.into()),
-            ended = self.read_all(requests) => ended,
+            ended = self.read_all(Requests::new(requests)) => ended,
         };
         let ended = match ended {
             Err(cause) if cause.stops_stream() => {
@@ -139,7 +144,7 @@ impl<'a> Reader<'a> {
         self.submitter.end(ended).await;
     }
 
-    async fn read_all(&mut self, mut requests: Receiver<PushStreamRequest>) -> Result<(), PushError> {
+    async fn read_all(&mut self, mut requests: Requests) -> Result<(), PushError> {
         let ctx = self.ctx;
         let mut removed = pin!(wait_for_service(&ctx.node, false));
         let (mut is_first, mut whole) = (true, None::<Box<WholeBatchReader>>);
@@ -161,7 +166,7 @@ impl<'a> Reader<'a> {
                         }
                         match &mut whole {
                             Some(whole) => whole.on_request(self, request).await?,
-                            None => self.on_request(request).await?,
+                            None => self.on_request(request, &mut requests).await?,
                         }
                     }
                     None => return Ok(()),
@@ -171,7 +176,16 @@ impl<'a> Reader<'a> {
         }
     }
 
-    async fn on_request(&mut self, mut request: PushStreamRequest) -> Result<(), PushError> {
+    async fn on_request(
+        &mut self,
+        mut request: PushStreamRequest,
+        following: &mut Requests,
+    ) -> Result<(), PushError> {
+        let starts = if self.has_partitions {
+            following.join_waiting(&mut request).await
+        } else {
+            RequestStarts::default()
+        };
         let has_messages = !request.messages.is_empty() || request.batch.is_some() || request.large.is_some();
         if let Some(chunk) = request.chunk {
             if has_messages {
@@ -195,7 +209,7 @@ impl<'a> Reader<'a> {
         if let Some(batch) = request.batch {
             self.on_encoded_batch(&target, batch).await?;
         } else if !request.messages.is_empty() {
-            self.on_messages(&target, request.messages).await?;
+            self.on_messages(&target, request.messages, &starts).await?;
         } else if !has_messages {
             // A request without messages creates its topic too. It has no result that could report a failure.
             let _ = self.begin(&target, false).await?;
@@ -299,7 +313,12 @@ impl<'a> Reader<'a> {
 
     /// Sends the valid messages together, and rejects each invalid one. Fails if one has a wrong partition, or if a storage
     /// quota has no room for them.
-    async fn on_messages(&mut self, target: &Target, messages: Vec<Message>) -> Result<(), PushError> {
+    async fn on_messages(
+        &mut self,
+        target: &Target,
+        messages: Vec<Message>,
+        starts: &RequestStarts,
+    ) -> Result<(), PushError> {
         let (ctx, caller) = (self.ctx, self.access.caller());
         let (mut submission, now, chosen) = loop {
             let mut submission = match self.begin(target, true).await? {
@@ -312,7 +331,9 @@ impl<'a> Reader<'a> {
             ctx.await_commit_time(&submission.topic, &messages, submission.deadline).await;
             let now = self.push_time(&submission.topic, &messages);
             for (index, message) in messages.iter().enumerate() {
-                if let Err(status) = check(index, message, &submission.topic, now.commit_ms) {
+                if let Err(status) =
+                    check(starts.in_request(index), message, &submission.topic, now.commit_ms)
+                {
                     submission.invalid.push((self.next + index as u64, PushError::Invalid(status)));
                 }
             }
@@ -326,6 +347,7 @@ impl<'a> Reader<'a> {
                 break (submission, now, chosen);
             }
         };
+        self.has_partitions = submission.topic.partitions.get() > 1;
         submission.indexes.end += messages.len() as u64;
         let accepted = || valid(&submission.invalid, self.next, &messages).map(|(_, message)| message);
         let new_messages = accepted().map(|message| validate::to_store(message, 0));
