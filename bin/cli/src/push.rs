@@ -226,7 +226,9 @@ fn read_payload(context: &mut Context) -> Result<Vec<u8>, Failure> {
 fn time(text: &str) -> Result<SystemTime, &'static str> {
     match text.parse() {
         Ok(StartAt::Time(ms)) => Ok(SystemTime::UNIX_EPOCH + Duration::from_millis(ms)),
-        _ => Err("expected a time like 2027-01-15T08:00:00Z or 2027-01-15T09:00:00+01:00, or a date"),
+        _ => {
+            Err("expected a date or time after 1970, like 2027-01-15T08:00:00Z or 2027-01-15T09:00:00+01:00")
+        }
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) enum PrefixQuotaError {
     Bytes { value: u64, prefix: TopicPrefix, limit: u64 },
     #[error(
         "options.retention_bytes applies to each of {partitions} partitions, and the quota of prefix \"{prefix}\" allows \
-         {limit} for all of them; use fewer partitions, or set it to at most {share} (its minimum is {RETENTION_BYTES_MIN})"
+         {limit} for all of them, or {share} for each; lower it (to no less than {RETENTION_BYTES_MIN}), or use fewer partitions"
     )]
     PartitionBytes { partitions: u32, share: u64, prefix: TopicPrefix, limit: u64 },
     #[error(

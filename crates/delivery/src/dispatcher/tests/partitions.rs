@@ -427,7 +427,11 @@ fn dead_letter_in_an_acknowledged_expired_range_frees_its_memory_after_a_sweep()
         assert_eq!(world.ack(&tokens), Ok(()));
         tokens = world.pop("a", 400).tokens();
     }
-    assert!(world.segments() <= SEGMENTS_KEPT + READ_AHEAD_MESSAGES_MAX as usize, "{}", world.segments());
+    assert!(
+        world.segments() as u64 <= SEGMENTS_KEPT as u64 + READ_AHEAD_MESSAGES_MAX,
+        "{}",
+        world.segments()
+    );
     world.step(Event::DeadLettersPushed { moved: vec![id("1")], failed: Vec::new(), retry_ms: 0 });
     assert_eq!(world.dispatcher.dead_letter_bytes(), 0);
 }
@@ -478,7 +482,11 @@ fn finished_segments_are_dropped_around_a_stuck_message() {
         assert_eq!(world.ack(&tokens), Ok(()));
         tokens = world.pop("a", 400).tokens();
     }
-    assert!(world.segments() <= SEGMENTS_KEPT + READ_AHEAD_MESSAGES_MAX as usize, "{}", world.segments());
+    assert!(
+        world.segments() as u64 <= SEGMENTS_KEPT as u64 + READ_AHEAD_MESSAGES_MAX,
+        "{}",
+        world.segments()
+    );
     assert_eq!(world.positions(), [0, 12_000]);
     assert_eq!(world.ack(&[finished.tokens(), stuck.tokens()].concat()), Ok(()), "a repeated ack succeeds");
     assert_eq!(world.committed.len(), 24_000);
