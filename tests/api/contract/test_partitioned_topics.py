@@ -41,7 +41,11 @@ def test_keys_choose_partitions_as_in_kafka(three, sea):
     assert places(results) == [(partition, expected[: index + 1].count(partition)) for index, partition in enumerate(expected)]
     assert {result.partitions for result in results} == {3}
     assert places([wait_until(lambda: (found := sea.GetReceipt(receipt=results[-1].receipt)).message_id and found)]) == places(results[-1:])
-    received = places(three.pop(len(contents)))
+    # One key is in two partitions, and a later Pop returns it only after an ack.
+    received = []
+    while len(received) < len(contents):
+        received += places(deliveries := wait_until(three.poll))
+        three.Ack(tokens=tokens(deliveries))
     assert sorted(received, key=lambda place: place[0]) == sorted(places(results))
     wait_until(lambda: [one.watermark for one in sea.GetTopic().partitions] == [expected.count(number) for number in range(3)])
 
