@@ -670,9 +670,9 @@ impl SequencedRuns {
 
     /// Returns whether the records of `runs` can be sequenced within the limit.
     ///
-    /// A record produces at most one run, and the creation of a delay log counts as another. More records than
-    /// [`ASSIGNMENT_RUNS_MAX`] need no more room than that, because only the gaps in a producer's sequence numbers split
-    /// a run, and stores keep those far fewer.
+    /// A record produces at most one run, and the creation of a delay log counts as another. The estimate is capped at
+    /// [`ASSIGNMENT_RUNS_MAX`]. That is enough because a run is split only at a gap in a producer's sequence numbers,
+    /// and stores accept far fewer gaps.
     fn has_room_for(&self, runs: &[Run]) -> bool {
         let creations = u64::from(runs.iter().any(|run| run.topic.is_delay_log()));
         let needed = runs.iter().fold(creations, |sum, run| sum.saturating_add(run.count));

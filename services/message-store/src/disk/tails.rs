@@ -12,7 +12,7 @@ use trunkline_types::{MessageId, Sequence, TopicId};
 use crate::disk::keys::{self, TailMarker};
 use crate::disk::rows::{self, ROWS_MAX};
 
-/// What the index shows about a batch with discarded records. `T` describes a message of it that has an ID.
+/// Whether a batch that ends with discarded records also has messages with IDs. `T` identifies the last such message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tail<T> {
     /// No message with an ID precedes the discarded records in their batch.
