@@ -196,7 +196,7 @@ async fn partitions_share_the_retention_bytes() {
         assert_exceeded(create(&session, "a.3", options).await.err(), "allows 8388608 for all of them");
     }
     let (grow, both) = (&["partitions"][..], &["partitions", "retention_bytes"][..]);
-    assert_exceeded(update(&session, partitioned(2, 0), grow).await.err(), "at most 4194304");
+    assert_exceeded(update(&session, partitioned(2, 0), grow).await.err(), "or 4194304 for each");
     assert_eq!(update(&session, partitioned(2, 0), both).await.expect("shared"), partitioned(2, 4 * MIB));
     assert_exceeded(update(&session, partitioned(3, MIB), grow).await.err(), "each of 3 partitions");
     assert_exceeded(update(&session, partitioned(0, 5 * MIB), &["retention_bytes"]).await.err(), "each of 2");
