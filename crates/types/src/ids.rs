@@ -216,7 +216,8 @@ impl fmt::Display for Incarnation {
 /// | bits | contents |
 /// |---|---|
 /// | 0 to 15 | the bucket |
-/// | 16 to 52 | a counter that the ordering group increments for each new topic |
+/// | 16 to 51 | a counter that the ordering group increments for each new topic |
+/// | 52 | set only in the ID of a [compacted log](Self::compacted_log) |
 /// | 53 to 62 | the partition |
 /// | 63 | set only in the ID of a [delay log](Self::delay_log) |
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -226,10 +227,11 @@ pub struct TopicId(pub u64);
 impl TopicId {
     /// Stands for any topic in the key of a subscription that is found by its global consumer name. No topic has this ID.
     pub const ANY: Self = Self(0);
-    /// The highest counter of a topic. Higher values belong to further partitions and to delay logs.
-    pub const COUNTER_MAX: u64 = (1 << (Self::PARTITION_SHIFT - 16)) - 1;
+    /// The highest counter of a topic. Higher values belong to further partitions and to hidden topics.
+    pub const COUNTER_MAX: u64 = (Self::COMPACTED_LOG >> 16) - 1;
     pub(crate) const PARTITION_SHIFT: u32 = 53;
     const DELAY_LOG: u64 = 1 << 63;
+    const COMPACTED_LOG: u64 = 1 << 52;
 
     /// Returns the ID of the topic's *delay log*, the hidden topic in which its delayed messages wait. The IDs of all
     /// delay logs sort after those of all topics.
@@ -243,10 +245,27 @@ impl TopicId {
         self.0 & Self::DELAY_LOG != 0
     }
 
-    /// Returns the topic to which this [delay log](Self::delay_log) belongs. Returns any other ID unchanged.
+    /// Returns the ID of the topic's *compacted log*, the hidden topic with the messages that
+    /// [compaction](crate::compaction) has kept.
+    #[must_use]
+    pub fn compacted_log(self) -> Self {
+        Self(self.0 | Self::COMPACTED_LOG)
+    }
+
+    /// Returns `true` if this is the ID of a [compacted log](Self::compacted_log).
+    pub fn is_compacted_log(self) -> bool {
+        self.0 & Self::COMPACTED_LOG != 0
+    }
+
+    /// Returns `true` if this is the ID of a delay log or a compacted log.
+    pub fn is_hidden(self) -> bool {
+        self != self.base()
+    }
+
+    /// Returns the topic to which this [hidden topic](Self::is_hidden) belongs. Returns any other ID unchanged.
     #[must_use]
     pub fn base(self) -> Self {
-        Self(self.0 & !Self::DELAY_LOG)
+        Self(self.0 & !(Self::DELAY_LOG | Self::COMPACTED_LOG))
     }
 
     /// Builds a topic ID from the topic's bucket and `counter`, the serial number that the ordering group gave the
@@ -256,7 +275,7 @@ impl TopicId {
     }
 
     /// Returns the serial number that the ordering group gave this topic when it was created. For a further partition or a
-    /// delay log, it includes their bits, so that [`Self::new`] restores the ID.
+    /// hidden topic, it includes their bits, so that [`Self::new`] restores the ID.
     pub fn counter(self) -> u64 {
         self.0 >> 16
     }
@@ -409,6 +428,10 @@ impl ProducerId {
     /// message's release number. The ordering group discards such a record unless it has the next number.
     pub const RELEASE: Self = Self(*b"trunkline-delays");
 
+    /// The reserved producer of the records that a compaction writes to a compacted log. The ordering group discards such a
+    /// record unless it has the next sequence number of the unfinished compaction.
+    pub const COMPACTION: Self = Self(*b"trunkline-compac");
+
     /// Returns the ID of the Kafka producer that has this producer ID and epoch. It counts as
     /// [generated](Self::is_generated).
     pub fn of_kafka(producer_id: i64, epoch: i16) -> Self {
@@ -424,10 +447,10 @@ impl ProducerId {
         self.0.starts_with(&Self::KAFKA_PREFIX) || self.0.starts_with(&Self::SCOPED_KAFKA_PREFIX)
     }
 
-    /// Returns `true` for [`Self::RESTORE`] and [`Self::RELEASE`]. Clients cannot use them, and the cluster keeps no
-    /// deduplication state for them.
+    /// Returns `true` for [`Self::RESTORE`], [`Self::RELEASE`] and [`Self::COMPACTION`]. Clients cannot use them, and the
+    /// cluster keeps no deduplication state for them.
     pub fn is_reserved(&self) -> bool {
-        *self == Self::RESTORE || *self == Self::RELEASE
+        [Self::RESTORE, Self::RELEASE, Self::COMPACTION].contains(self)
     }
 
     /// Returns `true` if a client library generated this ID to make its retries idempotent. The cluster keeps the

@@ -36,12 +36,14 @@ invariants! {
     DATACENTER_REDUNDANCY = "I2", "datacenter redundancy",
         "A message with an ID is durable in two datacenters, so losing either neither loses nor renumbers it.";
     TOTAL_ORDER = "I3", "total order",
-        "An ID of a partition always refers to the same bytes in every datacenter. IDs have no gaps and are never reused.";
+        "An ID of a partition always refers to the same bytes in every datacenter, until a committed compaction removes the \
+         message. IDs are assigned without gaps and are never reused.";
     EVENTUAL_ORDERING = "I4", "eventual ordering",
         "Every acknowledged push gets exactly one ID once it is durable in two datacenters and a quorum is reachable. \
          A delayed message gets it once it is due, and never earlier, unless a committed cancellation comes first.";
     NO_SKIPPED_MESSAGES = "I5", "no skipped messages",
-        "A position in a partition advances only past IDs that were delivered, explicitly skipped, or reported as expired.";
+        "A position in a partition advances only past IDs that were delivered, explicitly skipped, removed by compaction, or \
+         reported as expired.";
     DEDUPLICATION = "I6", "deduplication",
         "Exactly one of all pushes with the same (partition, producer, sequence) gets an ID, in whichever datacenter they arrive.";
     LOCAL_AVAILABILITY = "I7", "local availability",
@@ -53,12 +55,15 @@ invariants! {
     TRUTHFUL_ERRORS = "I9", "truthful errors",
         "Every error states whether the push was definitely not stored. Such a push is never delivered.";
     EXPLICIT_DELETION = "I10", "explicit deletion",
-        "Data is deleted only by a committed trim or deletion, never because its metadata is missing.";
+        "Data is deleted only by a committed trim, compaction or deletion, never because its metadata is missing. A \
+         compaction keeps the highest ID of each key, and removes a tombstone only together with all earlier messages of its key.";
     CONSECUTIVE_IDS = "I11", "consecutive IDs",
         "The messages of one push request to one partition that are neither delayed nor duplicates get consecutive IDs, in the request's order.";
     COMMITTED_OFFSETS = "I12", "committed offsets",
         "A consumer group's offset is that of its last confirmed commit, or of one whose outcome is unknown, until it is deleted or \
          expires. Once a generation has begun, no member of an earlier one can commit.";
+    FENCED_WRITES = "I13", "fenced writes",
+        "If a store accepted a fenced push before another push to the same partition began, it gets a lower ID than that one, or none.";
 }
 
 #[cfg(test)]

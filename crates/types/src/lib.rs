@@ -8,6 +8,7 @@
 //! - [`clock`]: bounds on the true time.
 //! - [`receipt`]: the opaque token that a push returns.
 //! - [`releases`]: which delayed messages of a topic have been released.
+//! - [`compaction`]: the result of a partition's latest compaction.
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
 //! - [`access`]: principals, grants and quotas.
@@ -17,6 +18,7 @@
 pub mod access;
 mod bucket_role;
 pub mod clock;
+pub mod compaction;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;

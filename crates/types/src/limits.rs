@@ -350,6 +350,12 @@ pub const RELEASE_BYTES_PER_SECOND_MAX: u64 = 32 << 20;
 
 /// Default age at which a topic's messages expire.
 pub const RETENTION_AGE_DEFAULT: Duration = Duration::from_secs(100 * 24 * 3_600);
+/// The default of the minimum time for which a compacted topic keeps a tombstone.
+pub const TOMBSTONE_RETENTION_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
+/// The uncompressed size at which a batch of a compacted log ends. Getting one key reads one such batch.
+pub const COMPACTED_BATCH_BYTES: usize = 64 << 10;
+/// The most IDs from the first to the last message of such a batch. Kafka's offset deltas have 31 bits.
+pub const COMPACTED_BATCH_SPAN_MAX: u64 = 1 << 30;
 /// The lowest age at which a topic can be configured to expire its messages.
 pub const RETENTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// The highest age at which a topic can be configured to expire its messages.

@@ -5,6 +5,7 @@
 
 mod access;
 pub mod chunked_payload;
+mod compaction;
 mod dead_letter_keys;
 mod envelope;
 mod log_id;
@@ -16,6 +17,7 @@ mod releases;
 mod stored_batch;
 
 pub use access::permission;
+pub use compaction::{KeptId, KeptIds};
 pub use dead_letter_keys::{dead_letter_keys, from_dead_letter_keys};
 pub use malformed::{Malformed, number};
 pub use producer_seq::{from_producer_seq, producer, producer_seq, producer_seq_run};

@@ -91,6 +91,7 @@ impl StoredBatch {
             uncompressed_bytes: narrow(uncompressed_bytes),
             properties: Bytes::new(),
             producers,
+            seen_below: 0,
         };
         batch.set_properties(properties);
         batch
@@ -98,7 +99,12 @@ impl StoredBatch {
 
     /// Replaces the properties, and updates the checksum.
     pub(super) fn set_properties(&mut self, runs: Vec<PropertyRun>) {
-        self.properties = BatchProperties { runs }.encode_to_vec().into();
+        self.set_batch_properties(&BatchProperties { runs, compacted: None });
+    }
+
+    /// Like [`Self::set_properties`], for a batch of a compacted log too.
+    pub(super) fn set_batch_properties(&mut self, properties: &BatchProperties) {
+        self.properties = properties.encode_to_vec().into();
         self.checksum = self.compute_checksum();
     }
 
@@ -261,7 +267,7 @@ impl ReadResponse {
 
     /// Returns the ID of the last message. The response must have one.
     pub fn last_id(&self) -> u64 {
-        self.first_id.saturating_add(self.count()).saturating_sub(1)
+        self.first_id.saturating_add(self.count()).max(self.next_id).saturating_sub(1)
     }
 }
 

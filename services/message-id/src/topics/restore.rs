@@ -17,7 +17,7 @@ use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::Member;
 
 /// The highest topic counter of a source topic. It leaves half of the counters for later topics.
-const SOURCE_COUNTER_MAX: u64 = 1 << 36;
+const SOURCE_COUNTER_MAX: u64 = 1 << 35;
 /// A restore from another cluster skips fewer than this many further topic counters.
 const CLUSTER_OFFSET_END: u64 = 1 << 24;
 

@@ -1,0 +1,124 @@
+//! The result of a compaction, and the batches of a compacted log.
+
+use trunkline_api::{Message as _, v1};
+use trunkline_types::compaction::Compaction;
+use trunkline_types::{MessageId, TopicId};
+
+use super::malformed::{Malformed, number};
+use super::stored_batch::StoredMessage;
+use crate::internal::{self, BatchProperties, CompactedIds, StoredBatch};
+
+/// The identity of a message that a compaction has kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeptId {
+    /// The message's ID in its partition.
+    pub id: MessageId,
+    /// The time at which it got that ID, in milliseconds since the Unix epoch.
+    pub commit_time_ms: u64,
+}
+
+/// The IDs that one batch of a compacted log covers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeptIds {
+    /// The first covered ID. Those from here to the last message that are not in `kept` were removed.
+    pub from: MessageId,
+    /// One entry per record, with ascending IDs from `from` on.
+    pub kept: Vec<KeptId>,
+}
+
+impl StoredBatch {
+    /// Encodes a batch of the compacted log `log`.
+    ///
+    /// # Panics
+    /// As [`Self::encode`], and if `ids` does not have one ascending ID per message.
+    pub fn encode_compacted(
+        log: TopicId,
+        ids: &KeptIds,
+        messages: &[StoredMessage],
+        compression: v1::Compression,
+    ) -> Self {
+        assert_eq!(ids.kept.len(), messages.len(), "each message needs an ID");
+        let mut compacted = CompactedIds { from: ids.from.0, ..CompactedIds::default() };
+        let (mut next, mut previous_ms) = (ids.from.0, 0);
+        for kept in &ids.kept {
+            compacted.gaps.push(kept.id.0.checked_sub(next).expect("the IDs ascend"));
+            compacted.commit_time_deltas_ms.push(kept.commit_time_ms.wrapping_sub(previous_ms).cast_signed());
+            (next, previous_ms) = (kept.id.0 + 1, kept.commit_time_ms);
+        }
+        let mut batch = Self::encode(log, messages, compression);
+        let encoded = BatchProperties::decode(batch.properties.clone()).expect("they were just encoded");
+        batch.set_batch_properties(&BatchProperties { compacted: Some(compacted), ..encoded });
+        batch
+    }
+
+    /// Returns the IDs in a batch of a compacted log. Neither verifies nor opens the batch.
+    ///
+    /// # Errors
+    /// [`Malformed`] unless the batch has a valid ID for each record.
+    pub fn kept_ids(&self) -> Result<KeptIds, Malformed> {
+        const FIELD: &str = "batch.compacted";
+        let count = self.count as usize;
+        let ids = BatchProperties::decode(self.properties.clone())
+            .ok()
+            .and_then(|properties| properties.compacted)
+            .filter(|ids| count > 0 && ids.gaps.len() == count && ids.commit_time_deltas_ms.len() == count)
+            .ok_or(Malformed(FIELD))?;
+        let (mut next, mut commit_time_ms, mut kept) = (ids.from, 0_u64, Vec::with_capacity(count));
+        for (&gap, &delta_ms) in ids.gaps.iter().zip(&ids.commit_time_deltas_ms) {
+            let id = number(next.saturating_add(gap), FIELD)?;
+            commit_time_ms = commit_time_ms.wrapping_add_signed(delta_ms);
+            kept.push(KeptId { id: MessageId(id), commit_time_ms });
+            next = id + 1;
+        }
+        Ok(KeptIds { from: MessageId(ids.from), kept })
+    }
+}
+
+impl From<Compaction> for internal::Compaction {
+    fn from(compaction: Compaction) -> Self {
+        Self {
+            earliest: compaction.earliest.0,
+            below: compaction.below.0,
+            tombstones_below: compaction.tombstones_below.0,
+            first_position: compaction.first_position.0,
+            end_position: compaction.end_position.0,
+        }
+    }
+}
+
+impl TryFrom<internal::Compaction> for Compaction {
+    type Error = Malformed;
+
+    fn try_from(wire: internal::Compaction) -> Result<Self, Malformed> {
+        let is_valid = (1..wire.below).contains(&wire.earliest)
+            && wire.tombstones_below <= wire.below
+            && (1..wire.end_position).contains(&wire.first_position);
+        if !is_valid {
+            return Err(Malformed("compaction"));
+        }
+        Ok(Self {
+            earliest: MessageId(wire.earliest),
+            below: MessageId(number(wire.below, "compaction.below")?),
+            tombstones_below: MessageId(wire.tombstones_below),
+            first_position: MessageId(wire.first_position),
+            end_position: MessageId(number(wire.end_position, "compaction.end_position")?),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compacted_batch_keeps_ids_and_commit_times() {
+        let kept = [(7, 900), (8, 900), (1 << 29, 850)]
+            .map(|(id, commit_time_ms)| KeptId { id: MessageId(id), commit_time_ms });
+        let ids = KeptIds { from: MessageId(5), kept: kept.to_vec() };
+        let (log, messages) = (TopicId(1 << 16).compacted_log(), vec![StoredMessage::default(); 3]);
+        let batch = StoredBatch::encode_compacted(log, &ids, &messages, v1::Compression::Lz4);
+        assert_eq!(batch.kept_ids(), Ok(ids));
+        assert_eq!(batch.open().unwrap().message(2), messages[2]);
+        assert!(StoredBatch::encode(log, &messages, v1::Compression::Lz4).kept_ids().is_err());
+    }
+}
