@@ -7,9 +7,6 @@ use trunkline_api::v1::{Compression, Delivery, EncodedBatch, Message, PushResult
 use trunkline_rpc::Process;
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 
-/// Separates a receipt from an offset. The server's receipts are URL-safe base64, and so never contain it.
-const OFFSET_SEPARATOR: char = '.';
-
 /// Returns the `messages` and the `batch` of a push request. The messages must be valid.
 ///
 /// They become a batch only if that makes them smaller. Otherwise the server encodes them, and can combine them with
@@ -58,16 +55,10 @@ pub(crate) fn expand_result(result: PushResult) -> impl Iterator<Item = PushResu
             single.message_id += offset;
         }
         if offset > 0 && !single.receipt.is_empty() {
-            single.receipt = format!("{}{OFFSET_SEPARATOR}{offset}", single.receipt);
+            single.receipt = format!("{}.{offset}", single.receipt);
         }
         single
     })
-}
-
-/// Returns the server's receipt and the offset in a receipt from [`expand_result`].
-pub(crate) fn split_receipt(receipt: &str) -> (&str, u32) {
-    let parts = receipt.split_once(OFFSET_SEPARATOR);
-    parts.and_then(|(first, offset)| Some((first, offset.parse().ok()?))).unwrap_or((receipt, 0))
 }
 
 /// Replaces each delivery of a whole batch by the deliveries of its messages, each with its own token.

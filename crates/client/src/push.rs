@@ -31,9 +31,6 @@ const CALLS_MAX: usize = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pushed {
     /// An opaque handle for [`Client::receipt`]. Empty at level `NONE`.
-    ///
-    /// For a message that the client has compressed, it can have the form `RECEIPT.OFFSET`. These are the two fields of a
-    /// [`GetReceiptRequest`].
     pub receipt: String,
     /// The partition to which the message was pushed.
     pub partition: Partition,
@@ -321,8 +318,7 @@ impl Client {
     /// # Errors
     /// Returns the status of the failed call.
     pub async fn receipt(&self, receipt: &str) -> Result<GetReceiptResponse, Status> {
-        let (receipt, offset) = batch::split_receipt(receipt);
-        let request = GetReceiptRequest { receipt: receipt.to_owned(), offset };
+        let request = GetReceiptRequest { receipt: receipt.to_owned(), offset: 0 };
         let params = CallParams {
             class: TrafficClass::Calls,
             kind: IDEMPOTENT,

@@ -31,7 +31,7 @@ from ._options import (
 )
 from ._popping import Popper, Subscriber
 from ._process import PerProcess
-from ._producer import AckLevel, Headers, NewMessage, Payload, Producer, PushResult, receipt_fields
+from ._producer import AckLevel, Headers, NewMessage, Payload, Producer, PushResult
 from ._proto import Position, Seconds, decode, encode, get_field, to_count, to_seconds
 from ._reading import AsyncTail, Page, Reader, Tail, TailT
 from ._results import (
@@ -212,7 +212,7 @@ class _Calls(_State[M, TailT]):
 
     async def get_receipt(self, receipt: str) -> Receipt:
         """Returns the current state of the message that has this `PushResult.receipt`."""
-        response = await self._call("GetReceipt", **receipt_fields(receipt))
+        response = await self._call("GetReceipt", receipt=receipt)
         state = get_field(response, "state")
         return Receipt(state, response.message_id or None, list(response.datacenters), response.partition)
 

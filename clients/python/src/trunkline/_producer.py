@@ -69,8 +69,7 @@ class PushResult:
 
     `message_id` is the ID in `partition`. It is None below the ack level "ordered", and for a delayed message.
     `duplicate` is true if the server has recognized the producer ID and sequence number, which also happens when the
-    client retries. The `receipt` of a compressed message can have the form RECEIPT.OFFSET, which are the two fields of
-    a GetReceiptRequest.
+    client retries.
     """
 
     message_id: int | None
@@ -353,12 +352,6 @@ def _result(result: Any, offset: int) -> PushResult:
     receipt = f"{result.receipt}.{offset}" if result.receipt and offset else result.receipt
     message_id = result.message_id + offset if result.message_id else None
     return PushResult(message_id, receipt, result.duplicate, result.partition)
-
-
-def receipt_fields(receipt: str) -> dict[str, Any]:
-    """Returns the fields of the GetReceiptRequest for a `PushResult.receipt`."""
-    match = re.fullmatch(r"(.+)\.([0-9]{1,9})", receipt) if isinstance(receipt, str) else None
-    return {"receipt": match[1], "offset": int(match[2])} if match else {"receipt": receipt}
 
 
 async def _send_once(attempt: Attempt, header: Any, pushes: list[_Push], compressor: Compressor | None) -> Any:

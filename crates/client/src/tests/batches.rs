@@ -87,7 +87,7 @@ async fn compressed_push_has_a_result_and_a_receipt_per_message() {
         .unary(push_service::GET_RECEIPT, |_, request| async move {
             let first =
                 request.receipt.strip_prefix('r').ok_or_else(|| invalid("receipt", "is not a receipt"))?;
-            let message_id = first.parse::<u64>().unwrap() + u64::from(request.offset);
+            let message_id = first.split('.').map(|number| number.parse::<u64>().unwrap()).sum();
             Ok(GetReceiptResponse { message_id, ..GetReceiptResponse::default() })
         });
     serve(&fixture, router);
