@@ -60,8 +60,6 @@ mod builder;
 mod client;
 mod consumer;
 mod consumer_groups;
-mod dead_letters;
-mod delayed;
 mod endpoints;
 mod fetch;
 mod inner;
