@@ -9,7 +9,7 @@ use trunkline_api::v1::Message;
 use trunkline_api::{Code, partitions};
 use trunkline_cluster::topics::{LookupError, TopicInfo};
 use trunkline_rpc::Caller;
-use trunkline_types::{Partition, Partitioner, TopicId, TopicName};
+use trunkline_types::{Partition, PartitionCount, Partitioner, TopicId, TopicName};
 
 use crate::batch::{Batch, Encoder};
 use crate::context::PushContext;
@@ -33,8 +33,8 @@ impl Target {
         ctx: &PushContext,
         caller: &Caller,
         deadline: Instant,
-    ) -> Result<TopicInfo, LookupError> {
-        let topic = ctx.topics.for_push(&self.name, caller, self.require_topic, deadline).await?;
+    ) -> Result<TopicInfo, PushError> {
+        let topic = self.find_cached(ctx, caller, deadline).await?;
         if self.partition_max.is_none_or(|number| number < topic.partitions.get()) {
             return Ok(topic);
         }
@@ -47,10 +47,34 @@ impl Target {
                 if error.code() != Code::NotFound
                     && !matches!(Cause::of(&error), Cause::WrongPartition(_)) =>
             {
-                Err(LookupError::Failed(error))
+                Err(LookupError::Failed(error).into())
             }
             // The cache is now current. The caller reports the message that names a missing partition.
-            _ => ctx.topics.for_push(&self.name, caller, self.require_topic, deadline).await,
+            _ => self.find_cached(ctx, caller, deadline).await,
+        }
+    }
+
+    /// Like [`Self::find`], but accepts a cached topic that lacks a named partition.
+    ///
+    /// A new topic has one partition, so a request that names another does not create it. The error reports that number,
+    /// so that a client which remembers the partitions of a deleted topic chooses again.
+    pub(crate) async fn find_cached(
+        &self,
+        ctx: &PushContext,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<TopicInfo, PushError> {
+        let (name, number) = (&self.name, self.partition_max.unwrap_or(0));
+        let prevents_creation = number > 0 && !self.require_topic && ctx.topics.may_create(name, caller);
+        match ctx.topics.for_push(name, caller, self.require_topic || prevents_creation, deadline).await {
+            Err(LookupError::NotFound(_)) if prevents_creation => {
+                let problem = format!(
+                    "partition is {number}, but there is no topic {name}, and a push creates only partition 0; \
+                     create the topic first"
+                );
+                Err(PushError::WrongPartition(partitions::wrong_partition(problem, PartitionCount::ONE)))
+            }
+            found => Ok(found?),
         }
     }
 }

@@ -285,10 +285,7 @@ impl UnaryPush<'_> {
                 Recovery::FindReplica => search.rejected(store, id.bucket(), cause).await?,
                 Recovery::FailOver(other) => fallback = Some(other),
             }
-            let current = ctx
-                .topics
-                .for_push(&self.target.name, self.caller, self.target.require_topic, deadline)
-                .await?;
+            let current = self.target.find_cached(ctx, self.caller, deadline).await?;
             if current.id != topic.id && current.partitions != topic.partitions {
                 // The keys now belong to other partitions.
                 return Err(PushError::PartitionsChanged);

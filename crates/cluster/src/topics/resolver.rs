@@ -473,7 +473,8 @@ impl TopicResolver {
         state.tombstones.put(id, ());
     }
 
-    fn may_create(&self, name: &TopicName, caller: &Caller) -> bool {
+    /// Returns whether a push by `caller` creates the topic `name` if it is missing.
+    pub fn may_create(&self, name: &TopicName, caller: &Caller) -> bool {
         self.auto_create && self.authorizer.check(caller, Permission::Manage, name).is_ok()
     }
 

@@ -234,8 +234,7 @@ impl<'a> Reader<'a> {
             }
             let since = Instant::now();
             let deadline = self.deadline.min(since + ctx.options.stream_deadline);
-            let found = target.find(ctx, caller, deadline).await;
-            let topic = match found.map_err(PushError::from) {
+            let topic = match target.find(ctx, caller, deadline).await {
                 Ok(topic) => topic,
                 // The topic must be created, and that has a rate of its own.
                 Err(PushError::Topic(LookupError::OverQuota(error)))

@@ -143,6 +143,16 @@ async fn wrong_partition_stores_nothing_and_reports_the_number() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn wrong_partition_does_not_create_the_topic() {
+    let cluster = Cluster::start().await;
+    let error = push(&cluster, vec![named(0), named(1)]).await.expect_err("rejected");
+    assert_eq!((Cause::of(&error), is_not_stored(&error)), (Cause::WrongPartition(count(1)), true));
+    assert_eq!(cluster.topics.created(), 0);
+    push(&cluster, vec![named(0)]).await.expect("pushed");
+    assert_eq!(cluster.topics.created(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn named_partition_is_looked_up_before_it_is_rejected() {
     let cluster = cluster(1).await;
     assert_eq!(push(&cluster, vec![named(0)]).await.expect("pushed")[0].partitions, 0);
