@@ -12,15 +12,14 @@ impl Message {
 
     /// Returns the names and values with which the message is stored: `headers`, and then the `attributes` that they do
     /// not imply. For a received message, this is the list with which it was pushed.
-    ///
-    /// It compares each attribute with the headers, so check the number of both first if a client has sent them.
     pub fn all_headers(&self) -> impl Iterator<Item = (&str, Option<&[u8]>)> + Clone {
         let headers = self.headers.iter().map(|header| (header.name.as_str(), header.value.as_deref()));
         let attributes = self.attributes.iter().map(|(name, value)| (name.as_str(), Some(value.as_bytes())));
-        headers.chain(attributes.filter(move |&(name, value)| {
-            let last = self.headers.iter().rfind(|header| header.name == name);
-            last.is_none_or(|header| header.value.as_deref() != value)
-        }))
+        let mut last_values = BTreeMap::<&str, Option<&[u8]>>::new();
+        if !self.attributes.is_empty() {
+            last_values.extend(headers.clone());
+        }
+        headers.chain(attributes.filter(move |&(name, value)| last_values.get(name) != Some(&value)))
     }
 
     /// Removes the attribute `name` and all headers with that name. Returns the attribute's value.

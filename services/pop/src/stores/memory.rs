@@ -120,7 +120,7 @@ impl CachedMessage {
 
     fn detach_together(messages: &mut [Self]) {
         let mut copies: Vec<StoredMessage> = messages.iter().map(Self::stored).collect();
-        // Headers imply the attributes, and the encoder would compare each attribute with each header.
+        // Headers imply the attributes, so the encoder need not look them up.
         for copy in copies.iter_mut().filter(|copy| !copy.content.headers.is_empty()) {
             copy.content.attributes.clear();
         }
