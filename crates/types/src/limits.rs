@@ -60,8 +60,9 @@ pub const ENCODED_BATCH_BYTES_MAX: usize = 5 * MIB;
 pub const DECOMPRESSED_BYTES_MAX: usize = 16 * MIB;
 /// Maximum total size of the key, value and headers of a record in an encoded batch that a producer pushes.
 pub const RECORD_BYTES_MAX: usize = PAYLOAD_INLINE_BYTES_MAX + KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX;
-/// Maximum number of headers of such a record.
-pub const RECORD_HEADERS_MAX: usize = 1_024;
+/// Maximum number of headers of such a record. A native message can have each header twice, also as an attribute, and must
+/// fit in one response and in one request of a restore.
+pub const RECORD_HEADERS_MAX: usize = 32_768;
 /// Maximum number of messages that one Pop may request.
 pub const POP_MESSAGES_MAX: usize = 1_000;
 /// Maximum number of bytes that one Pop may request.
@@ -704,4 +705,10 @@ const _: () = assert!((FRAME_BYTES_MAX as u64) < STREAM_WINDOW_BYTES as u64);
 const _: () = assert!(STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES);
 const _: () = assert!(CLIENT_POLLS_MAX + 5 * CLIENT_CALLS_MAX < STREAMS_PER_CONNECTION_MAX as usize);
 const _: () = assert!((BATCH_MESSAGES_MAX + 1) * (ATTRIBUTES_MAX + 1) < REQUEST_ENTRIES_MAX);
+// The dead letter of any record fits in a request and in a response, with up to 12 bytes of framing for each entry.
+const _: () = assert!(2 * (RECORD_HEADERS_MAX + ATTRIBUTES_MAX) < REQUEST_ENTRIES_MAX);
+const _: () = assert!(
+    2 * (RECORD_BYTES_MAX + ATTRIBUTES_BYTES_MAX + 12 * RECORD_HEADERS_MAX) as u64
+        <= RESPONSE_CONTENT_BYTES_MAX
+);
 const _: () = assert!(APPEND_QUEUE_BYTES_MAX * 4 <= STORAGE_QUEUE_BYTES_MAX);

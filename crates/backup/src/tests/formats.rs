@@ -57,7 +57,7 @@ async fn every_field_survives_a_backup_and_an_export() {
 async fn empty_headers_count_toward_the_size_of_an_object() {
     let (cluster, location) = (FakeCluster::new(1), Location::in_memory());
     for _ in 0..260 {
-        push_edited(&cluster, |message| message.headers = vec![v1::Header::default(); RECORD_HEADERS_MAX]);
+        push_edited(&cluster, |message| message.headers = vec![v1::Header::default(); 1_024]);
     }
     back_up(&cluster, &location).await.unwrap();
     let objects = location.list(&format!("data/{:020}", 1)).await.unwrap();

@@ -151,8 +151,8 @@ mod tests {
         assert!(restore(RECORD_BYTES_MAX + ATTRIBUTES_BYTES_MAX, RECORD_HEADERS_MAX + 6).is_ok());
         assert!(restore(2 * RECORD_BYTES_MAX, 0).is_err());
         assert_eq!(
-            restore(0, 1_031).unwrap_err().to_string(),
-            "message.received.message.headers is 1031, at most 1030 entries are allowed"
+            restore(0, 32_775).unwrap_err().to_string(),
+            "message.received.message.headers is 32775, at most 32774 entries are allowed"
         );
     }
 }

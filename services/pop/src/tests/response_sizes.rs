@@ -71,13 +71,27 @@ async fn pop_and_read_limit_their_content() {
 async fn framing_of_many_headers_counts() {
     let cluster = TestCluster::new().await;
     // The content alone is within the limit, but the encoded messages have more than 4 MiB.
-    let headers = vec![v1::Header { name: "a".to_owned(), value: Some("b".into()) }; RECORD_HEADERS_MAX];
+    let headers = vec![v1::Header { name: "a".to_owned(), value: Some("b".into()) }; 1_024];
     cluster.topics.push_bodies("t", &stored(v1::Message { headers, ..Default::default() }), 520);
     let read = v1::ReadRequest { topic: "t".to_owned(), ..Default::default() };
     let response = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap();
     assert!(
         (200..520).contains(&response.messages.len()) && response.encoded_len() <= GRPC_DEFAULT_BYTES_MAX
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn record_with_the_most_headers_fits_in_a_response() {
+    let cluster = TestCluster::new().await;
+    // The names are not sorted, so each header is also an attribute. Together they have 1 MiB.
+    let header = |number: usize| v1::Header { name: format!("{number:031}"), value: Some("v".into()) };
+    let headers = (0..RECORD_HEADERS_MAX).rev().map(header).collect();
+    cluster.topics.push_bodies("t", &stored(v1::Message { headers, ..Default::default() }), 2);
+    let read = v1::ReadRequest { topic: "t".to_owned(), ..Default::default() };
+    let response = cluster.call("nyc", pop_service::READ, &read, TIMEOUT).await.unwrap();
+    assert!(response.encoded_len() <= GRPC_DEFAULT_BYTES_MAX);
+    let message = response.messages[0].message.as_ref().unwrap();
+    assert_eq!([message.attributes.len(), message.all_headers().count()], [RECORD_HEADERS_MAX; 2]);
 }
 
 #[tokio::test(start_paused = true)]
