@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
 use trunkline_api::status::{already_exists, invalid, not_found};
 use trunkline_api::v1::{
     CreateTopicRequest, DeleteTopicRequest, GetTopicRequest, TopicOptions, TrimPartitionRequest,
@@ -291,17 +292,20 @@ pub(crate) async fn delete_records(
         wanted.extend(topic.partitions.iter().map(|partition| (position, allowed, partition.clone())));
     }
     let named = &request.topics;
-    let trims = stream::iter(wanted).map(move |(position, allowed, partition): Trim| async move {
-        let index = partition.index;
-        let result = match allowed {
-            Ok(()) => {
-                trim(call, &named[position].name, partition).await.map_err(|error| error.report(call).code)
-            }
-            Err(code) => Err(code),
-        };
-        let error_code = result.err().unwrap_or(ErrorCode::NONE);
-        DeleteRecordsResult { index, low_watermark: result.unwrap_or(-1), error_code }
-    });
+    let (start, end) = (Instant::now(), call.context.deadline);
+    let trims = stream::iter(wanted).enumerate().map(
+        move |(number, (position, allowed, partition)): (usize, Trim)| async move {
+            let (index, deadline) = (partition.index, trim_deadline(start, end, number, count));
+            let result = match allowed {
+                Ok(()) => trim(call, &named[position].name, partition, deadline)
+                    .await
+                    .map_err(|error| error.report(call).code),
+                Err(code) => Err(code),
+            };
+            let error_code = result.err().unwrap_or(ErrorCode::NONE);
+            DeleteRecordsResult { index, low_watermark: result.unwrap_or(-1), error_code }
+        },
+    );
     let results: Vec<DeleteRecordsResult> = trims.buffered(CONCURRENT_TRIMS_MAX).collect().await;
     let mut results = results.into_iter();
     let answered =
@@ -311,6 +315,13 @@ pub(crate) async fn delete_records(
 
 /// The position of a topic in the request, the result of its [`check_trim`], and one of its partitions.
 type Trim = (usize, Result<(), ErrorCode>, DeleteRecordsPartition);
+
+/// Returns the deadline of trim `number` of `count`. Each round of concurrent trims gets an equal share of the time, so that
+/// all are committed even if each then waits for a datacenter that is away.
+fn trim_deadline(start: Instant, end: Instant, number: usize, count: usize) -> Instant {
+    let rounds = |trims: usize| u32::try_from(trims.div_ceil(CONCURRENT_TRIMS_MAX)).unwrap_or(u32::MAX);
+    start + end.saturating_duration_since(start) / rounds(count) * rounds(number + 1)
+}
 
 /// Checks that a request with `count` partitions may delete records of the topic `name`.
 async fn check_trim(call: &Call, topics: &Topics, name: &str, count: usize) -> Result<(), AdminError> {
@@ -332,13 +343,18 @@ async fn check_trim(call: &Call, topics: &Topics, name: &str, count: usize) -> R
 }
 
 /// Returns the partition's first offset after the trim.
-async fn trim(call: &Call, name: &str, wanted: DeleteRecordsPartition) -> Result<i64, AdminError> {
+async fn trim(
+    call: &Call,
+    name: &str,
+    wanted: DeleteRecordsPartition,
+    deadline: Instant,
+) -> Result<i64, AdminError> {
     let partition = u32::try_from(wanted.index).map_err(|_| not_found("the partition is negative"))?;
     // The offset -1 selects the end, and so does the ID 0.
     let below = u64::try_from(i128::from(wanted.offset) + 1)
         .map_err(|_| Status::out_of_range("the offset is negative"))?;
     let request = TrimPartitionRequest { topic: name.to_owned(), partition, below };
-    let earliest = call.native(topic_service::TRIM_PARTITION, request).await?.earliest;
+    let earliest = call.native_until(deadline, topic_service::TRIM_PARTITION, request).await?.earliest;
     Ok(earliest.saturating_sub(1).try_into().unwrap_or(i64::MAX))
 }
 

@@ -79,10 +79,21 @@ impl Call {
         method: Unary<Q, A>,
         request: Q,
     ) -> Result<A, Status> {
+        self.native_until(self.context.deadline, method, request).await
+    }
+
+    /// Like [`Self::native`], with another deadline.
+    pub(crate) async fn native_until<Q: Clone + 'static, A: 'static>(
+        &self,
+        deadline: Instant,
+        method: Unary<Q, A>,
+        request: Q,
+    ) -> Result<A, Status> {
+        let context = CallContext { deadline, ..self.context.clone() };
         loop {
-            let result = self.backend.router.call(method, &self.context, request.clone()).await;
+            let result = self.backend.router.call(method, &context, request.clone()).await;
             let Some(delay) = result.as_ref().err().and_then(status::throttle_delay) else { return result };
-            if delay >= self.context.deadline.saturating_duration_since(Instant::now()) {
+            if delay >= deadline.saturating_duration_since(Instant::now()) {
                 self.throttle(delay);
                 return result;
             }

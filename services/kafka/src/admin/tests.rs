@@ -219,6 +219,15 @@ async fn deleting_records_looks_a_topic_up_once_and_limits_the_partitions() {
     }
 }
 
+#[test]
+fn waiting_trims_leave_time_for_the_later_ones() {
+    let start = Instant::now();
+    let end = start + std::time::Duration::from_secs(20);
+    let ms = |(number, count): (usize, usize)| (trim_deadline(start, end, number, count) - start).as_millis();
+    let trims = [(127, 128), (127, 1_024), (128, 1_024), (1_023, 1_024)];
+    assert_eq!(trims.map(ms), [20_000, 2_500, 5_000, 20_000]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn topic_is_measured_grown_and_deleted() {
     let (call, topics, _) = start();
