@@ -81,6 +81,10 @@ loadBalancers:
   #   networking.gke.io/internal-load-balancer-allow-global-access: "true"
   annotations: {}
 
+kafka:
+  # Serves Kafka's protocol. Use the same value in all datacenters.
+  enabled: true
+
 # Webhooks are off unless `allow` has an entry: docs/operations/security.md.
 webhooks:
   # The settings pop.webhook-allow and pop.webhook-hosts. Example: allow: ["public:443"]

@@ -167,6 +167,13 @@ class Manifests(unittest.TestCase):
         service = next(found for found in nyc.of_kind("Service") if rules.named(found) == "nyc-edge")
         self.assertEqual([port["port"] for port in service["spec"]["ports"]], [7101, 7120, 9092, 9093, 9094])
 
+    def test_kafka_can_be_turned_off(self):
+        nyc = render("nyc", "kafka: { enabled: false }")
+        self.assertNotIn("kafka", nyc.config(*workload(nyc, "pop")[1:])["listen"])
+        self.assertNotIn("kafka-endpoints", nyc.config(*workload(nyc, "probe")[1:])["probe"])
+        service = next(found for found in nyc.of_kind("Service") if rules.named(found) == "nyc-edge")
+        self.assertEqual([port["port"] for port in service["spec"]["ports"]], [7101, 7120])
+
     def test_memory_limits_match_compose(self):
         services = yaml.safe_load((ROOT / "deploy/compose/nodes.yml").read_text())["services"]
         for workload, _, container in render("nyc").workloads():

@@ -166,16 +166,21 @@ volumeMounts:
 {{- /* The network policies admit clients only through the edge proxy, which sets this header. */}}
 {{- $_ := set $config.auth "trust-forwarded-for" true }}
 {{- else if eq $role "probe" }}
-{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "kafka-endpoints" (join "," $kafkaEndpoints) "token-file" "/etc/trunkline-certs/token") }}
+{{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints) "token-file" "/etc/trunkline-certs/token") }}
+{{- if $root.Values.kafka.enabled }}
+{{- $_ := set $config.probe "kafka-endpoints" (join "," $kafkaEndpoints) }}
+{{- end }}
 {{- else if eq $role "message-id" }}
 {{- /* The web console uses the probe's endpoints by default. */}}
 {{- $_ := set $config "probe" (dict "endpoints" (join "," $endpoints)) }}
 {{- end }}
 {{- with $node.pushPort }}
 {{- $_ := set $config.listen "push" (printf "0.0.0.0:%v" .) }}
-{{- $_ := set $config.listen "kafka" "0.0.0.0:9092" }}
 {{- $_ := set $config.node "health-role" $role }}
+{{- if $root.Values.kafka.enabled }}
+{{- $_ := set $config.listen "kafka" "0.0.0.0:9092" }}
 {{- $_ := set $config "kafka" (dict "brokers" (join "," $brokers)) }}
+{{- end }}
 {{- end }}
 {{- $webhooks := $root.Values.webhooks }}
 {{- if and (eq $role "pop") $webhooks.allow }}

@@ -19,8 +19,10 @@ spec:
   ports:
     - { name: clients, port: 7101, targetPort: clients }
     - { name: admin, port: 7120, targetPort: operators }
+    {{- if .Values.kafka.enabled }}
     {{- range $port := untilStep 9092 (include "trunkline.lastKafkaPort" . | add1 | int) 1 }}
     - { name: kafka-{{ $port }}, port: {{ $port }} }
+    {{- end }}
     {{- end }}
   selector: { app.kubernetes.io/name: edge }
 ---
