@@ -179,6 +179,7 @@ async fn alter(call: &Call, topics: &Topics, changes: ResourceChanges, mode: Mod
     if changes.resource_type != TOPIC {
         return reject(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed in Trunkline");
     }
+    let _lock = topics.lock(call, &changes.resource_name).await?;
     let old = Settings::of(&options_to_change(call, &changes.resource_name).await?);
     let new = changed(if mode.replaces_all { Settings::default() } else { old.clone() }, &changes.configs)?;
     let paths = new.update_mask(&old);

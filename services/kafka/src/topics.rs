@@ -5,15 +5,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lru::LruCache;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use trunkline_api::status::{invalid, not_found, permission_denied, with_metadata};
 use trunkline_api::v1::{
     AckLevel, BatchRules, GetTopicRequest, ListTopicsRequest, Topic, TopicOptions, topic_service,
 };
 use trunkline_api::{Code, Status};
+use trunkline_cluster::topics::CreationLocks;
 use trunkline_rpc::CallContext;
 use trunkline_types::TopicName;
-use trunkline_types::access::Permission;
+use trunkline_types::access::{Permission, TopicPrefix};
 
 use crate::call::Call;
 use crate::settings::Settings;
@@ -61,11 +63,25 @@ pub(crate) struct Topics {
     pub(crate) auto_create: bool,
     /// Each topic with the time at which its last lookup started or ended.
     cache: Mutex<LruCache<String, (Arc<KnownTopic>, Instant)>>,
+    /// One lock for each topic whose settings are being changed.
+    locks: CreationLocks,
 }
 
 impl Topics {
     pub(crate) fn new(default_partitions: u32, auto_create: bool) -> Self {
-        Self { default_partitions, auto_create, cache: Mutex::new(LruCache::sparse(CACHED_MAX)) }
+        Self {
+            default_partitions,
+            auto_create,
+            cache: Mutex::new(LruCache::sparse(CACHED_MAX)),
+            locks: CreationLocks::default(),
+        }
+    }
+
+    /// Waits until no other request at this gateway changes the settings of a topic that the client may manage.
+    pub(crate) async fn lock(&self, call: &Call, name: &str) -> Result<OwnedMutexGuard<()>, Status> {
+        managed_name(call, name)?;
+        let key = TopicPrefix::new(name).map_err(|error| invalid("topic", error.to_string()))?;
+        Ok(self.locks.lock(&key).await)
     }
 
     /// Returns a topic on which the client has any permission, from the cache if possible. One caller refreshes an old

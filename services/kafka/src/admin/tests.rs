@@ -158,6 +158,22 @@ async fn cache_outlasts_failures_but_not_a_deletion() {
     assert_eq!(topics.find(&call, "t").await.unwrap_err().code(), Code::NotFound);
 }
 
+#[tokio::test(start_paused = true)]
+async fn change_of_settings_waits_for_the_previous_one() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[])], false).await;
+    let configs =
+        vec![ConfigChange { name: "segment.ms".to_owned(), operation: 0, value: Some("5".to_owned()) }];
+    let resources = vec![ResourceChanges { resource_type: 2, resource_name: "t".to_owned(), configs }];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+    let previous = topics.lock(&call, "t").await.unwrap();
+    let mut change = Box::pin(incremental_alter_configs(&call, &topics, request));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut change).await.is_err());
+    assert_eq!(cluster.lock().unwrap().listings, 0, "the old settings are read under the lock");
+    drop(previous);
+    assert_eq!(change.await.results[0].error_code, ErrorCode::NONE);
+}
+
 /// MirrorMaker sends such a request at every interval.
 #[tokio::test(start_paused = true)]
 async fn deleting_all_other_settings_updates_the_topic_once() {
