@@ -125,6 +125,23 @@ async fn takeover_keeps_the_generation() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn third_datacenter_coordinates_when_a_link_is_down() {
+    let (cluster, member) = member_in_sea().await;
+    cluster.network.cut(&Side::node("sea-pop-1"), &Side::node("nyc-pop-1"));
+    let (began, mut settled_rounds) = (Instant::now(), 0);
+    // Ten rounds span several scans.
+    while settled_rounds < 10 {
+        for at in ["nyc", "sea"] {
+            assert_eq!(heartbeat(&cluster, at, &member).await.unwrap(), GroupError::Unspecified);
+        }
+        sleep(Duration::from_secs(3)).await;
+        let running = DATACENTERS.map(|at| cluster.metric(at, "pop_coordinated_consumer_groups"));
+        settled_rounds = if running == [0, 1, 0] { settled_rounds + 1 } else { 0 };
+        assert!(began.elapsed() < Duration::from_secs(120), "{running:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn coordinator_without_a_quorum_fails_heartbeats() {
     let (cluster, member) = member_in_sea().await;
     cluster.network.cut(&Side::node("sea-pop-1"), &Side::node("nyc-pop-1"));
