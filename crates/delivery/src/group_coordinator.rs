@@ -175,6 +175,11 @@ impl GroupCoordinator {
         self.membership.members.is_empty() && self.offered_ids.is_empty() && self.outbox.is_saved()
     }
 
+    /// Returns whether `member_id` has joined, even if that is not saved yet.
+    pub fn has_member(&self, member_id: &str) -> bool {
+        members::position(&self.membership, member_id).is_ok()
+    }
+
     /// Returns the approximate size of the state in bytes.
     pub fn counted_bytes(&self) -> usize {
         let offered: usize = self.offered_ids.keys().map(|id| id.len() + MEMBER_OVERHEAD_BYTES).sum();

@@ -42,6 +42,14 @@ impl From<Status> for Unanswered {
 
 pub(super) type Reply = Result<Response, Unanswered>;
 
+/// How a call has made the membership larger.
+#[derive(Clone, Copy)]
+pub(super) struct Growth {
+    /// The number of the first save that includes the added bytes.
+    pub(super) save: u64,
+    pub(super) is_new_member: bool,
+}
+
 /// The way back to a caller.
 pub(super) struct ReplySender {
     sender: oneshot::Sender<Reply>,
@@ -49,6 +57,7 @@ pub(super) struct ReplySender {
     pending_at: Option<Instant>,
     /// Whether the call can make the membership larger.
     adds_bytes: bool,
+    growth: Option<Growth>,
     _memory: Reservation,
 }
 
@@ -58,7 +67,16 @@ impl ReplySender {
         let (sender, receiver) = oneshot::channel();
         let margin = PENDING_MARGIN.min(call.deadline.saturating_duration_since(Instant::now()) / 2);
         let adds_bytes = matches!(call.request, Call::Join(_) | Call::Sync(_));
-        (Self { sender, pending_at: Some(call.deadline - margin), adds_bytes, _memory: memory }, receiver)
+        (
+            Self {
+                sender,
+                pending_at: Some(call.deadline - margin),
+                adds_bytes,
+                growth: None,
+                _memory: memory,
+            },
+            receiver,
+        )
     }
 
     /// Ends the call because the group coordinator has stopped. A size limit does not fail heartbeats and leaves.
@@ -82,6 +100,24 @@ impl WaitingCalls {
         self.count += 1;
         self.senders.insert(CallId(self.count), sender);
         CallId(self.count)
+    }
+
+    pub(super) fn record_growth(&mut self, call: CallId, growth: Growth) {
+        self.senders.get_mut(&call).expect("the call is not answered yet").growth = Some(growth);
+    }
+
+    /// Fails the calls that made save number `save` exceed a size limit: the joins of its new members, or if there are none, the
+    /// other calls that added bytes to it.
+    pub(super) fn fail_growth(&mut self, save: u64, error: &Status) {
+        let growth = |sender: &ReplySender| sender.growth.filter(|growth| growth.save == save);
+        let has_new_member = self.senders.values().filter_map(growth).any(|growth| growth.is_new_member);
+        for (call, sender) in std::mem::take(&mut self.senders) {
+            if growth(&sender).is_some_and(|growth| growth.is_new_member == has_new_member) {
+                sender.abandon(&Unanswered::Failed(error.clone()));
+            } else {
+                self.senders.insert(call, sender);
+            }
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -138,6 +174,44 @@ pub(super) fn unknown_member(request: &Call) -> Response {
         Call::Heartbeat(_) => Response::Heartbeat(v1::HeartbeatConsumerGroupResponse { error }),
         Call::Leave(request) => {
             Response::Leave(v1::LeaveConsumerGroupResponse { errors: vec![error; request.members.len()] })
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_api::status;
+    use trunkline_rpc::Budget;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn size_limit_fails_new_members_first() {
+        let growth = |save, is_new_member| Some(Growth { save, is_new_member });
+        let (memory, error) = (Budget::new(1 << 20), status::quota_exceeded("full", Duration::from_secs(1)));
+        for (growths, expected) in [
+            ([None, growth(1, true), growth(2, false), growth(2, true)], [false, false, false, true]),
+            ([None, growth(1, true), growth(2, false), growth(3, true)], [false, false, true, false]),
+        ] {
+            let mut calls = WaitingCalls::default();
+            let receivers = growths.map(|growth| {
+                let request = Call::Join(v1::JoinConsumerGroupRequest::default());
+                let call = MemberCall {
+                    request,
+                    principal_tag: 0,
+                    deadline: Instant::now() + Duration::from_secs(9),
+                };
+                let (sender, receiver) = ReplySender::new(&call, memory.force_reserve(0, 0, 1));
+                let call = calls.add(sender);
+                if let Some(growth) = growth {
+                    calls.record_growth(call, growth);
+                }
+                receiver
+            });
+            calls.fail_growth(2, &error);
+            let failed =
+                receivers.map(|mut receiver| matches!(receiver.try_recv(), Ok(Err(Unanswered::Failed(_)))));
+            assert_eq!(failed, expected);
         }
     }
 }

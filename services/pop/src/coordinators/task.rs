@@ -10,6 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
+use trunkline_api::Code;
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_delivery::group_coordinator::{CallId, Effect, GroupCoordinator, Response};
 use trunkline_ports::NodeContext;
@@ -19,7 +20,7 @@ use trunkline_types::ConsumerGroupName;
 use trunkline_types::limits::CLOCK_JUMP_MAX;
 use trunkline_wire::internal::forward_member_call_request::Call;
 
-use super::calls::{ReplySender, Unanswered, WaitingCalls};
+use super::calls::{Growth, ReplySender, Unanswered, WaitingCalls};
 use super::ownership::{Acquisition, Ownership};
 use crate::positions::offsets::OffsetClient;
 
@@ -146,7 +147,7 @@ impl<'a> Task<'a> {
             let (slept_at, wake_at) = (Instant::now(), self.wake_at(calls));
             let completed = tokio::select! {
                 biased;
-                Some(result) = self.requests.next() => Some(result?),
+                Some(result) = self.requests.next() => Some(result.map_err(|reason| self.stop(reason, calls))?),
                 _ = inbox.recv_many(&mut commands, INBOX_MAX) => None,
                 () = sleep_until(wake_at) => None,
             };
@@ -164,7 +165,10 @@ impl<'a> Task<'a> {
             }
             for (request, sender) in commands.drain(..) {
                 may_have_resized |= !matches!(request, Call::Heartbeat(_));
-                self.handle(now_ms, calls.add(sender), request);
+                let call = calls.add(sender);
+                if let Some(growth) = self.handle(now_ms, call, request) {
+                    calls.record_growth(call, growth);
+                }
             }
             self.machine.tick(now_ms);
             for call in calls.take_due() {
@@ -191,7 +195,22 @@ impl<'a> Task<'a> {
         !calls.is_empty() && self.requests.is_empty()
     }
 
-    fn handle(&mut self, now_ms: u64, call: CallId, request: Call) {
+    /// Returns the outcome for the waiting calls after a failed request. A size limit fails only the calls that caused it.
+    fn stop(&self, reason: Unanswered, calls: &mut WaitingCalls) -> Unanswered {
+        match reason {
+            Unanswered::Failed(error) if error.code() == Code::ResourceExhausted => {
+                calls.fail_growth(self.saves, &error);
+                Unanswered::Retry(None)
+            }
+            other => other,
+        }
+    }
+
+    /// Passes a call to the state machine, and returns how it has made the membership larger, if it has.
+    fn handle(&mut self, now_ms: u64, call: CallId, request: Call) -> Option<Growth> {
+        let is_new_member = matches!(&request, Call::Join(join) if !self.machine.has_member(&join.member_id));
+        let bytes_before =
+            matches!(request, Call::Join(_) | Call::Sync(_)).then(|| self.machine.counted_bytes());
         match request {
             Call::Join(request) => {
                 let process = &self.context.ctx.process;
@@ -204,6 +223,8 @@ impl<'a> Task<'a> {
             }
             Call::Leave(request) => self.machine.leave(now_ms, call, &request.members),
         }
+        let has_grown = bytes_before.is_some_and(|bytes| self.machine.counted_bytes() > bytes);
+        has_grown.then_some(Growth { save: self.saves + 1, is_new_member })
     }
 
     /// The reservation cannot fail, because the memory is already in use. It makes further calls fail instead.
