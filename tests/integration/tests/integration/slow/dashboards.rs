@@ -40,7 +40,8 @@ async fn no_panel_is_empty() {
         Prometheus::start_secure(&[dev.address("nyc", "admin")], RULES, &dev.data(DEV)).await
     {
         for (title, expression) in ["slo.json", "system.json", "topics.json"].into_iter().flat_map(queries) {
-            if title == EXPECTED_EMPTY {
+            // The probe creates no consumer group.
+            if title == EXPECTED_EMPTY || expression.contains("trunkline_consumer_group_lag_") {
                 // The query must still be valid.
                 prometheus.query(&expression);
                 continue;
