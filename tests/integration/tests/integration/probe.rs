@@ -53,6 +53,9 @@ async fn partition_delays_only_affected_pairs() {
         .await;
     }
     kafka_check(&dev, "sea", "good").await;
+    // The alerts use the lag of consumer groups, and the probe creates none.
+    dev.cli(&["topics", "create", "orders"]);
+    dev.cli(&["consumer-groups", "reset", "billing", "orders", "--offset", "0", "--yes"]);
     dev.cli(&["cut", "sea"]);
     for (from, to) in [("nyc", "sea"), ("sea", "mci")] {
         eventually(TIMEOUT, &format!("late messages from {from} to {to}"), async || {
