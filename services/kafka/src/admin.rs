@@ -155,7 +155,13 @@ async fn create_topic(
 ) -> Result<(), AdminError> {
     managed_name(call, &new.name)?;
     check_new_name(&new.name)?;
-    let options = new_options(&new, topics.default_partitions)?;
+    let exists = || AdminError::from(already_exists(format!("Topic '{}' already exists.", new.name)));
+    let options = new_options(&new, topics.default_partitions);
+    // As in Kafka, this error takes precedence.
+    if options.is_err() && options_to_change(call, &new.name).await.is_ok() {
+        return Err(exists());
+    }
+    let options = options?;
     let is_new = if validate_only {
         match options_to_change(call, &new.name).await {
             Err(error) if error.code() == Code::NotFound => true,
@@ -170,7 +176,7 @@ async fn create_topic(
             result => result?.created,
         }
     };
-    if is_new { Ok(()) } else { Err(already_exists(format!("Topic '{}' already exists.", new.name)).into()) }
+    if is_new { Ok(()) } else { Err(exists()) }
 }
 
 /// Every datacenter stores every partition, so the replication factor and the brokers of assignments are ignored.
@@ -297,7 +303,7 @@ pub(crate) async fn delete_records(
         move |(number, (position, allowed, partition)): (usize, Trim)| async move {
             let (index, deadline) = (partition.index, trim_deadline(start, end, number, count));
             let result = match allowed {
-                Ok(()) => trim(call, &named[position].name, partition, deadline)
+                Ok(policy) => trim(call, &named[position].name, policy, partition, deadline)
                     .await
                     .map_err(|error| error.report(call).code),
                 Err(code) => Err(code),
@@ -314,7 +320,14 @@ pub(crate) async fn delete_records(
 }
 
 /// The position of a topic in the request, the result of its [`check_trim`], and one of its partitions.
-type Trim = (usize, Result<(), ErrorCode>, DeleteRecordsPartition);
+type Trim = (usize, Result<TrimPolicy, ErrorCode>, DeleteRecordsPartition);
+
+/// Whether a topic's `cleanup.policy` lets clients delete records.
+#[derive(Clone, Copy)]
+enum TrimPolicy {
+    Allowed,
+    Forbidden { partitions: u32 },
+}
 
 /// Returns the deadline of trim `number` of `count`. Each round of concurrent trims gets an equal share of the time, so that
 /// all are committed even if each then waits for a datacenter that is away.
@@ -323,8 +336,13 @@ fn trim_deadline(start: Instant, end: Instant, number: usize, count: usize) -> I
     start + end.saturating_duration_since(start) / rounds(count) * rounds(number + 1)
 }
 
-/// Checks that a request with `count` partitions may delete records of the topic `name`.
-async fn check_trim(call: &Call, topics: &Topics, name: &str, count: usize) -> Result<(), AdminError> {
+/// Checks that a request with `count` partitions may name the topic `name`, and returns the topic's policy.
+async fn check_trim(
+    call: &Call,
+    topics: &Topics,
+    name: &str,
+    count: usize,
+) -> Result<TrimPolicy, AdminError> {
     if count > PARTITIONS_MAX as usize {
         return reject(
             ErrorCode::INVALID_REQUEST,
@@ -337,19 +355,26 @@ async fn check_trim(call: &Call, topics: &Topics, name: &str, count: usize) -> R
     managed_name(call, name)?;
     let options = topics.load(call, name, call.context.deadline).await?.options.unwrap_or_default();
     if Settings::of(&options).is_only_compacted() {
-        return reject(ErrorCode::POLICY_VIOLATION, "the topic's cleanup.policy does not include delete");
+        return Ok(TrimPolicy::Forbidden { partitions: options.partition_count().get() });
     }
-    Ok(())
+    Ok(TrimPolicy::Allowed)
 }
 
 /// Returns the partition's first offset after the trim.
 async fn trim(
     call: &Call,
     name: &str,
+    policy: TrimPolicy,
     wanted: DeleteRecordsPartition,
     deadline: Instant,
 ) -> Result<i64, AdminError> {
     let partition = u32::try_from(wanted.index).map_err(|_| not_found("the partition is negative"))?;
+    if let TrimPolicy::Forbidden { partitions } = policy {
+        if partition >= partitions {
+            return Err(not_found(format!("topic {name} has no partition {partition}")).into());
+        }
+        return reject(ErrorCode::POLICY_VIOLATION, "the topic's cleanup.policy does not include delete");
+    }
     // The offset -1 selects the end, and so does the ID 0.
     let below = u64::try_from(i128::from(wanted.offset) + 1)
         .map_err(|_| Status::out_of_range("the offset is negative"))?;

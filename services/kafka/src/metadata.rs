@@ -79,7 +79,9 @@ async fn count_partitions(
 ) -> (String, Result<u32, ErrorCode>) {
     let mut found = topics.load(call, &name, deadline).await;
     let is_missing = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
-    if is_missing && may_create && topics::managed_name(call, &name).is_ok() {
+    if is_missing && let Err(error) = check_new_name(&name) {
+        found = Err(error);
+    } else if is_missing && may_create && topics::managed_name(call, &name).is_ok() {
         found = match create(call, &name, topics.default_partitions, deadline).await {
             Ok(()) => topics.load(call, &name, deadline).await,
             Err(error) => Err(error),
@@ -99,7 +101,6 @@ async fn count_partitions(
 
 /// Creates a topic, unless another client has just done so.
 async fn create(call: &Call, name: &str, partitions: u32, deadline: Instant) -> Result<(), Status> {
-    check_new_name(name)?;
     let options = Some(TopicOptions { partitions, ..TopicOptions::default() });
     let request = CreateTopicRequest { topic: name.to_owned(), options };
     let timeout = deadline.saturating_duration_since(Instant::now());

@@ -106,7 +106,13 @@ impl Producer {
         let find = move |name: String| async move {
             let known = topics.find(call, &name).await?;
             let (local_acks, bytes_max, rules) = (known.local_acks, known.batch_bytes_max, known.rules);
-            Ok::<_, Status>(Destination { local_acks, everywhere: known.everywhere, bytes_max, rules })
+            Ok::<_, Status>(Destination {
+                partitions: known.partitions,
+                local_acks,
+                everywhere: known.everywhere,
+                bytes_max,
+                rules,
+            })
         };
         self.produce_with(call, request, find).await
     }
@@ -151,6 +157,10 @@ impl Producer {
                     Ok(push) => within(call, deadline, self.send(call, index, push)).await,
                     Err(failure) => Err(failure),
                 };
+                let result = result.map_err(|failure| match &destination {
+                    Ok(to) => to.refine(index, failure),
+                    Err(_) => failure,
+                });
                 match &result {
                     Ok(_) => self.state().detector.on_sent(&name, index, started),
                     Err(failure) => self.state().on_failure(&name, entry, failure.code),

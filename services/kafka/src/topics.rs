@@ -31,6 +31,7 @@ pub(crate) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A topic as it was at most a few seconds ago, unless lookups fail.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct KnownTopic {
+    pub(crate) partitions: u32,
     /// Whether producers are acknowledged at LOCAL.
     pub(crate) local_acks: bool,
     /// Whether the default ack level is EVERYWHERE.
@@ -46,6 +47,7 @@ impl KnownTopic {
         let options = topic.options.as_ref().unwrap_or(&none);
         let settings = Settings::of(options);
         Self {
+            partitions: topic.partition_count().get(),
             local_acks: options.kafka_local_acks,
             everywhere: options.default_ack_level() == AckLevel::Everywhere,
             batch_bytes_max: settings.batch_bytes_max(),

@@ -102,7 +102,8 @@ def test_producer_retries_until_the_cluster_is_back(processes, library, stopped)
 )
 def test_producer_goes_on_after_a_rejected_record(shared, broker, topic, library, rejected, error):
     assert broker.create(topic, settings={"max.message.bytes": 2000, "cleanup.policy": "compact"}) == "NONE"
-    with Producer(library, shared.kafka(), enable_idempotence=True) as producer:
+    # With any broker, kafka-python's idempotent producer stops after an error that it cannot retry.
+    with Producer(library, shared.kafka(), enable_idempotence=library != "kafka-python") as producer:
         assert producer.write(topic, Record(b"before", b"key")) == [0]
         with pytest.raises(Exception, check=lambda raised: re.search(error, repr(raised))):
             producer.write(topic, rejected)

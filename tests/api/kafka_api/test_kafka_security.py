@@ -1,5 +1,6 @@
 """TLS, tokens, certificates, grants, quotas and the audit log apply to Kafka's clients."""
 
+import contextlib
 import json
 import time
 
@@ -129,8 +130,9 @@ def test_revoked_grant_applies_to_an_open_connection(secured, admin, topic):
         secured.change_policy(f"acl revoke {topic} consume --prefix {topic}")
         assert connection.fetch(topic).error_code == "TOPIC_AUTHORIZATION_FAILED"
         secured.change_policy(f"acl grant {topic} consume --prefix {topic}", f"acl revoke {topic} push --prefix {topic}")
-        # The revocation also ends the connection's stream, which is a retryable error.
-        assert connection.produce(topic, batch([b"after"])).error_code != "NONE"
+        # The revocation also ends the connection's stream, so the broker closes the connection, at once or after a retryable error.
+        with contextlib.suppress(ConnectionError):
+            assert connection.produce(topic, batch([b"after"])).error_code != "NONE"
     with connect(secured, credential=secured.principal(topic)) as connection:
         assert connection.produce(topic, batch([b"after"])).error_code == "TOPIC_AUTHORIZATION_FAILED"
     assert admin.offset(topic).offset == 1

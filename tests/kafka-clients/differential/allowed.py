@@ -56,5 +56,6 @@ ALLOWED = {
     "synonyms": Difference("DescribeConfigs", "synonym"),
     "log directory": Difference("DescribeLogDirs", "directory", ("*/log_dir", "*/partition_size")),
     "epoch of a commit": Difference("OffsetFetch", "epoch", ("*/committed_leader_epoch",), ours_is(-1)),
+    "old assignment": Difference("DescribeGroups", "previous assignment", ("*/member_assignment",), ours_is(b"")),
     "empty group ID": Difference("OffsetCommit", "empty group ID"),
 }

@@ -122,6 +122,11 @@ class Pair(Requests, contextlib.AbstractContextManager):
             for connection in side.connections.values():
                 connection.__exit__()
 
+    def reconnect(self, client_id="test"):
+        """After a batch that the client may retry, our gateway stores nothing more in its partition on that connection."""
+        for side in self.sides:
+            side.connections.pop(client_id).__exit__()
+
     def send(self, api, client_id="test", **request):
         # pytest shows these lines if the test fails.
         print(f"{client_id}: {api} {request!r:.400}")

@@ -105,11 +105,13 @@ class Sequence:
             state.end += len(records)
             if producer:
                 state.sequence, state.last_batch = state.sequence + len(records), encoded
+        elif producer:
+            self.pair.reconnect()
 
     def retry(self):
         topic, index, state = self.partition()
-        if state.last_batch:
-            self.pair.produce(topic, state.last_batch, index)
+        if state.last_batch and self.pair.produce(topic, state.last_batch, index).error_code != "NONE":
+            self.pair.reconnect()
 
     def fetch(self):
         (topic, index, state), version = self.partition(), self.version("Fetch", 10 if "zstd" in self.codecs else 0)

@@ -6,6 +6,7 @@ import time
 
 import pytest
 from allowed import ALLOWED
+from client import wait_until
 from cluster import ROOT
 from kafka_api.wire import APPEND, CODECS, DELETE, EARLIEST, LATEST, MAX_TIMESTAMP, MESSAGES, SUBTRACT, VERSIONS, Record, batch, values
 from members import Members
@@ -145,6 +146,8 @@ def test_rejected_batches(pair, topic):
         pair.fetch(name, partition=partition)
         pair.offset(name, partition=partition)
         pair.trim(name, 0, partition)
+    for _ in range(2):
+        pair.produce(topic, batch([good], producer_id=7, epoch=0, sequence=0), 1)
     pair.trim(topic, 0)
     pair.fetch(topic)
 
@@ -165,6 +168,9 @@ def test_fetch_sessions(pair, topic):
 
 def test_idempotent_producer(pair, topic):
     pair.create(topic)
+    # Kafka fetches its first producer IDs on demand.
+    kafka = pair.sides[0].connection("marker")
+    wait_until(lambda: kafka.InitProducerId(transactional_id=None, transaction_timeout_ms=60_000).error_code == "NONE")
     for version in versions("InitProducerId"):
         pair.InitProducerId(version=version, transactional_id=None, transaction_timeout_ms=60_000)
 
@@ -178,6 +184,8 @@ def test_idempotent_producer(pair, topic):
     send(0, epoch=2)
     assert values(pair.fetch(topic).records) == [b"0", b"1", b"2", b"3", b"4", b"5", b"0", b"1"]
     assert send(0, 3, epoch=2, differs="regrouped retry").base_offset == 6
+    assert send(10, epoch=2, differs="sequence gap").error_code == "NOT_ENOUGH_REPLICAS"
+    pair.reconnect()
     assert send(10, epoch=2, differs="sequence gap").base_offset == 9
     assert send(6, epoch=1, differs="old epoch").base_offset == 11
     refused = pair.FindCoordinator(key=topic, key_type=1, differs="transactions")
@@ -260,6 +268,7 @@ def test_members_in_each_phase(pair, topic):
     members = Members(pair, topic, topic, probe)
     for name, protocols in [("a", ["range", "sticky"]), ("b", ["range", "sticky"]), ("static", ["sticky"])]:
         members.add(name, protocols)
+        assert all(one.member_assignment for one in pair.group(topic).members)
         probe()
     members.restart("static")
     members.delete_offset(topic)

@@ -127,6 +127,7 @@ async fn creation_reports_kafkas_errors() {
         let request = vec![NewTopic { replication_factor: 9, ..new() }];
         assert_eq!(create(&call, &topics, request, validate_only).await, [expected]);
     }
+    assert_eq!(create(&call, &topics, vec![new_topic(&[("unknown", "1")])], false).await, [exists]);
     assert_eq!(cluster.lock().unwrap().options.as_ref().unwrap().partitions, 3);
 }
 

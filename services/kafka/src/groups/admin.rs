@@ -91,7 +91,7 @@ async fn describe(call: &Call, group_id: String) -> (DescribedGroup, Option<Rese
     (DescribedGroup { group_id, ..group }, reservation)
 }
 
-/// As in Kafka, only a stable consumer group shows its protocol, and the metadata and assignments of its members.
+/// Only a stable consumer group shows its protocol, and the metadata and assignments of its members.
 fn description(membership: v1::Membership) -> DescribedGroup {
     let state = membership.state();
     let protocol = (state == ConsumerGroupState::Stable).then_some(membership.protocol);

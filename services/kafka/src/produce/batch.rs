@@ -15,6 +15,8 @@ const ZSTD_VERSION: i16 = 7;
 /// The settings of a topic that concern producers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Destination {
+    /// The cached number of partitions, which can be too low.
+    pub(super) partitions: u32,
     pub(super) local_acks: bool,
     pub(super) everywhere: bool,
     /// `max.message.bytes`, which limits the compressed batch.
@@ -23,6 +25,19 @@ pub(super) struct Destination {
 }
 
 impl Destination {
+    /// Returns the error of a batch that was not sent. As in Kafka, a missing partition takes precedence over the size, and
+    /// over an earlier failure. Only the push server can confirm that it is missing, so this alone rejects no batch.
+    pub(super) fn refine(self, partition: i32, failure: Failure) -> Failure {
+        let is_missing = i64::from(partition) >= i64::from(self.partitions);
+        if is_missing && matches!(failure.code, ErrorCode::MESSAGE_TOO_LARGE | ErrorCode::NOT_ENOUGH_REPLICAS)
+        {
+            let message =
+                format!("partition is {partition}, but the topic has {} partitions", self.partitions);
+            return Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, message);
+        }
+        failure
+    }
+
     /// Makes the checks that need only the batch's header. The push server makes the others.
     pub(super) fn request(
         self,

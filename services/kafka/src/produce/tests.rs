@@ -27,6 +27,7 @@ fn respond(index: u64, request: &PushStreamRequest) -> Result<PushStreamResponse
     let mut result = PushResult::default();
     match request.topic.as_str() {
         "busy" => result.error = Some(status::to_message(&status::overloaded("", LATENCY))),
+        "narrow" => result.error = Some(status::to_message(&status::not_found(""))),
         "revoked" => return Err(status::permission_denied("")),
         _ if request.ack_level() == AckLevel::Ordered => result.message_id = index + 1,
         _ => {}
@@ -72,6 +73,7 @@ impl Fixture {
         let find = move |name: String| async move {
             sleep(lookup).await;
             let destination = Destination {
+                partitions: 1,
                 local_acks: name == "local",
                 everywhere: name == "everywhere",
                 bytes_max: 500,
@@ -213,6 +215,17 @@ async fn retryable_error_stops_its_partition_and_closes_the_connection() {
         assert_eq!(fixture.produce(request(topic)).await.error_code, ErrorCode::NOT_ENOUGH_REPLICAS);
         assert_eq!(fixture.received().len(), 1);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn missing_partition_is_reported_each_time() {
+    let fixture = Fixture::new();
+    for bytes in [1, 1, 500] {
+        let mut request = with_records("narrow", idempotent(&records(2, bytes), 0, 0));
+        request.topics[0].partitions[0].index = 1;
+        assert_eq!(fixture.produce(request).await.error_code, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION);
+    }
+    assert!(!fixture.producer.must_close());
 }
 
 #[tokio::test(start_paused = true)]
