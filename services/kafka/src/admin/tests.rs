@@ -127,6 +127,7 @@ async fn creation_reports_kafkas_errors() {
         let request = vec![NewTopic { replication_factor: 9, ..new() }];
         assert_eq!(create(&call, &topics, request, validate_only).await, [expected]);
     }
+    assert_eq!(create(&call, &topics, vec![new_topic(&[("unknown", "1")])], false).await, [exists]);
     assert_eq!(cluster.lock().unwrap().options.as_ref().unwrap().partitions, 3);
 }
 
@@ -156,6 +157,22 @@ async fn cache_outlasts_failures_but_not_a_deletion() {
     assert!(topics.find(&call, "t").await.is_ok(), "it was checked just now");
     tokio::time::advance(Duration::from_secs(2)).await;
     assert_eq!(topics.find(&call, "t").await.unwrap_err().code(), Code::NotFound);
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_of_settings_waits_for_the_previous_one() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[])], false).await;
+    let configs =
+        vec![ConfigChange { name: "segment.ms".to_owned(), operation: 0, value: Some("5".to_owned()) }];
+    let resources = vec![ResourceChanges { resource_type: 2, resource_name: "t".to_owned(), configs }];
+    let request = IncrementalAlterConfigsRequest { resources, validate_only: false };
+    let previous = topics.lock(&call, "t").await.unwrap();
+    let mut change = Box::pin(incremental_alter_configs(&call, &topics, request));
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut change).await.is_err());
+    assert_eq!(cluster.lock().unwrap().listings, 0, "the old settings are read under the lock");
+    drop(previous);
+    assert_eq!(change.await.results[0].error_code, ErrorCode::NONE);
 }
 
 /// MirrorMaker sends such a request at every interval.
@@ -217,6 +234,15 @@ async fn deleting_records_looks_a_topic_up_once_and_limits_the_partitions() {
         assert!(results.iter().map(|result| result.error_code).eq((0..count).map(|_| expected)));
         assert_eq!(cluster.lock().unwrap().listings, 1);
     }
+}
+
+#[test]
+fn waiting_trims_leave_time_for_the_later_ones() {
+    let start = Instant::now();
+    let end = start + std::time::Duration::from_secs(20);
+    let ms = |(number, count): (usize, usize)| (trim_deadline(start, end, number, count) - start).as_millis();
+    let trims = [(127, 128), (127, 1_024), (128, 1_024), (1_023, 1_024)];
+    assert_eq!(trims.map(ms), [20_000, 2_500, 5_000, 20_000]);
 }
 
 #[tokio::test(start_paused = true)]
