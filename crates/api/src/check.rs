@@ -20,7 +20,7 @@ pub use crate::content::size;
 use crate::content::{headers_bytes, pairs_bytes};
 use crate::convert::{duration, timestamp};
 use crate::status::invalid;
-use crate::v1::{AckLevel, Compression, LargeMessage, Message, TopicOptions};
+use crate::v1::{AckLevel, CleanupPolicy, Compression, LargeMessage, Message, TopicOptions};
 
 /// Checks the number and the total size of the messages in one request.
 ///
@@ -232,8 +232,8 @@ fn entries(
     Ok(())
 }
 
-/// Checks that a topic's default ack level, maximum message size, labels, default TTL and retention settings are
-/// within their limits.
+/// Checks that a topic's default ack level, maximum message size, labels, default TTL, compaction and retention
+/// settings are within their limits.
 ///
 /// # Errors
 /// `INVALID_ARGUMENT` with the field and the limit.
@@ -256,7 +256,28 @@ pub fn topic_options(options: &TopicOptions) -> Result<(), Status> {
         within("options.default_ttl", ttl, TTL_MIN, TTL_MAX)?;
     }
     crate::partitions::check_options(options)?;
+    compaction(options)?;
     retention(options)
+}
+
+fn compaction(options: &TopicOptions) -> Result<(), Status> {
+    let policy = options.cleanup_policy;
+    let policy = CleanupPolicy::try_from(policy)
+        .map_err(|_| invalid("options.cleanup_policy", format!("is {policy}, which is no cleanup policy")))?;
+    if policy == CleanupPolicy::Compact && (options.retention_age.is_some() || options.retention_bytes > 0) {
+        let problem =
+            "is COMPACT, which allows neither retention_age nor retention_bytes; use COMPACT_AND_DELETE";
+        return Err(invalid("options.cleanup_policy", problem));
+    }
+    if options.is_compacted() && options.retain_until_acknowledged.is_some() {
+        return Err(invalid("options.retain_until_acknowledged", "cannot be set on a compacted topic"));
+    }
+    let at_least = |field: &str, time: Option<prost_types::Duration>, min: Duration| {
+        time.map_or(Ok(min), |time| within(field, time, min, RETENTION_AGE_MAX))
+    };
+    at_least("options.tombstone_retention", options.tombstone_retention, Duration::ZERO)?;
+    let lag_min = at_least("options.compaction_lag_min", options.compaction_lag_min, Duration::ZERO)?;
+    at_least("options.compaction_lag_max", options.compaction_lag_max, lag_min).map(drop)
 }
 
 fn retention(options: &TopicOptions) -> Result<(), Status> {

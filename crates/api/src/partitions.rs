@@ -117,10 +117,8 @@ impl TopicOptions {
             let restored = self.restore.zip(self.restored_partitions.get(partition.index() - 1).copied());
             Self {
                 declared_lost_below: self.partitions_lost_below.get(&partition.get()).copied().unwrap_or(0),
-                restore: restored.map(|(restore, RestoredPartition { first_id, last_id })| TopicRestore {
-                    first_id,
-                    last_id,
-                    ..restore
+                restore: restored.map(|(restore, RestoredPartition { first_id, last_id, gaps })| {
+                    TopicRestore { first_id, last_id, gaps, ..restore }
                 }),
                 ..shared.clone()
             }
@@ -214,7 +212,7 @@ mod tests {
             declared_lost_below: 4,
             partitions_lost_below: BTreeMap::from([(2, 9)]),
             restore: Some(restore),
-            restored_partitions: vec![RestoredPartition { first_id: 5, last_id: 6 }],
+            restored_partitions: vec![RestoredPartition { first_id: 5, last_id: 6, gaps: None }],
             ..shared.clone()
         };
         let restored = TopicOptions {

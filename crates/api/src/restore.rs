@@ -10,15 +10,16 @@ impl TopicOptions {
         self.restore.is_some_and(|restore| !restore.complete)
     }
 
-    /// Returns the ID with which the topic started. It is 1 unless the topic was restored.
+    /// Returns the ID with which the topic started. It is 1 unless the topic was restored. Restored IDs with gaps precede it,
+    /// because they are in the compacted log.
     pub fn first_id(&self) -> MessageId {
-        MessageId(self.restore.map_or(1, |restore| restore.first_id))
+        MessageId(self.restore.map_or(1, |restore| restore.gaps.map_or(restore.first_id, |gaps| gaps.below)))
     }
 
     /// Returns the restored IDs of each partition, in order. Omits the partitions that were not restored.
     pub fn restored_ranges(&self) -> Vec<RestoredPartition> {
-        let Some(TopicRestore { first_id, last_id, .. }) = self.restore else { return Vec::new() };
-        [&[RestoredPartition { first_id, last_id }][..], &self.restored_partitions[..]].concat()
+        let Some(TopicRestore { first_id, last_id, gaps, .. }) = self.restore else { return Vec::new() };
+        [&[RestoredPartition { first_id, last_id, gaps }][..], &self.restored_partitions[..]].concat()
     }
 }
 

@@ -31,11 +31,12 @@ pub trait Cluster {
         waiting: bool,
     ) -> Result<Vec<u8>, Status>;
 
-    /// Calls `BackupService.RestoreLargeMessage` with the chunks of `payload`, and returns the partition's next ID.
+    /// Calls `BackupService.RestoreLargeMessage` with the chunks of `payload`, and returns its `next_id`.
     async fn restore_large_message(
         &self,
         topic: v1::TopicReference,
         message: v1::SavedMessage,
+        gap_position: Option<v1::GapPosition>,
         payload: Bytes,
     ) -> Result<u64, Status>;
 

@@ -15,6 +15,9 @@
 //!
 //! These steps are one *pass*. A topic at its retention limit loses its oldest messages before the first pass can copy
 //! them. Another pass then saves the later state of the cluster. It reuses the saved messages, and copies only new ones.
+//!
+//! A compaction can remove a message in favor of one that got its ID after step 1. Steps 1, 3 and 4 are then repeated for that
+//! partition alone. That is safe, because no message leaves it for a place that was read earlier.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +29,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
 use tokio::time::Instant;
 use trunkline_api::convert::timestamp;
-use trunkline_api::{Code, v1};
+use trunkline_api::{Code, Status, v1};
 use trunkline_types::access::PROBE_TOPIC_PREFIX;
 use trunkline_types::limits::PEER_NUMBER_MAX;
 use trunkline_types::releases::{Cutoff, DueKey};
@@ -38,6 +41,7 @@ use crate::format::{
     Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, entry_count,
     id_count, id_of, large_of, partitioned, progress_in, sha256,
 };
+use crate::gaps::{GapFinder, compacted_part};
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
 use crate::producers::Producers;
@@ -50,6 +54,8 @@ const OBJECT_BYTES_MAX: usize = 16 << 20;
 const OBJECT_MESSAGES_MAX: usize = 50_000;
 /// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
 const ENTRY_BYTES: usize = 64;
+/// The number of attempts to copy a partition that compactions keep changing.
+const COPY_ATTEMPTS: usize = 10;
 
 /// The options of [`create`].
 #[derive(Clone, Debug)]
@@ -71,8 +77,9 @@ impl Default for CreateOptions {
 
 /// Takes a backup of all topics and of the access policy. Copies only the messages that the previous backup lacks.
 ///
-/// If the copy cannot keep up with retention, or a topic has an unreadable message, the backup is committed without the
-/// expired messages or without that topic. The caller must check [`Backup::missing`].
+/// If the copy cannot keep up with retention, or a topic has an unreadable message or is compacted again and again, the
+/// backup is committed without the expired messages or without that topic.
+/// The caller must check [`Backup::missing`].
 ///
 /// Omits the cluster's own topics, topics whose restore is incomplete, and topics that are deleted meanwhile. If the
 /// call fails or is dropped, the earlier backups stay valid, and the next call reuses the partitions that it finished.
@@ -194,7 +201,7 @@ impl Saved {
 
 /// Combines all partitions of one topic, which are in order.
 fn topic_entry(partitions: &[Saved]) -> TopicEntry {
-    let (topic, PartitionEntry { first_id, last_id, index }) =
+    let (topic, PartitionEntry { first_id, last_id, index, compacted }) =
         (&partitions[0].topic, partitions[0].entry.clone());
     let further_partitions = partitions[1..].iter().map(|saved| saved.entry.clone()).collect();
     TopicEntry {
@@ -204,6 +211,7 @@ fn topic_entry(partitions: &[Saved]) -> TopicEntry {
         last_id,
         index,
         further_partitions,
+        compacted,
     }
 }
 
@@ -219,6 +227,8 @@ struct Draft {
     waiting_keys: Vec<DueKey>,
     /// The lowest position of a saved subscription in the partition.
     lowest_position: Option<u64>,
+    /// The number of messages in the partition, if it has been compacted.
+    remaining_messages: Option<u64>,
 }
 
 impl Draft {
@@ -259,7 +269,9 @@ impl<C: Cluster> Run<'_, C> {
             for Saved { topic, entry, wanted_id, .. } in
                 saved.iter().filter(|saved| saved.expired_count() > 0)
             {
-                wanted.entry(key(topic)).or_insert((*wanted_id, id_count(*wanted_id, entry.last_id)));
+                wanted
+                    .entry(key(topic))
+                    .or_insert((*wanted_id, entry.first_id - *wanted_id + entry.range().count()));
             }
             let expired: u64 = saved.iter().map(Saved::expired_count).sum();
             if expired == 0 || expired > expired_before / 2 {
@@ -405,6 +417,7 @@ impl<C: Cluster> Run<'_, C> {
         let unfinished = draft.lowest_position.map_or(u64::MAX, |position| position + 1);
         index.first_id = range.first_id.min(unfinished).max(index.first_id);
         index.last_id = range.last_id;
+        draft.remaining_messages = (range.compacted_below > 0).then_some(range.messages);
         index.released = released_numbers(&keys, &range.released.unwrap_or_default());
         (index.cluster_id, index.topic) = (self.cluster_id, range.topic.unwrap_or_default());
         index.partition = draft.topic.partition;
@@ -414,25 +427,53 @@ impl<C: Cluster> Run<'_, C> {
         Ok(draft)
     }
 
-    async fn copy_messages(&self, draft: Draft) -> Result<Saved, Error> {
-        let Draft { topic, mut index, mut producers, covered_id, .. } = draft;
-        let (base, wanted_id) = (self.bases.get(&key(&topic)), index.first_id);
+    async fn copy_messages(&self, mut draft: Draft) -> Result<Saved, Error> {
+        let (base, wanted_id) = (self.bases.get(&key(&draft.topic)), draft.index.first_id);
         if let Some(base) = base {
-            reuse(&mut index, self.location.decode(base).await?);
+            reuse(&mut draft.index, self.location.decode(base).await?, draft.remaining_messages);
         }
+        let mut attempts = 1;
+        while !self.copy_new_messages(&mut draft).await? {
+            if attempts == COPY_ATTEMPTS {
+                return Err(Status::data_loss(format!(
+                    "a compaction has overtaken the copy {attempts} times"
+                ))
+                .into());
+            }
+            attempts += 1;
+            // The options stay, because they have decided how many partitions are saved.
+            let (first_id, topic) = (draft.index.first_id, mem::take(&mut draft.index.topic));
+            draft = self.read_last_id(self.read_producers_and_waiting(draft).await?).await?;
+            (draft.index.first_id, draft.index.topic) = (first_id, topic);
+        }
+        let index = TopicIndex { producers: draft.producers.into_saved(), ..draft.index };
+        self.put_index(index, base, wanted_id).await
+    }
 
+    /// Copies the messages that the draft's objects lack. Returns `false` if a compaction has overtaken the copy.
+    async fn copy_new_messages(&self, draft: &mut Draft) -> Result<bool, Error> {
+        let (index, covered_id) = (&mut draft.index, draft.covered_id);
         let from = index.ranges.last().map_or(index.first_id, |range| range.last_id + 1);
-        let mut reader = Reader::new(self.cluster, self.transfer, topic, from, index.last_id);
-        let mut batch = Batch::default();
+        // A compacted message has no deduplication key, so the producer state must cover it.
+        let mut reader = Reader::new(self.cluster, self.transfer, draft.topic.clone(), from, index.last_id)
+            .with_uncompacted_id(covered_id + 1)
+            .continuing(index.ranges.last().map(|_| index.compacted_below));
+        let (mut batch, mut is_complete) = (Batch::default(), true);
         while let Some(item) = reader.next().await? {
             match item {
                 Item::Expired(expired) => {
                     (index.first_id, batch) = (expired.end, Batch::default());
                     index.ranges.clear();
                 }
+                Item::Overtaken { missed_tombstones } => {
+                    is_complete = false;
+                    if missed_tombstones {
+                        (index.ranges, batch) = (Vec::new(), Batch::default());
+                    }
+                }
                 Item::Message(message, payload) => {
                     if id_of(&message) > covered_id {
-                        producers.add_message(&message);
+                        draft.producers.add_message(&message);
                     }
                     let content = payload.as_ref().map(|payload| payload.content.clone());
                     index.ranges.extend(self.add(&mut batch, *message, content).await?);
@@ -440,8 +481,8 @@ impl<C: Cluster> Run<'_, C> {
             }
         }
         index.ranges.extend(self.put_batch(batch).await?);
-        index.producers = producers.into_saved();
-        self.put_index(index, base, wanted_id).await
+        index.compacted_below = reader.compacted_below();
+        Ok(is_complete)
     }
 
     /// Saves the delayed messages that have no ID yet, numbered from 1. Adds their deduplication keys to `producers`,
@@ -535,9 +576,13 @@ impl<C: Cluster> Run<'_, C> {
         let Some((first_id, last_id)) = messages.first().map(id_of).zip(messages.last().map(id_of)) else {
             return Ok(None);
         };
+        let mut finder = GapFinder::new(first_id);
+        messages.iter().for_each(|message| finder.add(id_of(message)));
+        let gaps_below = finder.compacted().map_or(0, |part| part.below);
+        let removed = id_count(first_id, last_id) - messages.len() as u64;
         let content = Messages { messages }.encode_to_vec();
         let object = self.location.put(self.number, "messages", content.into()).await?;
-        Ok(Some(MessageRange { first_id, last_id, object, payloads }))
+        Ok(Some(MessageRange { first_id, last_id, object, payloads, removed, gaps_below }))
     }
 
     /// Writes `index`, unless it equals `base`.
@@ -556,7 +601,9 @@ impl<C: Cluster> Run<'_, C> {
         let bytes = objects().map(|object| object.bytes).sum();
         let new_bytes =
             objects().filter(|object| object.number() == Some(self.number)).map(|object| object.bytes).sum();
-        let entry = PartitionEntry { first_id: index.first_id, last_id: index.last_id, index: object };
+        let compacted = compacted_part(self.location, &index).await?;
+        let entry =
+            PartitionEntry { first_id: index.first_id, last_id: index.last_id, index: object, compacted };
         Ok(Saved { topic: reference_to(&index.topic, index.partition), entry, wanted_id, bytes, new_bytes })
     }
 }
@@ -586,12 +633,18 @@ fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired.
-fn reuse(index: &mut TopicIndex, base: TopicIndex) {
+/// Gives it none if they have over twice the `remaining_messages` of a compacted partition, so that backups shrink too.
+fn reuse(index: &mut TopicIndex, base: TopicIndex, remaining_messages: Option<u64>) {
     // A topic never shrinks, unless the whole cluster was reset to a copy of its disks.
     if base.last_id > index.last_id || base.topic.name != index.topic.name {
         return;
     }
+    let saved: u64 = base.ranges.iter().map(MessageRange::message_count).sum();
+    if remaining_messages.is_some_and(|remaining| saved / 2 > remaining) {
+        return;
+    }
     index.first_id = index.first_id.max(base.first_id);
+    index.compacted_below = base.compacted_below;
     index.ranges = base.ranges;
     index.ranges.retain(|range| range.last_id >= index.first_id);
     if let Some(first) = index.ranges.first_mut() {

@@ -96,6 +96,11 @@ pub enum Error {
         /// The ID of the message.
         message_id: PartitionedId,
     },
+    /// A compaction has covered messages that an export had yet to read, or the export's last ID.
+    #[error(
+        "a compaction has changed topic {0} during the export, or has passed its last ID; export it again"
+    )]
+    Compacted(String),
     /// The input of an import is not a complete export.
     #[error("line {line}: {problem}")]
     InvalidLine {

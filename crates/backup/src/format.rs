@@ -9,7 +9,7 @@ use trunkline_types::{MessageId, Partition, PartitionedId};
 
 /// The version of the manifests, the data objects and the JSON Lines. Each version only adds fields to the previous one,
 /// so all earlier ones are readable. Raise it for a new field, because an older release would drop that field silently.
-pub(crate) const FORMAT: u32 = 2;
+pub(crate) const FORMAT: u32 = 3;
 
 /// The name and the size of a data object.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
@@ -71,13 +71,19 @@ pub(crate) struct TopicEntry {
     /// The partitions from 1 on, in order.
     #[prost(message, repeated, tag = "6")]
     pub(crate) further_partitions: Vec<PartitionEntry>,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) compacted: Option<CompactedPart>,
 }
 
 impl TopicEntry {
     /// Returns all partitions in order, with their numbers.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = (u32, PartitionEntry)> {
-        let first =
-            PartitionEntry { first_id: self.first_id, last_id: self.last_id, index: self.index.clone() };
+        let first = PartitionEntry {
+            first_id: self.first_id,
+            last_id: self.last_id,
+            index: self.index.clone(),
+            compacted: self.compacted,
+        };
         (0_u32..).zip(std::iter::once(first).chain(self.further_partitions.iter().cloned()))
     }
 
@@ -108,28 +114,52 @@ pub(crate) struct PartitionEntry {
     pub(crate) last_id: u64,
     #[prost(message, required, tag = "3")]
     pub(crate) index: ObjectReference,
+    #[prost(message, optional, tag = "4")]
+    pub(crate) compacted: Option<CompactedPart>,
 }
 
 impl PartitionEntry {
     pub(crate) fn range(&self) -> IdRange {
-        IdRange { first_id: self.first_id, last_id: self.last_id }
+        IdRange { first_id: self.first_id, last_id: self.last_id, compacted: self.compacted }
     }
 }
 
 /// The IDs of the saved or restored messages of one partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct IdRange {
-    /// The ID of the first message.
+    /// The first ID. Compaction may have removed its message.
     pub first_id: u64,
     /// The ID of the last message, or `first_id - 1` if there is none.
     pub last_id: u64,
+    /// Set if the IDs have gaps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compacted: Option<CompactedPart>,
 }
 
 impl IdRange {
     /// Returns the number of messages.
     pub fn count(self) -> u64 {
-        id_count(self.first_id, self.last_id)
+        match self.compacted {
+            Some(part) => part.messages.saturating_add(id_count(part.below, self.last_id)),
+            None => id_count(self.first_id, self.last_id),
+        }
     }
+
+    /// Returns the ID from which on every ID has a message.
+    pub(crate) fn consecutive_from(self) -> u64 {
+        self.compacted.map_or(self.first_id, |part| part.below.saturating_sub(1))
+    }
+}
+
+/// The first part of a partition's saved IDs, in which compaction has removed messages.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize)]
+pub struct CompactedPart {
+    /// The ID after the first message that follows the last gap.
+    #[prost(uint64, tag = "1")]
+    pub below: u64,
+    /// The number of messages below that ID.
+    #[prost(uint64, tag = "2")]
+    pub messages: u64,
 }
 
 /// A `.topic` object: everything about one partition except its messages. Only that of partition 0 has the topic's
@@ -148,7 +178,8 @@ pub(crate) struct TopicIndex {
     pub(crate) subscriptions: Vec<v1::SavedSubscription>,
     #[prost(message, repeated, tag = "6")]
     pub(crate) producers: Vec<v1::SavedProducer>,
-    /// Consecutive. The first may start below `first_id`, and a restore skips that part.
+    /// Ascending, with gaps only where compaction has removed messages. The first may start below `first_id`, and a restore
+    /// skips that part.
     #[prost(message, repeated, tag = "7")]
     pub(crate) ranges: Vec<MessageRange>,
     /// The delayed messages that had no ID yet, numbered from 1 in the order of their arrival.
@@ -163,6 +194,9 @@ pub(crate) struct TopicIndex {
     /// Sorted by consumer group.
     #[prost(message, repeated, tag = "17")]
     pub(crate) offsets: Vec<v1::SavedOffsets>,
+    /// Below this ID, `ranges` has only messages that a compaction had kept. See `ReadResponse.tombstones_removed_below`.
+    #[prost(uint64, tag = "18")]
+    pub(crate) compacted_below: u64,
 }
 
 impl TopicIndex {
@@ -192,6 +226,18 @@ pub(crate) struct MessageRange {
     /// The large payloads, by message ID. Those below the topic's first ID are omitted.
     #[prost(btree_map = "uint64, message", tag = "4")]
     pub(crate) payloads: BTreeMap<u64, ObjectReference>,
+    /// The number of IDs in the range that have no message.
+    #[prost(uint64, tag = "5")]
+    pub(crate) removed: u64,
+    /// The ID after the first message that follows the last of those IDs, or 0.
+    #[prost(uint64, tag = "6")]
+    pub(crate) gaps_below: u64,
+}
+
+impl MessageRange {
+    pub(crate) fn message_count(&self) -> u64 {
+        id_count(self.first_id, self.last_id).saturating_sub(self.removed)
+    }
 }
 
 /// A `.messages` object.

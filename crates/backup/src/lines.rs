@@ -17,6 +17,7 @@ use self::json::{Header, Line, MessageLine};
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{FORMAT, IdRange, id_of, partitioned, placeholder};
+use crate::gaps::GapFinder;
 use crate::manifest::SavedTopic;
 use crate::producers::Producers;
 use crate::reader::{Item, Reader, reference_to, topic_range};
@@ -46,10 +47,11 @@ pub struct ImportReport {
 
 /// Writes a header line for `topic` to `output`, and then one line per message, partition by partition. Each partition
 /// ends at its entry in `last_ids`, or else at its current end. A message that expires meanwhile or is declared lost gets
-/// a line with `"lost":true`. Delayed messages that have no ID yet are omitted.
+/// a line with `"lost":true`. Delayed messages that have no ID yet are omitted, as are the IDs that compaction has
+/// removed.
 ///
 /// # Errors
-/// [`Error::Cluster`], [`Error::Stalled`] and [`Error::Io`]. [`import`] rejects the incomplete output.
+/// [`Error::Compacted`], [`Error::Cluster`], [`Error::Stalled`] and [`Error::Io`]. [`import`] rejects the incomplete output.
 pub async fn export(
     cluster: &impl Cluster,
     topic: &str,
@@ -59,64 +61,90 @@ pub async fn export(
 ) -> Result<ExportReport, Error> {
     let found =
         topic_range(cluster, &v1::TopicReference { name: topic.to_owned(), ..Default::default() }).await?;
+    let first = range_of(&found);
     let topic = found.topic.unwrap_or_default();
     if topic.is_restoring() {
         let problem =
             format!("topic {} is being restored; export it after the restore has finished", topic.name);
         return Err(failed_precondition(reason::TOPIC_RESTORING, problem).into());
     }
-    let mut partitions = vec![IdRange { first_id: found.first_id, last_id: found.last_id }];
-    partitions.extend(further_ranges(cluster, &topic).await?);
+    let further = further_ranges(cluster, &topic).await?;
+    let (mut partitions, compacted_below): (Vec<IdRange>, Vec<u64>) =
+        [first].into_iter().chain(further).unzip();
     for last in last_ids {
         let partition =
             named("the partition of a last ID", Some(last.partition.get()), topic.partition_count())?;
         let range = &mut partitions[partition.index()];
         range.last_id = last.id.0.max(range.first_id.saturating_sub(1)).min(range.last_id);
     }
+    let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
+    let reader = |partition: u32, first_id: u64, last_id: u64| {
+        Reader::new(cluster, &transfer, reference_to(&topic, partition), first_id, last_id)
+            .with_uncompacted_id(compacted_below[partition as usize])
+    };
+    // The header has the number of compacted messages, so they are read twice.
+    for ((partition, range), &below) in (0_u32..).zip(&mut partitions).zip(&compacted_below) {
+        let mut compacted = reader(partition, range.first_id, range.last_id.min(below.saturating_sub(1)));
+        let mut finder = GapFinder::new(range.first_id);
+        while let Some(item) = compacted.next().await? {
+            let Item::Message(message, _) = item else { return Err(Error::Compacted(topic.name.clone())) };
+            finder.add(id_of(&message));
+        }
+        range.compacted = finder.compacted();
+    }
     write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
 
-    let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
-    let readers = (0_u32..).zip(&partitions).map(|(partition, range)| {
-        (
-            partition,
-            Reader::new(cluster, &transfer, reference_to(&topic, partition), range.first_id, range.last_id),
-        )
-    });
+    let readers = (0_u32..)
+        .zip(&partitions)
+        .map(|(partition, &range)| (partition, range, reader(partition, range.first_id, range.last_id)));
     // Each new reader reports its messages, so the progress starts with their total.
-    for (partition, reader) in Vec::from_iter(readers) {
-        expired += export_partition(partition, reader, &mut output).await?;
+    for (partition, range, reader) in Vec::from_iter(readers) {
+        let count = export_partition(partition, range, reader, &mut output).await?;
+        expired += count.ok_or_else(|| Error::Compacted(topic.name.clone()))?;
     }
     output.flush()?;
     Ok(ExportReport { topic: SavedTopic { name: topic.name, topic_id: topic.topic_id, partitions }, expired })
 }
 
-/// Returns the current IDs of the partitions from 1 on.
-async fn further_ranges(cluster: &impl Cluster, topic: &v1::Topic) -> Result<Vec<IdRange>, Error> {
+/// Returns the IDs of a partition without their gaps, and the ID below which it has been compacted.
+fn range_of(found: &v1::GetTopicRangeResponse) -> (IdRange, u64) {
+    (IdRange { first_id: found.first_id, last_id: found.last_id, compacted: None }, found.compacted_below)
+}
+
+/// Returns the result of [`range_of`] for the partitions from 1 on.
+async fn further_ranges(cluster: &impl Cluster, topic: &v1::Topic) -> Result<Vec<(IdRange, u64)>, Error> {
     let ranges = stream::iter(1..topic.partition_count().get()).map(|partition| async move {
         let range = topic_range(cluster, &reference_to(topic, partition)).await?;
-        Ok::<_, Error>(IdRange { first_id: range.first_id, last_id: range.last_id })
+        Ok::<_, Error>(range_of(&range))
     });
     ranges.buffered(CONCURRENT_TOPICS).try_collect().await
 }
 
-/// Writes the lines of one partition, and returns the number of its messages that have expired meanwhile.
+/// Writes the lines of one partition, and returns the number of its messages that have expired meanwhile. Returns `None`
+/// if its gaps are no longer those of `range`.
 async fn export_partition<C: Cluster>(
     partition: u32,
+    range: IdRange,
     mut reader: Reader<'_, C>,
     output: &mut impl Write,
-) -> Result<u64, Error> {
+) -> Result<Option<u64>, Error> {
+    let mut finder = GapFinder::new(range.first_id);
     // An expired message gets the time of its predecessor, so that commit times never decrease.
     let (mut commit_time, mut expired) = (None, 0);
     while let Some(item) = reader.next().await? {
         match item {
             Item::Message(message, payload) => {
+                finder.add(id_of(&message));
                 commit_time = message.commit_time;
                 let payload = payload.as_ref().map(|payload| &payload.content[..]);
                 write_line(output, &Line::Message(MessageLine::new(partition, *message, payload)))?;
             }
+            Item::Overtaken { .. } => return Ok(None),
+            Item::Expired(ids) if ids.start < range.consecutive_from() => return Ok(None),
             Item::Expired(ids) => {
                 expired += ids.end - ids.start;
                 for id in ids {
+                    finder.add(id);
                     write_line(
                         output,
                         &Line::Message(MessageLine::new(partition, placeholder(id, commit_time), None)),
@@ -125,7 +153,7 @@ async fn export_partition<C: Cluster>(
             }
         }
     }
-    Ok(expired)
+    Ok((finder.compacted() == range.compacted).then_some(expired))
 }
 
 fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {
@@ -166,8 +194,11 @@ pub async fn import(
             .completed()
             .map(|existing| Reader::new(cluster, &transfer, existing.clone(), range.first_id, range.last_id));
         let mut producers = Producers::default();
-        for id in range.first_id..=range.last_id {
-            let (message, payload) = lines.message(partition, id)?;
+        let (mut next_id, mut finder) = (range.first_id, GapFinder::new(range.first_id));
+        while next_id <= range.last_id {
+            let (message, payload) = lines.message(partition, next_id, range.consecutive_from())?;
+            finder.add(id_of(&message));
+            next_id = id_of(&message) + 1;
             if let Some(reader) = &mut stored
                 && !matches!(reader.next().await?, Some(Item::Message(found, _)) if has_same_content(&found, &message))
             {
@@ -176,6 +207,9 @@ pub async fn import(
             lost += u64::from(message.lost);
             producers.add_message(&message);
             writer.append(message, payload).await?;
+        }
+        if finder.compacted() != range.compacted {
+            return Err(lines.invalid("the gaps between the messages do not match the header"));
         }
         writer.flush().await?;
         producers.forget_idle();
@@ -220,8 +254,14 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    /// Reads the line of the message that must come next. Also returns its payload if that is large.
-    fn message(&mut self, partition: u32, id: u64) -> Result<(v1::SavedMessage, Option<Bytes>), Error> {
+    /// Reads the line of the message that must come next. Its ID is `id`, or a higher one up to `consecutive_from`. Also returns
+    /// its payload if that is large.
+    fn message(
+        &mut self,
+        partition: u32,
+        id: u64,
+        consecutive_from: u64,
+    ) -> Result<(v1::SavedMessage, Option<Bytes>), Error> {
         let Some(Line::Message(line)) = self.next()? else {
             let id = partitioned(partition, id);
             return Err(self
@@ -231,8 +271,9 @@ impl<R: BufRead> Lines<R> {
             return Err(self.invalid(format!("partition must be {partition}, which lacks message {id}")));
         }
         let (message, payload) = line.into_parts().map_err(|problem| self.invalid(problem))?;
-        if id_of(&message) != id {
-            return Err(self.invalid(format!("message_id must be {id}, because IDs are consecutive")));
+        if !(id..=id.max(consecutive_from)).contains(&id_of(&message)) {
+            return Err(self
+                .invalid(format!("message_id must be {id}, because IDs are consecutive unless compacted")));
         }
         Ok((message, payload))
     }

@@ -14,12 +14,17 @@ use crate::error::Error;
 use crate::format::{describe_payload, id_count, id_of, large_of, partitioned, placeholder};
 use crate::transfer::{Transfer, pause};
 
-/// The next part of a range. The items of a [`Reader`] cover its range without a gap.
+/// The next part of a range. The items of a [`Reader`] omit only the IDs that compaction has removed.
 pub(crate) enum Item<'a> {
     /// A message, and its payload if that is large.
     Message(Box<v1::SavedMessage>, Option<Payload<'a>>),
     /// These IDs, and all lower ones, have expired.
     Expired(Range<u64>),
+    /// A compaction has changed the messages that are still to be read, so the reader cannot continue.
+    Overtaken {
+        /// Whether it may have removed a tombstone for a message that was read. Those messages are then useless.
+        missed_tombstones: bool,
+    },
 }
 
 /// A large payload, which counts toward the memory limit until it is dropped.
@@ -35,7 +40,11 @@ pub(crate) struct Reader<'a, C> {
     topic: v1::TopicReference,
     next_id: u64,
     last_id: u64,
-    /// Consecutive messages from `next_id`.
+    /// The highest `compacted_below` at which the reader still reads compacted messages.
+    compacted_below_max: u64,
+    /// Below this ID, only messages that a compaction had kept were read. `None` before the first response.
+    compacted_below: Option<u64>,
+    /// The next messages.
     page: VecDeque<v1::SavedMessage>,
 }
 
@@ -48,7 +57,32 @@ impl<'a, C: Cluster> Reader<'a, C> {
         last_id: u64,
     ) -> Self {
         transfer.found(id_count(first_id, last_id));
-        Self { cluster, transfer, topic, next_id: first_id, last_id, page: VecDeque::new() }
+        Self {
+            cluster,
+            transfer,
+            topic,
+            next_id: first_id,
+            last_id,
+            compacted_below_max: last_id.saturating_add(1),
+            compacted_below: None,
+            page: VecDeque::new(),
+        }
+    }
+
+    /// Makes the reader stop with [`Item::Overtaken`] at a compaction that covers this ID. It always does so for the ID after
+    /// its last one, because that message may have replaced an earlier one.
+    pub(crate) fn with_uncompacted_id(self, id: u64) -> Self {
+        Self { compacted_below_max: id.min(self.compacted_below_max), ..self }
+    }
+
+    /// Continues an earlier reader, whose [`Self::compacted_below`] was this value.
+    pub(crate) fn continuing(self, compacted_below: Option<u64>) -> Self {
+        Self { compacted_below, ..self }
+    }
+
+    /// Returns an ID below which only messages that a compaction had kept were read.
+    pub(crate) fn compacted_below(&self) -> u64 {
+        self.compacted_below.unwrap_or(0)
     }
 
     /// Returns the next item, or `None` after the last ID.
@@ -66,12 +100,19 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 waiting: false,
             };
             let response = self.cluster.read_saved_messages(request).await?;
-            if !response
-                .messages
-                .iter()
-                .zip(from.max(response.earliest)..)
-                .all(|(message, id)| id_of(message) == id)
-            {
+            // A store that lags behind returns messages that a later compaction has removed.
+            let kept_below = self.compacted_below.get_or_insert(response.compacted_below);
+            if from < *kept_below {
+                *kept_below = response.compacted_below.min(*kept_below);
+            }
+            let missed_tombstones = response.tombstones_removed_below > from.max(*kept_below);
+            if missed_tombstones || response.compacted_below > from.max(self.compacted_below_max) {
+                return Ok(Some(self.stop(missed_tombstones).await));
+            }
+            let follow = |next: u64, id: u64| {
+                (id == next || (next..response.compacted_below).contains(&id)).then(|| id + 1)
+            };
+            if response.messages.iter().map(id_of).try_fold(from.max(response.earliest), follow).is_none() {
                 let from = partitioned(self.topic.partition, from);
                 let problem = format!("topic {} returned messages from {from} with a gap", self.topic.name);
                 return Err(Status::internal(problem).into());
@@ -91,7 +132,7 @@ impl<'a, C: Cluster> Reader<'a, C> {
     }
 
     async fn with_payload(&mut self, mut message: v1::SavedMessage) -> Result<Item<'a>, Error> {
-        let (id, mut payload) = (self.next_id, None);
+        let (id, mut payload) = (id_of(&message), None);
         if let Some(large) = large_of(&message) {
             let room = self.transfer.reserve(large.bytes).await;
             let fetched = fetch_payload(self.cluster, &self.topic, &message).await;
@@ -103,6 +144,9 @@ impl<'a, C: Cluster> Reader<'a, C> {
                     if id < range.first_id {
                         return Ok(self.skip_to(range.first_id).await);
                     }
+                    if status.code() == Code::NotFound && id < range.compacted_below {
+                        return Ok(self.stop(false).await);
+                    }
                     let options = range.topic.and_then(|topic| topic.options).unwrap_or_default();
                     if status.code() != Code::DataLoss || id >= lost_below(&options, self.topic.partition) {
                         return Err(status.into());
@@ -111,9 +155,16 @@ impl<'a, C: Cluster> Reader<'a, C> {
                 }
             }
         }
-        self.next_id += 1;
-        self.transfer.done(1, payload.as_ref().map_or(0, |payload| payload.content.len() as u64)).await;
+        let passed = id_count(self.next_id, id);
+        self.next_id = id + 1;
+        self.transfer.done(passed, payload.as_ref().map_or(0, |payload| payload.content.len() as u64)).await;
         Ok(Item::Message(Box::new(message), payload))
+    }
+
+    async fn stop(&mut self, missed_tombstones: bool) -> Item<'a> {
+        self.transfer.done(id_count(self.next_id, self.last_id), 0).await;
+        self.next_id = self.last_id + 1;
+        Item::Overtaken { missed_tombstones }
     }
 
     async fn skip_to(&mut self, earliest: u64) -> Item<'a> {

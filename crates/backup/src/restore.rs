@@ -237,9 +237,11 @@ async fn has_progress(
     for entry in topics {
         let Some(topic) = existing.get(&entry.name) else { continue };
         for (partition, entry) in entry.partitions() {
-            if !topic.is_restoring()
-                || topic_range(cluster, &reference_to(topic, partition)).await?.last_id >= entry.first_id
-            {
+            if !topic.is_restoring() {
+                return Ok(true);
+            }
+            let range = topic_range(cluster, &reference_to(topic, partition)).await?;
+            if entry.compacted.map_or(range.last_id >= entry.first_id, |_| range.next_position > 1) {
                 return Ok(true);
             }
         }

@@ -1,6 +1,7 @@
 //! Tests of all operations against a cluster and an object store in memory.
 
 mod cluster;
+mod compaction;
 mod completeness;
 mod formats;
 mod offsets;

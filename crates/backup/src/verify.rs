@@ -9,6 +9,7 @@ use crate::format::{
     MessageRange, Messages, PartitionEntry, TopicEntry, TopicIndex, describe_payload, id_count, id_of,
     large_of, progress_in,
 };
+use crate::gaps::GapFinder;
 use crate::location::Location;
 use crate::manifest::{Gap, Root};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
@@ -31,7 +32,7 @@ pub struct VerifyReport {
 }
 
 /// Reads every object of the backup with the number `backup`, or of the newest one. Checks the sizes and hashes, and
-/// that each partition's messages cover its ID range without a gap.
+/// that each partition's messages cover its ID range, with gaps only in the recorded compacted part.
 ///
 /// # Errors
 /// [`Error::NoBackup`], [`Error::BackupNotFound`] and [`Error::Store`]. [`Error::Damaged`] only if the manifest is
@@ -90,10 +91,15 @@ async fn verify_partition(
         transfer.found(last.last_id);
     }
     let waiting = index.waiting.iter().map(|range| (range, 1));
-    for (range, first_id) in index.ranges.iter().map(|range| (range, index.first_id)).chain(waiting) {
+    let ranges = index.ranges.iter().map(|range| (range, index.first_id)).chain(waiting);
+    let mut finder = GapFinder::new(index.first_id);
+    for (number, (range, first_id)) in ranges.enumerate() {
         let messages = location.decode(&range.object).await;
         let messages = messages.and_then(|messages| check_messages(range, first_id, messages));
         let messages = collect(messages, &mut damaged)?.unwrap_or_default().messages;
+        if number < index.ranges.len() {
+            messages.iter().for_each(|message| finder.add(id_of(message)));
+        }
         for (&id, object) in &range.payloads {
             let _room = transfer.reserve(object.bytes).await;
             let Some(payload) = collect(location.get(object).await, &mut damaged)? else { continue };
@@ -104,7 +110,12 @@ async fn verify_partition(
             }
             transfer.done(0, object.bytes).await;
         }
-        transfer.done(id_count(range.first_id.max(first_id), range.last_id), range.object.bytes).await;
+        let count = id_count(range.first_id.max(first_id), range.last_id).min(range.message_count());
+        transfer.done(count, range.object.bytes).await;
+    }
+    if damaged.is_empty() && finder.compacted() != entry.compacted {
+        let problem = "the gaps between the messages do not match the list of topics".to_owned();
+        damaged.push(Damage { object: entry.index.name, problem });
     }
     Ok(damaged)
 }
@@ -119,7 +130,10 @@ fn check_index(
     let follow = |next, range: &MessageRange| {
         (range.first_id == next && range.last_id >= next).then(|| range.last_id.saturating_add(1))
     };
-    let end = index.ranges.iter().try_fold(start, follow);
+    let consecutive_from = entry.range().consecutive_from();
+    let end = index.ranges.iter().try_fold(start, |next, range| {
+        follow(if (next..=consecutive_from).contains(&range.first_id) { range.first_id } else { next }, range)
+    });
     let problem = if (topic.topic_id, partition, entry.first_id, entry.last_id)
         != (index.topic.topic_id, index.partition, index.first_id, index.last_id)
         || (partition == 0
@@ -148,7 +162,11 @@ fn acknowledges_too_much(saved: &v1::SavedSubscription, topic: &TopicEntry) -> b
 
 fn check_messages(range: &MessageRange, first_id: u64, object: Messages) -> Result<Messages, Error> {
     let large = object.messages.iter().filter(|message| large_of(message).is_some()).map(id_of);
-    let problem = if !object.messages.iter().map(id_of).eq(range.first_id..=range.last_id) {
+    let ids = || object.messages.iter().map(id_of);
+    let has_ids = ids().is_sorted_by(|a, b| a < b)
+        && ids().next().zip(ids().next_back()) == Some((range.first_id, range.last_id))
+        && object.messages.len() as u64 == range.message_count();
+    let problem = if !has_ids {
         "the messages do not have the IDs that the index gives"
     } else if !large.filter(|id| *id >= first_id).eq(range.payloads.keys().copied()) {
         "the large messages do not match the payloads in the index"

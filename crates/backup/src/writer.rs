@@ -9,7 +9,7 @@ use trunkline_types::limits::REQUEST_ENTRIES_MAX;
 
 use crate::cluster::Cluster;
 use crate::error::Error;
-use crate::format::{IdRange, entry_count, id_of};
+use crate::format::{CompactedPart, IdRange, entry_count, id_of};
 use crate::reader::{reference_to, topic_range};
 use crate::transfer::{Transfer, pause};
 
@@ -75,6 +75,10 @@ impl RestoredTopic {
     }
 }
 
+fn restored_gaps(range: IdRange) -> Option<v1::RestoredGaps> {
+    range.compacted.map(|CompactedPart { below, messages }| v1::RestoredGaps { below, messages })
+}
+
 /// Creates a topic, and completes it once a [`PartitionWriter`] has filled each partition.
 pub(crate) struct TopicWriter<'a, C> {
     cluster: &'a C,
@@ -104,9 +108,14 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
                 first_id: source.partitions[0].first_id,
                 last_id: source.partitions[0].last_id,
                 complete: false,
+                gaps: restored_gaps(source.partitions[0]),
             }),
             further_partitions: further
-                .map(|&IdRange { first_id, last_id }| v1::RestoredPartition { first_id, last_id })
+                .map(|&range| v1::RestoredPartition {
+                    first_id: range.first_id,
+                    last_id: range.last_id,
+                    gaps: restored_gaps(range),
+                })
                 .collect(),
         };
         let response = cluster.begin_restore(request).await.map_err(|status| match status.code() {
@@ -130,18 +139,28 @@ impl<'a, C: Cluster> TopicWriter<'a, C> {
     ) -> Result<PartitionWriter<'a, C>, Error> {
         let Self { cluster, transfer, is_complete, .. } = *self;
         let topic = v1::TopicReference { partition, ..self.topic.clone() };
-        let last_id = if is_complete || range.count() == 0 {
-            range.last_id
+        let (last_id, next_position) = if is_complete || range.count() == 0 {
+            (range.last_id, u64::MAX)
         } else {
-            topic_range(cluster, &topic).await?.last_id
+            let restored = topic_range(cluster, &topic).await?;
+            (restored.last_id, restored.next_position)
         };
-        transfer.done(IdRange { last_id, ..range }.count(), 0).await;
+        let (next, restored, compacted) = match range.compacted.filter(|part| next_position <= part.messages)
+        {
+            Some(part) => {
+                let first = v1::GapPosition { position: 1, from: range.first_id };
+                (next_position, next_position.saturating_sub(1), Some((part.below, first)))
+            }
+            None => (last_id + 1, IdRange { last_id, ..range }.count(), None),
+        };
+        transfer.done(restored, 0).await;
         Ok(PartitionWriter {
             cluster,
             transfer,
             topic,
             is_complete,
-            next_id: last_id + 1,
+            next,
+            compacted,
             batch: Vec::new(),
             batch_bytes: 0,
             batch_entries: 0,
@@ -205,10 +224,12 @@ pub(crate) struct PartitionWriter<'a, C> {
     transfer: &'a Transfer<'a>,
     topic: v1::TopicReference,
     is_complete: bool,
-    /// The partition's next ID, as last reported by the cluster.
-    next_id: u64,
-    /// Consecutive messages that have not been sent yet.
-    batch: Vec<v1::SavedMessage>,
+    /// The [number](number_of) of the next message that the cluster needs, as it has last reported.
+    next: u64,
+    /// Until the compacted part is restored: the ID at which it ends, and the place of the next message to append.
+    compacted: Option<(u64, v1::GapPosition)>,
+    /// Messages with consecutive numbers that have not been sent yet.
+    batch: Vec<(v1::SavedMessage, Option<v1::GapPosition>)>,
     batch_bytes: usize,
     batch_entries: usize,
 }
@@ -219,9 +240,10 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         self.is_complete.then_some(&self.topic)
     }
 
-    /// Returns whether the partition still lacks the message `id`.
+    /// Returns whether the partition must be given the message `id`. It needs all those of an unfinished compacted part,
+    /// to count them.
     pub(crate) fn needs(&self, id: u64) -> bool {
-        id >= self.next_id
+        id >= self.compacted.map_or(self.next, |(_, place)| place.from)
     }
 
     /// Adds sequence numbers to the deduplication state.
@@ -252,7 +274,20 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         message: v1::SavedMessage,
         payload: Option<Bytes>,
     ) -> Result<(), Error> {
-        if !self.needs(id_of(&message)) {
+        let id = id_of(&message);
+        if !self.needs(id) {
+            return Ok(());
+        }
+        if let Some((below, _)) = self.compacted.filter(|(below, _)| id >= *below) {
+            self.flush().await?;
+            (self.next, self.compacted) = (below, None);
+        }
+        let place = self.compacted.as_mut().map(|(_, next)| {
+            let following = v1::GapPosition { position: next.position + 1, from: id + 1 };
+            std::mem::replace(next, following)
+        });
+        let number = number_of(&message, place);
+        if number < self.next {
             return Ok(());
         }
         let (bytes, entries) = (message.encoded_len(), entry_count(&message));
@@ -266,14 +301,14 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         let Some(payload) = payload else {
             self.batch_bytes += bytes;
             self.batch_entries += entries;
-            self.batch.push(message);
+            self.batch.push((message, place));
             return Ok(());
         };
         let since = Instant::now();
-        while self.needs(id_of(&message)) {
+        while number >= self.next {
             let next_id = self
                 .cluster
-                .restore_large_message(self.topic.clone(), message.clone(), payload.clone())
+                .restore_large_message(self.topic.clone(), message.clone(), place, payload.clone())
                 .await?;
             self.advance(next_id, payload.len(), since).await?;
         }
@@ -283,7 +318,8 @@ impl<C: Cluster> PartitionWriter<'_, C> {
     /// Sends the remaining messages. Afterwards, [`Self::append`] takes the `count` waiting messages, from number 1.
     pub(crate) async fn begin_waiting(&mut self, count: u64) -> Result<(), Error> {
         self.flush().await?;
-        self.next_id = if self.is_complete { count + 1 } else { 1 };
+        self.compacted = None;
+        self.next = if self.is_complete { count + 1 } else { 1 };
         if !self.is_complete && count > 0 {
             self.transfer.found(count);
         }
@@ -296,15 +332,18 @@ impl<C: Cluster> PartitionWriter<'_, C> {
         (self.batch_bytes, self.batch_entries) = (0, 0);
         loop {
             let count = messages.len();
-            messages.retain(|message| self.needs(id_of(message)));
+            messages.retain(|(message, place)| number_of(message, *place) >= self.next);
             if messages.is_empty() {
                 return Ok(());
             }
             if messages.len() < count {
                 since = Instant::now();
             }
-            let request =
-                v1::RestoreMessagesRequest { topic: Some(self.topic.clone()), messages: messages.clone() };
+            let request = v1::RestoreMessagesRequest {
+                topic: Some(self.topic.clone()),
+                messages: messages.iter().map(|(message, _)| message.clone()).collect(),
+                gap_position: messages[0].1,
+            };
             let bytes = request.encoded_len();
             let next_id = self.cluster.restore_messages(request).await?.next_id;
             self.advance(next_id, bytes, since).await?;
@@ -313,9 +352,14 @@ impl<C: Cluster> PartitionWriter<'_, C> {
 
     /// Records the result of a request of `bytes`, and pauses if it made no progress.
     async fn advance(&mut self, next_id: u64, bytes: usize, since: Instant) -> Result<(), Error> {
-        let restored = next_id.saturating_sub(self.next_id);
-        self.next_id += restored;
+        let restored = next_id.saturating_sub(self.next);
+        self.next += restored;
         self.transfer.done(restored, bytes as u64).await;
-        if restored == 0 { pause(since, &self.topic, self.next_id).await } else { Ok(()) }
+        if restored == 0 { pause(since, &self.topic, self.next).await } else { Ok(()) }
     }
+}
+
+/// Returns the number by which the cluster orders a restored message: its position in the compacted part, or else its ID.
+fn number_of(message: &v1::SavedMessage, place: Option<v1::GapPosition>) -> u64 {
+    place.map_or(id_of(message), |place| place.position)
 }

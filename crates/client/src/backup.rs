@@ -166,6 +166,7 @@ impl Backup {
         &self,
         topic: &v1::TopicReference,
         message: &v1::SavedMessage,
+        gap_position: Option<v1::GapPosition>,
         payload: Bytes,
     ) -> Result<v1::RestoreLargeMessageResponse, Status> {
         let mut message = message.clone();
@@ -176,6 +177,7 @@ impl Backup {
             message: Some(message),
             chunk_checksums: payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(checksum).collect(),
             chunk: Bytes::new(),
+            gap_position,
         };
         self.client.inner.deposit();
         let (mut attempts, mut retry_until) = (self.client.new_attempt_counts(), None);

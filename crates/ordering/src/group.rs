@@ -19,6 +19,7 @@
 
 mod assignment;
 mod commit_time;
+mod compaction;
 mod digest;
 mod discards;
 mod encoding;
@@ -37,11 +38,15 @@ mod run;
 mod snapshot;
 mod state;
 mod topics;
+mod write_fence;
 
 pub use assignment::{Assignment, LogPart, LogReference, PartRun, ProducerReference, RunKind};
 pub use commit_time::{CommitClock, EntryTime, VoterClocks};
+pub use compaction::{CompactionBounds, CompactionOutcome, CompactionPolicy, CompactionStep, WrittenCopies};
 pub use digest::digest;
-pub use entry::{ApplyResult, DrainedStore, Entry, Fence, InvalidApplyResult, InvalidEntry, Trim, TrimPart};
+pub use entry::{
+    ApplyResult, CompactEntry, DrainedStore, Entry, Fence, InvalidApplyResult, InvalidEntry, Trim, TrimPart,
+};
 pub use event::{EntryEvents, OrderEvent, OrderedRun};
 pub use history::{EventHistory, HistoryRead};
 pub use layout::GroupLayout;

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use trunkline_api::v1;
 use trunkline_ordering::group::{
-    EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run, StoreProgress,
-    Topic, TopicProgress,
+    CompactionPolicy, EntryEvents, LogReport, OrderEvent, OrderedRun, Predecessor, Report, Retention, Run,
+    StoreProgress, Topic, TopicProgress,
 };
 use trunkline_types::{Bucket, LogId, MessageId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer_seq_run};
@@ -37,7 +37,8 @@ fn log_report(report: internal::LogReport) -> Result<LogReport, Malformed> {
         if topic.counter() == 0 {
             return Err(Malformed("run.topic_id"));
         }
-        Ok(Run { topic, count, producer_seq, batch_continues: run.batch_continues })
+        let seen_below = MessageId(number(run.seen_below, "run.seen_below")?);
+        Ok(Run { topic, count, producer_seq, batch_continues: run.batch_continues, seen_below })
     };
     Ok(LogReport {
         log: log_id(report.log)?,
@@ -136,6 +137,10 @@ pub(crate) fn encode_event(source: &OrderEvent) -> internal::OrderEvent {
         OrderEvent::Trimmed { topic, below } => {
             order_event::Kind::Trimmed(internal::Trimmed { topic_id: topic.0, below: below.0 })
         }
+        OrderEvent::Compacted { topic, compaction } => order_event::Kind::Compacted(internal::Compacted {
+            topic_id: topic.0,
+            compaction: compaction.map(Into::into),
+        }),
         OrderEvent::DurableEverywhere { index } => {
             order_event::Kind::DurableEverywhere(internal::DurableEverywhere { index: *index })
         }
@@ -170,9 +175,6 @@ fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
 /// bytes.
 pub(crate) fn options_bytes(options: &v1::TopicOptions) -> Vec<u8> {
     let mut options = options.clone();
-    if options.default_ack_level == i32::from(v1::AckLevel::Unspecified) {
-        options.default_ack_level = v1::AckLevel::Local.into();
-    }
     if options.partitions == 1 {
         options.partitions = 0;
     }
@@ -195,6 +197,11 @@ pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
         bytes: options.retention_bytes,
         until_acknowledged_ms: ms(&options.retain_until_acknowledged).unwrap_or(0),
         is_size_strict: options.retain_within_limits,
+        compaction: options.is_compacted().then(|| CompactionPolicy {
+            tombstone_ms: u64::try_from(options.tombstone_age().as_millis()).unwrap_or(u64::MAX),
+            lag_min_ms: ms(&options.compaction_lag_min).unwrap_or(0),
+            lag_max_ms: ms(&options.compaction_lag_max).unwrap_or(u64::MAX),
+        }),
     }
 }
 

@@ -114,6 +114,13 @@ pub(crate) enum TopicError {
         "the next ID of topic {name} is {next_id}, but the restore ends at ID {last_id}; repeat the restore"
     )]
     MessagesMissing { name: String, next_id: PartitionedId, last_id: PartitionedId },
+    #[error("topic {name} lacks some of the restored messages below ID {below}; repeat the restore")]
+    CompactedMessagesMissing { name: String, below: PartitionedId },
+    #[error(
+        "topic {0} is compacted, and more partitions would separate most keys from their old values; set \
+         confirm_moved_keys to add them anyway"
+    )]
+    KeysWouldMove(String),
 }
 
 impl From<TopicError> for Status {
@@ -132,6 +139,8 @@ impl From<TopicError> for Status {
             TopicError::Restoring(name) => status::topic_restoring(&name),
             TopicError::NotRestoring(_)
             | TopicError::MessagesMissing { .. }
+            | TopicError::CompactedMessagesMissing { .. }
+            | TopicError::KeysWouldMove(_)
             | TopicError::TooManyCancelled => status::failed_precondition(reason::REFUSED, message),
             TopicError::Conflict(_) => status::unavailable(reason::STALE, message),
         }

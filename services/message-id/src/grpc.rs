@@ -14,20 +14,22 @@ use trunkline_types::TopicId;
 use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
     CancelChangeResponse, CancelDelayedRequest, CancelDelayedResponse, ChangeClusterResponse,
-    ChangePolicyRequest, ChangePolicyResponse, ConfirmCommitTimeRequest, ConfirmCommitTimeResponse,
-    ConfirmMapRequest, ConfirmMapResponse, ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse,
-    GetFenceRequest, GetFenceResponse, GetPolicyRequest, GetPolicyResponse, GetReleasesRequest,
-    GetReleasesResponse, MapCancelChangeRequest, MapChangeClusterRequest, MapGetChangeRequest,
-    MapSetChangeRateRequest, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
-    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
-    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
-    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
-    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderTrimPartitionRequest,
-    OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
-    ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
+    ChangePolicyRequest, ChangePolicyResponse, CompactRequest, CompactResponse, ConfirmCommitTimeRequest,
+    ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse, ForwardReportsRequest,
+    ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse, GetPolicyRequest,
+    GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
+    MapChangeClusterRequest, MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest,
+    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
+    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
+    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
+    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest,
+    OrderRestoreProducersResponse, OrderTrimPartitionRequest, OrderTrimPartitionResponse,
+    OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest, ReleaseResponse, SessionRequests,
+    SessionResponses, SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
+use crate::compaction::CompactionServer;
 use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
 use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy};
@@ -43,6 +45,7 @@ pub(crate) struct Server {
     pub(crate) forwards: ForwardServer,
     pub(crate) topics: Topics,
     pub(crate) releases: ReleaseServer,
+    pub(crate) compactions: CompactionServer,
     pub(crate) members: Arc<Members>,
     /// `None` if this node is not a voter of group 0.
     pub(crate) map_group: Option<MapGroup>,
@@ -195,6 +198,15 @@ impl OrderService for Server {
     ) -> Result<CancelDelayedResponse, Status> {
         self.ctx.check_sender(request.envelope.as_ref())?;
         Ok(self.releases.cancel(response_deadline(&context), request).await?)
+    }
+
+    async fn compact(
+        &self,
+        context: CallContext,
+        request: CompactRequest,
+    ) -> Result<CompactResponse, Status> {
+        self.ctx.check_sender(request.envelope.as_ref())?;
+        Ok(self.compactions.compact(response_deadline(&context), request).await?)
     }
 
     async fn confirm_commit_time(

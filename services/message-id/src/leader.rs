@@ -11,10 +11,11 @@ use std::time::Duration;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use trunkline_ordering::group::{
-    GroupLayout, GroupState, Leader, Proposal, ProposalId, ReportOutcome, ReportSource,
+    CompactionOutcome, CompactionStep, Entry, GroupLayout, GroupState, Leader, Proposal, ProposalId,
+    ReportOutcome, ReportSource,
 };
 use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
@@ -39,6 +40,15 @@ const PROPOSAL_DEADLINE: Duration = Duration::from_secs(5);
 const POSITION_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of reports that are processed before checking for something to propose.
 const REPORT_BATCH_MAX: usize = 256;
+/// Maximum number of compaction steps that wait for the driver. A store runs one compaction at a time.
+const COMPACTION_QUEUE_MAX: usize = 256;
+
+/// Asks the leader for the entry of a compaction step. `reply` is dropped if this node cannot propose now.
+pub(crate) struct CompactionQuery {
+    pub(crate) topic: TopicId,
+    pub(crate) step: CompactionStep,
+    pub(crate) reply: oneshot::Sender<Result<Entry, CompactionOutcome>>,
+}
 
 /// The result of a proposal, with the term in which it was made and its ID.
 type ProposalResult = (u64, ProposalId, Result<Committed, ProposeError>);
@@ -53,6 +63,7 @@ enum Event {
     /// An operator has confirmed the clocks.
     ClocksConfirmed,
     MapChanged,
+    Compaction(CompactionQuery),
     Applied,
     Report(RoutedReport),
     ProposalDue,
@@ -88,6 +99,7 @@ pub(crate) struct LeaderDriver {
     /// The query of subscription positions that is in flight, if any.
     position_query: Option<BoxFuture<'static, BTreeMap<TopicId, MessageId>>>,
     position_query_at: Instant,
+    compactions: (mpsc::Sender<CompactionQuery>, mpsc::Receiver<CompactionQuery>),
 }
 
 impl LeaderDriver {
@@ -110,6 +122,7 @@ impl LeaderDriver {
             clock: GroupClock::new(clocks, member.id(), &metrics),
             position_query: None,
             position_query_at: Instant::now(),
+            compactions: mpsc::channel(COMPACTION_QUEUE_MAX),
             incomplete_logs: GaugeContribution::new(&metrics.incomplete_logs),
             ctx,
             event_history_max,
@@ -121,6 +134,11 @@ impl LeaderDriver {
             propose_at: None,
             periodic_tasks_at: Instant::now(),
         }
+    }
+
+    /// Returns the queue through which the driver receives compaction steps.
+    pub(crate) fn compaction_queue(&self) -> mpsc::Sender<CompactionQuery> {
+        self.compactions.0.clone()
     }
 
     /// Runs until shutdown. The driver runs on every voter, but proposes only on the leader.
@@ -140,6 +158,7 @@ impl LeaderDriver {
                 }
                 Event::ClocksConfirmed => self.clock.confirm(),
                 Event::MapChanged => self.map_changed(),
+                Event::Compaction(query) => self.on_compaction(query),
                 Event::Applied => self.on_applied(),
                 Event::Report(first) => {
                     self.on_report(first);
@@ -168,6 +187,7 @@ impl LeaderDriver {
             Some(below) = OptionFuture::from(self.position_query.as_mut()) => Some(Event::PositionsReceived(below)),
             Ok(()) = self.confirmations.changed() => Some(Event::ClocksConfirmed),
             Ok(()) = self.map.changed() => Some(Event::MapChanged),
+            Some(query) = self.compactions.1.recv() => Some(Event::Compaction(query)),
             changed = self.applied.changed() => changed.is_ok().then_some(Event::Applied),
             report = reports.recv() => report.map(Event::Report),
             Some(()) = OptionFuture::from(self.propose_at.map(sleep_until)) => Some(Event::ProposalDue),
@@ -251,6 +271,14 @@ impl LeaderDriver {
                 tracing::warn!(store = %source.store, %error, "rejected a malformed report from a store")
             }
         }
+    }
+
+    fn on_compaction(&mut self, CompactionQuery { topic, step, reply }: CompactionQuery) {
+        let Some((_, leader)) = &self.leading else { return };
+        let Some(time) = self.clock.now() else { return };
+        let _ = reply.send(
+            self.member.read(|state| leader.compaction_entry(state, self.map_version, time, topic, step)),
+        );
     }
 
     fn on_proposal_completed(&mut self, (term, id, outcome): ProposalResult) {

@@ -14,11 +14,13 @@
 //!
 //! # Other modules
 //! - `grpc` receives all requests. `topics` creates, updates, deletes, finds and lists topics.
+//! - `compaction` plans, begins and finishes the compactions that stores write.
 //! - `map` is group 0, with the changes that replace a node, add datacenters or declare one lost.
 //! - `gateways` lets Kafka gateways learn which datacenters serve.
 //! - `member` holds this node's ordering groups, and `clocks` the wall clock on which the voters agree.
 
 mod clocks;
+mod compaction;
 mod convert;
 mod error;
 mod forward;

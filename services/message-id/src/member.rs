@@ -8,6 +8,7 @@ use trunkline_ordering::group::{ApplyResult, Entry, GroupState};
 use trunkline_ports::{Group, Leadership};
 use trunkline_types::GroupId;
 
+use crate::clocks::Clocks;
 use crate::error::{GroupError, InvalidField};
 use crate::machine::MachineView;
 
@@ -47,6 +48,12 @@ impl Member {
 
     pub(crate) fn leadership(&self) -> Leadership {
         *self.raft.leadership().borrow()
+    }
+
+    /// Returns a commit time that has certainly been reached, in milliseconds since the Unix epoch.
+    pub(crate) fn reached_ms(&self, clocks: &Clocks) -> u64 {
+        let by_clocks_ms = clocks.range(self.id()).map_or(0, |range| range.earliest_ms);
+        by_clocks_ms.max(self.view.commit_ms_min())
     }
 
     /// Returns whether this voter has a leader and is applying that leader's commits.

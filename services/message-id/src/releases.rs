@@ -64,12 +64,12 @@ impl ReleaseServer {
         if next_round == Some(request.number) && member.leadership().is_leader {
             let round = request.round();
             let due_ms = round.cutoff.map_or(0, |cutoff| cutoff.last.due_ms);
-            let early_ms = due_ms.saturating_sub(self.reached_ms(member));
+            let early_ms = due_ms.saturating_sub(member.reached_ms(&self.clocks));
             if early_ms > 0 {
                 // The extra milliseconds make up for rounding.
                 sleep(Duration::from_millis(early_ms.min(ROUND_WAIT_MS_MAX) + 2)).await;
             }
-            let entry = Entry::Release { log, now_ms: self.reached_ms(member), round };
+            let entry = Entry::Release { log, now_ms: member.reached_ms(&self.clocks), round };
             let (index, result) = member.commit(&entry, deadline).await?;
             member.wait_applied(index, deadline).await?;
             accepted = result == ApplyResult::Changed(1);
@@ -116,15 +116,9 @@ impl ReleaseServer {
             topic_next_id,
             releases,
             next_id,
-            commit_time_ms: self.reached_ms(member),
+            commit_time_ms: member.reached_ms(&self.clocks),
             leader: member.leadership().leader.map_or(0, |leader| leader.0),
         }
-    }
-
-    /// Returns a commit time that has certainly been reached, in milliseconds since the Unix epoch.
-    fn reached_ms(&self, member: &Member) -> u64 {
-        let by_clocks_ms = self.clocks.range(member.id()).map_or(0, |range| range.earliest_ms);
-        by_clocks_ms.max(member.view().commit_ms_min())
     }
 
     fn member(&self, log: TopicId) -> Result<&Arc<Member>, GroupError> {

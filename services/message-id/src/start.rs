@@ -1,5 +1,6 @@
 //! Starts the groups and the background tasks of a message-id node.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
@@ -13,6 +14,7 @@ use trunkline_runtime::{Service, Shutdown, replaced};
 use trunkline_types::{ClusterMap, GroupId};
 
 use crate::clocks::Clocks;
+use crate::compaction::CompactionServer;
 use crate::error::StartError;
 use crate::forward::ForwardServer;
 use crate::gateways::GatewayServer;
@@ -70,7 +72,7 @@ pub async fn start(
     ctx.process.spawn("replaced", replaced::stop_when_replaced(ctx.clone()));
     let offset = clocks.clone().report_offset(metrics.clock_offset_seconds.clone(), shutdown.clone());
     ctx.process.spawn("clock-offset", offset);
-    let router = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
+    let (router, compactions) = spawn_ordering_tasks(&ctx, &members, &clocks, &options, &metrics, &shutdown);
     let poller = Poller::new(ctx.clone(), members.clone());
     let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
@@ -91,6 +93,7 @@ pub async fn start(
         ),
         topics: Topics::new(ctx.clone(), members.clone(), clocks.clone(), options.topics_per_group_max),
         releases: ReleaseServer::new(ctx.clone(), members.clone(), clocks.clone()),
+        compactions,
         members: members.clone(),
         map_group: map_group.clone(),
         poller,
@@ -152,21 +155,22 @@ fn publish_commit_time(feed: &Feed, member: &Member, clocks: &Arc<Clocks>) {
 }
 
 /// Spawns the tasks that carry reports to the groups' leaders and turn them into proposals. Returns the router
-/// through which reports enter.
+/// through which reports enter, and the server for compaction steps.
 fn spawn_ordering_tasks(
     ctx: &NodeContext,
-    members: &Members,
+    members: &Arc<Members>,
     clocks: &Arc<Clocks>,
     options: &Options,
     metrics: &Metrics,
     shutdown: &Shutdown,
-) -> Arc<ReportRouter> {
+) -> (Arc<ReportRouter>, CompactionServer) {
     let mut router = ReportRouter::new(metrics.reports_dropped.clone());
     let queues: Vec<_> = members.iter().map(|member| router.add_group(member.number())).collect();
     let router = Arc::new(router);
     let groups = members.iter().map(|member| member.id()).collect();
     let links = link::maintain_all(ctx.clone(), router.clone(), clocks.clone(), groups, shutdown.clone());
     ctx.process.spawn("links", links);
+    let mut drivers = BTreeMap::new();
     for (member, reports) in members.iter().zip(queues) {
         let leadership = member.raft().leadership();
         ctx.process.spawn(
@@ -181,7 +185,8 @@ fn spawn_ordering_tasks(
             metrics.clone(),
             shutdown.clone(),
         );
+        drivers.insert(member.number(), driver.compaction_queue());
         ctx.process.spawn("leader", driver.run(reports));
     }
-    router
+    (router, CompactionServer::new(ctx.clone(), members.clone(), clocks.clone(), drivers))
 }

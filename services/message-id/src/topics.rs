@@ -60,14 +60,15 @@ impl Topics {
         request: OrderCreateTopicRequest,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
-        let options = without_restore(request.options.unwrap_or_default());
+        let options =
+            update::with_implied_retention(without_restore(request.options.unwrap_or_default()), &[]);
         check_options(&options)?;
         let (name, retention) = (request.name.clone(), retention(&options));
         let entry = Entry::CreateTopic { name, options: partition_options_bytes(&options), retention };
         let response =
             self.find_or_commit(member, &request.name, &entry, options.partition_count(), deadline).await?;
         let existing = response.topic.as_ref().and_then(|topic| topic.options.clone()).unwrap_or_default();
-        if !request.automatic && options_bytes(&without_restore(existing)) != options_bytes(&options) {
+        if !request.automatic && effective_bytes(without_restore(existing)) != effective_bytes(options) {
             return Err(TopicError::ExistsWithOtherOptions(request.name));
         }
         Ok(response)
@@ -156,6 +157,9 @@ impl Topics {
             let merged = update::merge(current, &requested, &request.update_mask)?;
             check_options(&merged)?;
             let added = merged.partition_count().get() - before.get();
+            if added > 0 && merged.is_compacted() && !request.confirm_moved_keys {
+                return Err(TopicError::KeysWouldMove(request.name));
+            }
             if !member.read(|state| self.has_room(state.topics(), added)) {
                 return Err(TopicError::TooManyTopics);
             }
@@ -225,8 +229,8 @@ impl Topics {
         let member = self.member_for_id(id)?;
         member.confirm(deadline).await?;
         let found = member.read(|state| {
-            let found = state.topics().get(id).filter(|_| !id.is_delay_log())?;
-            Some((topic(found), found.earliest_id, found.next_id))
+            let found = state.topics().get(id).filter(|_| !id.is_hidden())?;
+            Some((topic(found), found.first_readable_id(), found.next_id))
         });
         let (found, earliest_id, next_id) = found.ok_or_else(|| TopicError::NotFound(id.to_string()))?;
         if found.options.is_some_and(|options| options.is_restoring()) {
@@ -262,7 +266,8 @@ impl Topics {
             found: existing.is_some(),
             topic: existing.map(topic),
             next_id: existing.map_or(0, |existing| existing.next_id.0),
-            earliest_id: existing.map_or(0, |existing| existing.earliest_id.0),
+            earliest_id: existing.map_or(0, |existing| existing.first_readable_id().0),
+            compaction: existing.and_then(Topic::compacted).map(Into::into),
             ..OrderFindTopicResponse::default()
         };
         let commit_time_ms = self.clocks.range(member.id()).map_or(0, |range| {
@@ -361,9 +366,23 @@ fn without_restore(options: v1::TopicOptions) -> v1::TopicOptions {
     v1::TopicOptions { restore: None, restored_partitions: Vec::new(), ..options }
 }
 
+/// Encodes options so that an unspecified ack level or cleanup policy equals its default. They are committed as requested,
+/// because the default level changes with the policy.
+fn effective_bytes(mut options: v1::TopicOptions) -> Vec<u8> {
+    if options.default_ack_level() == v1::AckLevel::Unspecified {
+        let level = if options.is_compacted() { v1::AckLevel::Ordered } else { v1::AckLevel::Local };
+        options.set_default_ack_level(level);
+    }
+    if !options.is_compacted() {
+        options.set_cleanup_policy(v1::CleanupPolicy::Delete);
+    }
+    options_bytes(&options)
+}
+
 fn partition_ranges(topics: &TopicTable, topic: TopicId) -> Vec<PartitionRange> {
     let ranges = topics.partitions(topic).map(|partition| PartitionRange {
-        earliest_id: partition.earliest_id.0,
+        earliest_id: partition.first_readable_id().0,
+        compaction: partition.compacted().map(Into::into),
         next_id: partition.next_id.0,
         delayed_messages: topics.delayed_messages(partition.id),
     });

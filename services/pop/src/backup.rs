@@ -5,9 +5,11 @@
 //!
 //! - `save` reads subscriptions, producer state and messages.
 //! - `restore` writes them to a new topic.
+//! - `gaps` prepares the restored messages whose IDs have gaps for the compacted log.
 //! - `offsets` does both for the offsets of consumer groups.
 //! - `record` converts between saved messages and records.
 
+mod gaps;
 mod offsets;
 mod record;
 mod restore;

@@ -209,9 +209,10 @@ impl Cluster for RemoteCluster {
         &self,
         topic: api::TopicReference,
         message: api::SavedMessage,
+        gap_position: Option<api::GapPosition>,
         payload: Bytes,
     ) -> Result<u64, Status> {
-        Ok(self.backup.restore_large_message(&topic, &message, payload).await?.next_id)
+        Ok(self.backup.restore_large_message(&topic, &message, gap_position, payload).await?.next_id)
     }
 
     async fn list_saved_subscriptions(

@@ -12,7 +12,7 @@ use trunkline_api::v1;
 use trunkline_types::hash64;
 use trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX;
 
-use crate::format::{FORMAT, IdRange, as_text, describe_payload, placeholder};
+use crate::format::{CompactedPart, FORMAT, IdRange, as_text, describe_payload, placeholder};
 use crate::reader::lost_below;
 use crate::writer::Source;
 
@@ -40,6 +40,8 @@ pub(super) struct Header {
     /// With `last_id`, the messages of partition 0.
     first_id: u64,
     last_id: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    compacted: Option<CompactedPart>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     further_partitions: Vec<FurtherPartition>,
 }
@@ -51,6 +53,8 @@ struct FurtherPartition {
     last_id: u64,
     #[serde(default)]
     declared_lost_below: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    compacted: Option<CompactedPart>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -75,18 +79,33 @@ struct Options {
     kafka_local_acks: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     kafka_settings: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cleanup_policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tombstone_retention: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compaction_lag_min: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compaction_lag_max: Option<String>,
 }
 
 impl Header {
     pub(super) fn new(cluster_id: u64, topic: &v1::Topic, partitions: &[IdRange]) -> Self {
         let options = topic.options.clone().unwrap_or_default();
         let compression = Some(options.compression()).filter(|used| *used != v1::Compression::Unspecified);
-        let ids = partitions.iter().flat_map(|range| [range.first_id, range.last_id]);
+        let policy = Some(options.cleanup_policy()).filter(|used| *used != v1::CleanupPolicy::Unspecified);
+        let ids = partitions.iter().flat_map(|range| [range.first_id, range.last_id, range.count()]);
         let identity =
             Vec::from_iter([cluster_id, topic.topic_id].into_iter().chain(ids).flat_map(u64::to_be_bytes));
-        let further = (1_u32..).zip(&partitions[1..]).map(|(partition, &IdRange { first_id, last_id })| {
-            FurtherPartition { first_id, last_id, declared_lost_below: lost_below(&options, partition) }
-        });
+        let further =
+            (1_u32..).zip(&partitions[1..]).map(|(partition, &IdRange { first_id, last_id, compacted })| {
+                FurtherPartition {
+                    first_id,
+                    last_id,
+                    declared_lost_below: lost_below(&options, partition),
+                    compacted,
+                }
+            });
         let further_partitions = further.collect();
         Self {
             format: FORMAT,
@@ -108,9 +127,14 @@ impl Header {
                 retain_forever: options.retain_forever,
                 kafka_local_acks: options.kafka_local_acks,
                 kafka_settings: options.kafka_settings,
+                cleanup_policy: policy.map(|used| used.as_str_name().to_owned()),
+                tombstone_retention: options.tombstone_retention.map(|time| time.to_string()),
+                compaction_lag_min: options.compaction_lag_min.map(|time| time.to_string()),
+                compaction_lag_max: options.compaction_lag_max.map(|time| time.to_string()),
             },
             first_id: partitions[0].first_id,
             last_id: partitions[0].last_id,
+            compacted: partitions[0].compacted,
             further_partitions,
         }
     }
@@ -123,6 +147,9 @@ impl Header {
         });
         let compression = options.compression.map(|name| {
             v1::Compression::from_str_name(&name).ok_or(format!("compression: {name} is not known"))
+        });
+        let policy = options.cleanup_policy.map(|name| {
+            v1::CleanupPolicy::from_str_name(&name).ok_or(format!("cleanup_policy: {name} is not known"))
         });
         let options = v1::TopicOptions {
             default_ack_level: level.transpose()?.unwrap_or_default().into(),
@@ -146,9 +173,18 @@ impl Header {
             retain_forever: options.retain_forever,
             kafka_local_acks: options.kafka_local_acks,
             kafka_settings: options.kafka_settings,
+            cleanup_policy: policy.transpose()?.unwrap_or_default().into(),
+            tombstone_retention: parse("tombstone_retention", options.tombstone_retention)?,
+            compaction_lag_min: parse("compaction_lag_min", options.compaction_lag_min)?,
+            compaction_lag_max: parse("compaction_lag_max", options.compaction_lag_max)?,
         };
-        let mut partitions = vec![IdRange { first_id: self.first_id, last_id: self.last_id }];
-        partitions.extend(further.iter().map(|one| IdRange { first_id: one.first_id, last_id: one.last_id }));
+        let mut partitions =
+            vec![IdRange { first_id: self.first_id, last_id: self.last_id, compacted: self.compacted }];
+        partitions.extend(further.iter().map(|one| IdRange {
+            first_id: one.first_id,
+            last_id: one.last_id,
+            compacted: one.compacted,
+        }));
         let source = Source {
             restore_id: self.restore_id,
             cluster_id: self.cluster_id,

@@ -30,11 +30,22 @@ pub(super) struct Content {
     pub(super) waiting: Vec<Option<(v1::SavedMessage, Option<Bytes>)>>,
 }
 
+/// The state of a partition's latest compaction. All fields are 0 if there is none.
+#[derive(Clone, Copy, Debug, Default)]
+struct Compacted {
+    earliest: u64,
+    below: u64,
+    tombstones_below: u64,
+    /// The number of messages that a restore has yet to add below `below`.
+    missing: u64,
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct Topic {
     pub(super) id: u64,
     pub(super) options: v1::TopicOptions,
     pub(super) content: Content,
+    compacted: Compacted,
 }
 
 impl Topic {
@@ -108,9 +119,25 @@ impl Topic {
     pub(super) fn trim(&mut self, earliest: u64) {
         self.content.messages.retain(|id, _| *id >= earliest);
         self.content.payloads.retain(|id, _| *id >= earliest);
+        self.compacted.earliest = earliest;
+    }
+
+    /// Compacts all messages, which removes those with the IDs `removed`.
+    pub(super) fn compact(&mut self, removed: &[u64], tombstones_below: u64) {
+        let (earliest, below) = (self.earliest(), self.content.next_id);
+        self.compacted = Compacted { earliest, below, tombstones_below, missing: 0 };
+        self.content.messages.retain(|id, _| !removed.contains(id));
+        self.content.payloads.retain(|id, _| !removed.contains(id));
+    }
+
+    fn next_position(&self) -> u64 {
+        self.content.messages.range(..self.compacted.below).count() as u64 + 1
     }
 
     fn earliest(&self) -> u64 {
+        if self.compacted.below > 0 {
+            return self.compacted.earliest;
+        }
         self.content.messages.keys().next().copied().unwrap_or(self.content.next_id)
     }
 
@@ -122,7 +149,22 @@ impl Topic {
     }
 
     /// Appends a restored message if it has the next number, and returns the next number.
-    fn restore(&mut self, message: v1::SavedMessage, payload: Option<Bytes>) -> u64 {
+    fn restore(
+        &mut self,
+        message: v1::SavedMessage,
+        place: Option<v1::GapPosition>,
+        payload: Option<Bytes>,
+    ) -> u64 {
+        if let Some(place) = place {
+            if place.position == self.next_position() {
+                let previous = self.content.messages.keys().next_back();
+                assert_eq!(place.from, previous.map_or(self.earliest(), |id| id + 1));
+                self.content.payloads.extend(payload.map(|payload| (id_of(&message), payload)));
+                self.content.messages.insert(id_of(&message), message);
+                self.compacted.missing -= 1;
+            }
+            return self.next_position();
+        }
         if !message.waiting {
             self.content.payloads.extend(payload.map(|payload| (id_of(&message), payload)));
             self.append(message);
@@ -174,7 +216,12 @@ impl FakeCluster {
             topics.entry(name.into()).or_insert_with(|| {
                 self.last_topic_id.set(self.last_topic_id.get() + 1);
                 let content = Content { next_id: 1, ..Content::default() };
-                Topic { id: self.last_topic_id.get(), options: v1::TopicOptions::default(), content }
+                Topic {
+                    id: self.last_topic_id.get(),
+                    options: v1::TopicOptions::default(),
+                    content,
+                    compacted: Compacted::default(),
+                }
             })
         })
     }
@@ -329,6 +376,10 @@ impl Cluster for FakeCluster {
             first_id: topic.earliest(),
             last_id: topic.content.next_id - 1,
             cluster_id: self.id,
+            compacted_below: topic.compacted.below,
+            tombstones_removed_below: topic.compacted.tombstones_below,
+            messages: topic.content.messages.len() as u64,
+            next_position: topic.next_position(),
         })
     }
 
@@ -342,13 +393,24 @@ impl Cluster for FakeCluster {
             let waiting_next = waiting_end.min(request.from + 2).min(request.last_id + 1);
             let all = topic.content.waiting.iter().flatten().map(|(saved, _)| saved.clone());
             let messages = all.filter(|saved| (request.from..waiting_next).contains(&id_of(saved))).collect();
-            return Ok(v1::ReadSavedMessagesResponse { messages, earliest: 0, waiting_next, waiting_end });
+            return Ok(v1::ReadSavedMessagesResponse {
+                messages,
+                waiting_next,
+                waiting_end,
+                ..Default::default()
+            });
         }
         let topic = self.find("read", request.topic.as_ref())?;
         let messages = topic.content.messages.range(request.from..=request.last_id).take(PAGE_MESSAGES);
         let messages: Vec<_> = messages.map(|(_, message)| message.clone()).collect();
         self.messages_read.set(self.messages_read.get() + messages.len());
-        Ok(v1::ReadSavedMessagesResponse { messages, earliest: topic.earliest(), ..Default::default() })
+        Ok(v1::ReadSavedMessagesResponse {
+            messages,
+            earliest: topic.earliest(),
+            compacted_below: topic.compacted.below,
+            tombstones_removed_below: topic.compacted.tombstones_below,
+            ..Default::default()
+        })
     }
 
     async fn begin_restore(
@@ -365,7 +427,16 @@ impl Cluster for FakeCluster {
             assert_eq!(options.restored_ranges().len(), options.partition_count().get() as usize);
             self.grow(&request.topic, options.partitions);
             for (partition, range) in (0_u32..).zip(options.restored_ranges()) {
-                self.topic(&partition_name(&request.topic, partition)).content.next_id = range.first_id;
+                let mut topic = self.topic(&partition_name(&request.topic, partition));
+                topic.content.next_id = range.gaps.map_or(range.first_id, |gaps| gaps.below);
+                if let Some(v1::RestoredGaps { below, messages }) = range.gaps {
+                    topic.compacted = Compacted {
+                        earliest: range.first_id,
+                        below,
+                        tombstones_below: below,
+                        missing: messages,
+                    };
+                }
             }
             self.topic(&request.topic).options = options;
         }
@@ -423,8 +494,12 @@ impl Cluster for FakeCluster {
         entries::check(v1::backup_service::RESTORE_MESSAGES.path(), &request.encode_to_vec())?;
         let mut topic = self.find_incomplete(request.topic.as_ref())?;
         let accepted = request.messages.len().div_ceil(2);
-        let next_id =
-            request.messages.into_iter().take(accepted).fold(0, |_, message| topic.restore(message, None));
+        let (mut next_id, mut place) = (0, request.gap_position);
+        for message in request.messages.into_iter().take(accepted) {
+            let from = id_of(&message) + 1;
+            next_id = topic.restore(message, place, None);
+            place = place.map(|place| v1::GapPosition { position: place.position + 1, from });
+        }
         Ok(v1::RestoreMessagesResponse { next_id })
     }
 
@@ -432,9 +507,10 @@ impl Cluster for FakeCluster {
         &self,
         topic: v1::TopicReference,
         message: v1::SavedMessage,
+        gap_position: Option<v1::GapPosition>,
         payload: Bytes,
     ) -> Result<u64, Status> {
-        Ok(self.find_incomplete(Some(&topic))?.restore(message, Some(payload)))
+        Ok(self.find_incomplete(Some(&topic))?.restore(message, gap_position, Some(payload)))
     }
 
     async fn finish_restore(
@@ -444,7 +520,8 @@ impl Cluster for FakeCluster {
         let ranges = self.find("finish", request.topic.as_ref())?.options.restored_ranges();
         let name = request.topic.unwrap().name;
         for (partition, range) in (0_u32..).zip(ranges) {
-            assert_eq!(self.topic(&partition_name(&name, partition)).content.next_id, range.last_id + 1);
+            let topic = self.topic(&partition_name(&name, partition));
+            assert_eq!((topic.content.next_id, topic.compacted.missing), (range.last_id + 1, 0));
         }
         let mut topic = self.topic(&name);
         topic.options.restore.as_mut().unwrap().complete = true;

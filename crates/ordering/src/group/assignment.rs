@@ -13,10 +13,11 @@
 //! producer    producer number << 1 | 1 if a count follows; the ID if the number is 0; sequence; [count]
 //! ```
 //! A part without runs, which only opens its log, is encoded as one run with counter 0 and count 0.
+//! Anywhere else, such a run is followed by the `seen_below` of the part's next runs, which is initially 0.
 
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use trunkline_types::{LogId, ProducerId, Sequence};
+use trunkline_types::{LogId, MessageId, ProducerId, Sequence};
 
 use super::commit_time::EntryTime;
 use super::encoding::log_id;
@@ -79,6 +80,8 @@ pub struct PartRun {
     pub count: u64,
     /// As [`Run::batch_continues`](super::Run::batch_continues).
     pub batch_continues: bool,
+    /// As [`Run::seen_below`](super::Run::seen_below).
+    pub seen_below: MessageId,
 }
 
 /// The topic and producer of the consecutive messages in a [`PartRun`], encoded in as few bytes as possible.
@@ -146,16 +149,21 @@ fn put_part(bytes: Vec<u8>, part: &LogPart) -> Vec<u8> {
         }
     };
     let mut bytes = put(bytes, &part.from);
-    let Some((last, others)) = part.runs.split_last() else {
+    if part.runs.is_empty() {
         return put_run_header(bytes, 0, LAST, 0);
-    };
-    for run in others {
-        bytes = put_run(bytes, *run, 0);
     }
-    put_run(bytes, *last, LAST)
+    let mut seen_below = MessageId(0);
+    for (index, run) in part.runs.iter().enumerate() {
+        if run.seen_below != seen_below {
+            seen_below = run.seen_below;
+            bytes = put(put_run_header(bytes, 0, 0, 0), &seen_below);
+        }
+        bytes = put_run(bytes, *run, if index + 1 == part.runs.len() { LAST } else { 0 });
+    }
+    bytes
 }
 
-fn put_run(bytes: Vec<u8>, PartRun { kind, count, batch_continues }: PartRun, last: u64) -> Vec<u8> {
+fn put_run(bytes: Vec<u8>, PartRun { kind, count, batch_continues, .. }: PartRun, last: u64) -> Vec<u8> {
     let flags = if batch_continues { last | BATCH_CONTINUES } else { last };
     let (topic_counter, producer, sequence) = match kind {
         RunKind::Continuation => return put_run_header(bytes, 0, flags, count),
@@ -206,18 +214,22 @@ fn take_part(bytes: &mut &[u8]) -> postcard::Result<LogPart> {
         number => LogReference::Number(number),
     };
     let from = take(bytes)?;
-    let mut runs = Vec::new();
+    let (mut runs, mut seen_below) = (Vec::new(), MessageId(0));
     loop {
         let header: u64 = take(bytes)?;
         let count = if header & WITH_COUNT > 0 { take(bytes)? } else { 1 };
         let run = match (header >> 3, count) {
-            (0, 0) => None,
+            (0, 0) if header & LAST > 0 => None,
+            (0, 0) => {
+                seen_below = take(bytes)?;
+                None
+            }
             (0, count) => Some((RunKind::Continuation, count)),
             (topic_counter, 0) => Some(take_producer_run(bytes, topic_counter)?),
             (topic_counter, count) => Some((RunKind::Topic(topic_counter), count)),
         };
         let batch_continues = header & BATCH_CONTINUES > 0;
-        runs.extend(run.map(|(kind, count)| PartRun { kind, count, batch_continues }));
+        runs.extend(run.map(|(kind, count)| PartRun { kind, count, batch_continues, seen_below }));
         if header & LAST > 0 {
             return Ok(LogPart { log, from, runs });
         }

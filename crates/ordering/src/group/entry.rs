@@ -5,16 +5,18 @@
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::releases::{Cancellation, DueKey, Round};
 use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
 use super::commit_time::EntryTime;
+use super::compaction::{CompactionOutcome, CompactionStep};
 use super::encoding::{node_id, node_ids};
 use super::retention::Retention;
 
 /// The format version, which is the first byte of every encoded entry.
-const FORMAT: u8 = 7;
+const FORMAT: u8 = 8;
 
 /// A command in the Raft log of an [ordering group](crate#ordering), the Raft group that holds topics and assigns their
 /// message IDs. [`GroupState::apply`](super::GroupState::apply) executes it.
@@ -86,10 +88,14 @@ pub enum Entry {
     RestoreTopic {
         /// The topic's name.
         name: String,
-        /// The encoded options of each partition, and the ID of its first message. Lower IDs count as expired.
+        /// The encoded options of each partition, and the ID of its first message. Lower IDs count as expired,
+        /// unless they are in `compactions`.
         partitions: Vec<(Vec<u8>, MessageId)>,
         /// The lowest counter that the topic's ID may have. The counters that this skips count as deleted topics.
         counter_min: u64,
+        /// The numbers of the partitions whose IDs have gaps, each with the part that is restored to its compacted log. That
+        /// part must end at the partition's first ID.
+        compactions: Vec<(usize, Compaction)>,
     },
     /// Adds the producer sequence numbers of a backup to a topic's deduplication state.
     RestoreProducers {
@@ -123,6 +129,23 @@ pub enum Entry {
         /// The lowest ID to keep. The entry has no effect if it is above the partition's next ID.
         below: MessageId,
     },
+    /// Begins or finishes the compaction of a partition, and advances the group's time.
+    Compact(CompactEntry),
+}
+
+/// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CompactEntry {
+    /// The version of the proposer's cluster map. The entry has no effect after a [`Fence`] for a newer version.
+    pub map_version: u64,
+    /// The time at which the leader evaluated the step.
+    pub time: EntryTime,
+    /// The partition.
+    pub topic: TopicId,
+    /// Every datacenter that is not lost has the partition's messages below this ID.
+    pub replicated_below: MessageId,
+    /// The step to take.
+    pub step: CompactionStep,
 }
 
 /// A Raft entry that stops an [ordering group](crate#ordering) from acting on an outdated list of stores while the
@@ -130,7 +153,7 @@ pub enum Entry {
 ///
 /// A leader decides from its cluster map which stores must have a message before it gets an ID or is deleted. After a
 /// fence, such decisions have no effect if they were proposed under an older map, because they may count stores that
-/// are no longer replicas. This applies to assignments, trims, and the entries that close logs or forget producers. A
+/// are no longer replicas. This applies to assignments, trims, compactions, and the entries that close logs or forget producers. A
 /// fence that is not newer than the group's latest one has no effect either.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {
@@ -256,6 +279,8 @@ pub enum ApplyResult {
     TopicNotFound,
     /// The result of `CancelDelayed`. `None` if the topic has too many cancelled messages.
     Cancelled(Option<Cancellation>),
+    /// The result of `Compact`.
+    Compaction(CompactionOutcome),
 }
 
 /// The error for bytes that cannot be decoded as an [`ApplyResult`], the response to a Raft proposal.

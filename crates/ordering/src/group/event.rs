@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 
 use super::encoding::{log_id, node_id};
@@ -109,12 +110,20 @@ pub enum OrderEvent {
         /// The fence's map version.
         map_version: u64,
     },
+    /// A partition's compaction was replaced. This precedes the entry's `Trimmed` events for it and for its compacted log.
+    Compacted {
+        /// The partition.
+        topic: TopicId,
+        /// The new state, or `None` if all compacted messages have expired.
+        compaction: Option<Compaction>,
+    },
 }
 
 /// The message IDs of consecutive stored messages (records) of one topic in one [origin log](crate#logs).
 ///
 /// Either the records got consecutive IDs, or all were discarded and got none. A record is discarded if it is a
-/// duplicate, if its topic is deleted, or if it is a restored or delayed message that arrived out of turn.
+/// duplicate, if its topic is deleted, if it is fenced (I13), or if it is a restored, delayed or compacted message that
+/// arrived out of turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrderedRun {
     /// The topic of the records.
@@ -153,6 +162,7 @@ impl OrderEvent {
             | Self::TopicDeleted { topic }
             | Self::ProducersForgotten { topic, .. }
             | Self::TopicConfigured { topic, .. }
+            | Self::Compacted { topic, .. }
             | Self::Trimmed { topic, .. } => Some(topic.bucket()),
             Self::LogOpened { log, .. } | Self::LogClosed { log, .. } => Some(log.bucket),
             Self::Ordered { bucket, .. } => Some(*bucket),
@@ -179,6 +189,7 @@ impl OrderEvent {
                 Self::ProducersForgotten { producers, .. } => producers.len() * PRODUCER_BYTES,
                 Self::TopicDeleted { .. }
                 | Self::Trimmed { .. }
+                | Self::Compacted { .. }
                 | Self::DurableEverywhere { .. }
                 | Self::Fenced { .. }
                 | Self::LogOpened { .. }

@@ -36,7 +36,8 @@ use self::sessions::{SessionMatch, Sessions};
 use self::trims::TrimPlanner;
 use super::assignment::Assignment;
 use super::commit_time::EntryTime;
-use super::entry::{Entry, Trim};
+use super::compaction::{self, CompactionOutcome, CompactionStep};
+use super::entry::{CompactEntry, Entry, Trim};
 use super::logs::OpenLog;
 use super::replicas::Replicas;
 use super::report::{Report, ReportSource, StoreProgress};
@@ -361,6 +362,51 @@ impl Leader {
         }
         let trim = self.trims.next_trim(state, &self.replicas, &mut self.sessions, map_version, time)?;
         Some(self.in_flight.start(Entry::Trim(trim), ProposalKind::Trim))
+    }
+
+    /// Returns the Raft entry for a step in the compaction of the partition `topic`, which the caller commits. `map_version`
+    /// is as for [`Leader::assign`].
+    ///
+    /// **Invariant** (I10): a compaction covers only messages that every datacenter has, and finishes only when each has the
+    /// copies.
+    ///
+    /// # Errors
+    /// Returns the outcome if the step needs no entry, because it is refused, must wait or has already been taken.
+    pub fn compaction_entry(
+        &self,
+        state: &GroupState,
+        map_version: u64,
+        time: EntryTime,
+        topic: TopicId,
+        step: CompactionStep,
+    ) -> Result<Entry, CompactionOutcome> {
+        let replicated = |id: TopicId| {
+            let readable = |store| self.sessions.topic(store, id).map(|progress| progress.readable_end);
+            self.replicas.reached_by_every_datacenter(id.bucket(), readable)
+        };
+        let partition = state.topics().get(topic).ok_or(CompactionOutcome::Refused)?;
+        let log = state.topics().get(topic.compacted_log());
+        let lacks_copies = log.is_some_and(|log| replicated(log.id).max(log.earliest_id) < log.next_id);
+        let replicated_below = replicated(topic);
+        match step {
+            CompactionStep::Begin(store) => {
+                let bounds = partition.plan_compaction(store, replicated_below, time.retention_ms);
+                if lacks_copies || bounds.is_none() {
+                    return Err(CompactionOutcome::Refused);
+                }
+            }
+            CompactionStep::Finish(written) => {
+                if partition.has_finished(written.first_number) {
+                    return Err(CompactionOutcome::Finished);
+                }
+                compaction::finished_state(state.topics(), topic, written)
+                    .ok_or(CompactionOutcome::Refused)?;
+                if lacks_copies {
+                    return Err(CompactionOutcome::Waiting);
+                }
+            }
+        }
+        Ok(Entry::Compact(CompactEntry { map_version, time, topic, replicated_below, step }))
     }
 
     /// Returns a proposal that only commits the timestamps `time`, or `None` if the group's last timestamps are recent

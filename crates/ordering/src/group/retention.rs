@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 use serde::{Deserialize, Serialize};
 use trunkline_types::MessageId;
 
+use super::compaction::CompactionPolicy;
+
 /// For messages within the retention age, samples are at most that age divided by this number apart.
 const RETENTION_DIVISOR: u64 = 64;
 /// Samples are also at most their own age divided by this number apart, so that a lowered retention takes
@@ -35,6 +37,8 @@ pub struct Retention {
     pub until_acknowledged_ms: u64,
     /// Whether `bytes` also removes the messages that `until_acknowledged_ms` protects.
     pub is_size_strict: bool,
+    /// The settings for compaction, or `None` if the topic is not compacted.
+    pub compaction: Option<CompactionPolicy>,
 }
 
 impl Retention {
@@ -48,7 +52,7 @@ impl Retention {
 impl Default for Retention {
     /// Returns settings that keep messages forever.
     fn default() -> Self {
-        Self { age_ms: u64::MAX, bytes: 0, until_acknowledged_ms: 0, is_size_strict: false }
+        Self { age_ms: u64::MAX, bytes: 0, until_acknowledged_ms: 0, is_size_strict: false, compaction: None }
     }
 }
 

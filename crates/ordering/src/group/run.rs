@@ -1,6 +1,6 @@
 //! The run-length encoding in which stores and groups describe records without their payloads.
 
-use trunkline_types::{ProducerSeq, TopicId};
+use trunkline_types::{MessageId, ProducerSeq, TopicId};
 
 /// A description of consecutive messages (records) in a store's [origin log](crate#logs), without their payloads. It
 /// has all that is needed to give them IDs.
@@ -17,13 +17,16 @@ pub struct Run {
     pub producer_seq: Option<ProducerSeq>,
     /// Whether the next run has further records of the same batch. It is set on all runs of a batch except the last.
     pub batch_continues: bool,
+    /// For fenced records (I13): they are discarded if another origin log has got this ID or a higher one in the topic. 0 for
+    /// other records.
+    pub seen_below: MessageId,
 }
 
 impl Run {
     /// Returns a run of one record that ends its batch. `producer_seq` is the record's producer ID and producer
     /// sequence number, if it has them.
     pub fn single(topic: TopicId, producer_seq: Option<ProducerSeq>) -> Self {
-        Self { topic, count: 1, producer_seq, batch_continues: false }
+        Self { topic, count: 1, producer_seq, batch_continues: false, seen_below: MessageId(0) }
     }
 
     /// Returns the producer ID and producer sequence number that the next record must have to extend this run, or
@@ -33,12 +36,13 @@ impl Run {
     }
 
     /// Returns `true` if the messages of `other`, which directly follow those of `self` in the log, can be merged into
-    /// one run with them: they have the same topic and producer, and the next producer sequence numbers. A run with
+    /// one run with them: they have the same topic, producer and `seen_below`, and the next producer sequence numbers. A run with
     /// `batch_continues` is never merged, so that it stays within one batch.
     pub fn continues_with(&self, other: &Self) -> bool {
         !self.batch_continues
             && !other.batch_continues
             && self.topic == other.topic
+            && self.seen_below == other.seen_below
             && self.next_producer_seq() == other.producer_seq
     }
 
@@ -57,9 +61,9 @@ impl Run {
         Self { count, batch_continues: self.batch_continues && count == self.count, ..self }
     }
 
-    /// Returns the topic and the deduplication key of the last message, as [`Self::single`] does.
+    /// Returns the description of the last message, as the end of a batch.
     #[must_use]
     pub fn last(self) -> Self {
-        Self::single(self.topic, self.skip(self.count - 1).producer_seq)
+        Self { batch_continues: false, ..self.skip(self.count - 1) }
     }
 }

@@ -10,6 +10,7 @@ use trunkline_types::{
 };
 
 use super::commit_time::EntryTime;
+use super::compaction::CompactionState;
 use super::discards::DiscardTracker;
 use super::encoding::log_id;
 use super::event::OrderEvent;
@@ -20,10 +21,11 @@ use super::producers::{LastPush, Producer, ProducerTable};
 use super::retention::{AgeIndex, Retention};
 use super::run::Run;
 use super::topics::{Topic, TopicTable};
+use super::write_fence::LastWriter;
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 10;
+const FORMAT: u8 = 11;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -83,7 +85,9 @@ impl Snapshot {
         let mut producer_seq = open.iter().filter_map(|log| log.last?.1);
         let mut releases = self.topics.topics.iter().filter_map(|topic| topic.releases.as_deref());
         let highest_counter = |of: &Releases| of.round.max(of.copied).max(of.cancelled_count);
+        let mut compactions = self.topics.topics.iter().filter_map(|topic| topic.compaction.as_deref());
         let checks = [
+            ("compaction", compactions.all(CompactionState::is_in_range)),
             ("releases", releases.all(|releases| highest_counter(releases) <= PEER_NUMBER_MAX)),
             ("history.index", self.history.entries.iter().all(|(index, ..)| *index <= PEER_NUMBER_MAX)),
             ("logs.number", open.iter().all(|log| log.number <= *last_number)),
@@ -132,6 +136,8 @@ struct StoredTopic {
     ages: AgeIndex,
     releases: Option<Box<Releases>>,
     trim_below: MessageId,
+    last_writer: LastWriter,
+    compaction: Option<Box<CompactionState>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -152,7 +158,7 @@ struct StoredLog {
     ordered: Sequence,
     dependency: LogDependency,
     declared_end: Option<(Sequence, u64)>,
-    last: Option<(TopicId, Option<ProducerSeq>)>,
+    last: Option<(TopicId, Option<ProducerSeq>, MessageId)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -253,6 +259,8 @@ impl From<&Topic> for StoredTopic {
             ages: topic.ages.clone(),
             releases: topic.releases.clone(),
             trim_below: topic.trim_below,
+            last_writer: topic.last_writer,
+            compaction: topic.compaction.clone(),
         }
     }
 }
@@ -271,6 +279,8 @@ impl From<StoredTopic> for Topic {
             ages: stored.ages,
             releases: stored.releases,
             trim_below: stored.trim_below,
+            last_writer: stored.last_writer,
+            compaction: stored.compaction,
         }
     }
 }
@@ -282,7 +292,7 @@ fn store_log(number: u32, log: &OpenLog) -> StoredLog {
         ordered: log.first_unordered,
         dependency: log.dependency,
         declared_end: log.declared_end,
-        last: log.last.map(|last| (last.topic, last.producer_seq)),
+        last: log.last.map(|last| (last.topic, last.producer_seq, last.seen_below)),
     }
 }
 
@@ -291,7 +301,9 @@ fn ranges(set: &IntervalSet) -> Vec<(u64, u64)> {
 }
 
 fn restore_log(stored: StoredLog) -> (u32, OpenLog) {
-    let last = stored.last.map(|(topic, producer_seq)| Run::single(topic, producer_seq));
+    let last = stored
+        .last
+        .map(|(topic, producer_seq, seen_below)| Run { seen_below, ..Run::single(topic, producer_seq) });
     let StoredLog { number, log_id, ordered, dependency, declared_end, .. } = stored;
     (number, OpenLog { log_id, first_unordered: ordered, dependency, declared_end, last })
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
 use trunkline_types::{
@@ -11,8 +12,9 @@ use trunkline_types::{
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
 use super::commit_time::EntryTime;
+use super::compaction::{self, CompactionOutcome};
 use super::discards::DiscardTracker;
-use super::entry::{ApplyResult, Entry, Fence, Trim};
+use super::entry::{ApplyResult, CompactEntry, Entry, Fence, Trim};
 use super::event::{OrderEvent, OrderedRun};
 use super::history::{EventHistory, HistoryRead};
 use super::layout::GroupLayout;
@@ -261,12 +263,12 @@ impl GroupState {
             }
             Entry::Trim(trim) => self.trim(trim, &mut events),
             Entry::Fence(fence) => self.apply_fence(index, fence, &mut events),
-            Entry::RestoreTopic { name, partitions, counter_min } => {
+            Entry::RestoreTopic { name, partitions, counter_min, compactions } => {
                 let partitions =
                     partitions.iter().map(|(options, first_id)| (&options[..], *first_id)).collect();
                 let new =
                     NewTopic { name, partitions, retention: Retention::default(), counter_min: *counter_min };
-                self.create_topic(index, &new, &mut events)
+                self.restore_topic(index, &new, compactions, &mut events)
             }
             Entry::RestoreProducers { topic, producers } => self.restore_producers(index, *topic, producers),
             Entry::Release { log, now_ms, round } => self.release(*log, *now_ms, round),
@@ -274,6 +276,7 @@ impl GroupState {
             Entry::RequestTrim { topic, below } => {
                 ApplyResult::Changed(self.topics.request_trim(*topic, *below).into())
             }
+            Entry::Compact(entry) => ApplyResult::Compaction(self.compact(index, entry, &mut events)),
         };
         self.history.push(index, self.time.commit_ms, events);
         result
@@ -297,6 +300,38 @@ impl GroupState {
         let Ok(id) = self.topics.create(index, bucket, new) else { return ApplyResult::TooManyTopics };
         events.extend(self.topics.partitions(id).map(topic_created));
         ApplyResult::Topic { id, options: new.partitions[0].0.to_vec(), created: true }
+    }
+
+    fn restore_topic(
+        &mut self,
+        index: u64,
+        new: &NewTopic<'_>,
+        compactions: &[(usize, Compaction)],
+        events: &mut Vec<OrderEvent>,
+    ) -> ApplyResult {
+        let result = self.create_topic(index, new, events);
+        if let ApplyResult::Topic { id, created: true, .. } = result {
+            let partitions: Vec<TopicId> = self.topics.partitions(id).map(|partition| partition.id).collect();
+            for &(number, restored) in compactions {
+                if let Some(&partition) = partitions.get(number) {
+                    compaction::restore(&mut self.topics, index, partition, restored, events);
+                }
+            }
+        }
+        result
+    }
+
+    fn compact(
+        &mut self,
+        index: u64,
+        entry: &CompactEntry,
+        events: &mut Vec<OrderEvent>,
+    ) -> CompactionOutcome {
+        if entry.map_version < self.fence_version() {
+            return CompactionOutcome::Waiting;
+        }
+        self.time = self.time.advanced_to(entry.time);
+        compaction::apply(&mut self.topics, index, entry, self.time.retention_ms, events)
     }
 
     /// Closes the logs of drained stores, ends all incarnations of retired stores, and records the fence.
@@ -353,7 +388,7 @@ impl GroupState {
             return 0;
         }
         let runs_max = ENTRY_EVENT_RUNS_MAX.saturating_sub(events.iter().map(OrderEvent::run_count).sum());
-        let (runs, last) = self.sequence_part(index, &log, part, runs_max, events);
+        let (runs, last) = self.sequence_part(index, number, &log, part, runs_max, events);
         self.discards.record_discard(index, runs.iter().any(OrderedRun::is_discarded));
         let records = runs.iter().map(|run| run.count).sum();
         if records > 0 {
@@ -375,6 +410,7 @@ impl GroupState {
     fn sequence_part(
         &mut self,
         index: u64,
+        number: u32,
         log: &OpenLog,
         part: &LogPart,
         runs_max: usize,
@@ -395,7 +431,7 @@ impl GroupState {
                     events.push(OrderEvent::TopicCreated { topic: run.topic, name, options, retention });
                     sequenced.max -= 1;
                 }
-                let count = self.sequence_run(run, ordered, now, &mut sequenced);
+                let count = self.sequence_run(run, number, ordered, now, &mut sequenced);
                 ordered += count;
                 if count > 0 {
                     previous = Some(run.take(count).last());
@@ -408,22 +444,35 @@ impl GroupState {
         (sequenced.runs, previous)
     }
 
-    /// Sequences a run that starts at the sequence `from` of its log. Returns the number of records processed.
+    /// Sequences a run that starts at the sequence `from` of the log with the number `log`. Returns the number of records
+    /// processed.
     fn sequence_run(
         &mut self,
         run: Run,
+        log: u32,
         from: Sequence,
         now: LastPush,
         sequenced: &mut SequencedRuns,
     ) -> u64 {
+        let topic = self.topics.get(run.topic);
+        let is_fenced =
+            topic.is_some_and(|topic| !topic.last_writer.admits(log, run.seen_below, topic.next_id));
+        let next_id = topic.map_or(0, |topic| topic.next_id.0);
         // Stores reject larger sequences and IDs, and sums of them could overflow.
-        let next_id = self.topics.get(run.topic).map_or(0, |topic| topic.next_id.0);
         if sequenced.remaining() == 0 || run.count > PEER_NUMBER_MAX.saturating_sub(from.0.max(next_id)) {
             return 0;
         }
-        match (self.topics.status(run.topic), run.producer_seq) {
+        let count = match (self.topics.status(run.topic), run.producer_seq) {
             (TopicStatus::Unknown, _) => 0,
             (TopicStatus::Deleted, _) => sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None),
+            (TopicStatus::Live, _) if run.topic.is_compacted_log() => self.sequence_kept_run(run, sequenced),
+            // The sequence numbers of fenced records stay unused, so that a retry is no duplicate.
+            (TopicStatus::Live, _) if is_fenced => {
+                sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None)
+            }
+            (TopicStatus::Live, Some(ProducerSeq { producer: ProducerId::COMPACTION, .. })) => {
+                sequenced.push(run.topic, OrderedRun::DISCARDED, run.count, None)
+            }
             (TopicStatus::Live, None) => {
                 let first_id = self
                     .topics
@@ -446,7 +495,27 @@ impl GroupState {
             (TopicStatus::Live, Some(producer_seq)) => {
                 self.sequence_producer_run(run, producer_seq, now, sequenced)
             }
+        };
+        if let Some(topic) = self.topics.get_mut(run.topic).filter(|topic| topic.next_id.0 > next_id) {
+            topic.last_writer.record(log, MessageId(next_id));
         }
+        count
+    }
+
+    /// Sequences records of a compacted log. Only those of a restore or of the unfinished compaction get positions. Returns
+    /// the number of records processed.
+    fn sequence_kept_run(&mut self, run: Run, sequenced: &mut SequencedRuns) -> u64 {
+        let next = run.producer_seq.and_then(|first| match first.producer {
+            ProducerId::RESTORE => compaction::next_number(&self.topics, run.topic, true),
+            ProducerId::COMPACTION => compaction::next_number(&self.topics, run.topic, false),
+            _ => None,
+        });
+        let first = run.producer_seq.map_or(0, |first| first.sequence);
+        let (count, first_position) = self.sequence_numbered_run(run, first, next, sequenced);
+        if first_position.is_some() {
+            compaction::record_progress(&mut self.topics, run.topic, self.time.retention_ms);
+        }
+        count
     }
 
     /// Expands `runs` without their first `skip` records, and subtracts the skipped records from `skip`. Returns `None`
@@ -488,7 +557,8 @@ impl GroupState {
             }
         };
         let is_valid = producer_seq.is_none_or(|producer_seq| is_valid_range(producer_seq, count));
-        is_valid.then_some(Run { topic, count, producer_seq, batch_continues: run.batch_continues })
+        let PartRun { batch_continues, seen_below, .. } = *run;
+        is_valid.then_some(Run { topic, count, producer_seq, batch_continues, seen_below })
     }
 
     /// Assigns IDs to the records that are not duplicates. Returns the number of records processed, including
@@ -621,6 +691,9 @@ impl GroupState {
                 (old.options, old.retention, old.config_index) = (options[..].into(), retention, index);
                 events.push(OrderEvent::TopicConfigured { topic, options: options.clone(), retention });
             }
+            if retention.compaction.is_none() {
+                compaction::abandon(&mut self.topics, topic);
+            }
         }
         events.extend(self.topics.partitions(id).skip(existing.len()).map(topic_created));
         if !events.is_empty() {
@@ -632,9 +705,7 @@ impl GroupState {
     fn trim(&mut self, trim: &Trim, events: &mut Vec<OrderEvent>) -> ApplyResult {
         self.time = self.time.advanced_to(trim.time);
         for &part in &trim.topics {
-            if self.topics.trim(part, self.time.retention_ms) {
-                events.push(OrderEvent::Trimmed { topic: part.topic, below: part.below });
-            }
+            self.topics.trim(part, self.time.retention_ms, events);
         }
         let index = trim.durable_everywhere;
         if index <= self.applied && self.discards.advance_durable_everywhere(index) {

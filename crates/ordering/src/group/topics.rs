@@ -4,20 +4,23 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{PEER_NUMBER_MAX, TOPICS_PER_GROUP_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{Bucket, MessageId, Partition, PartitionCount, PartitionLayout, TopicId};
 
+use super::compaction::{self, CompactionState};
 use super::entry::TrimPart;
+use super::event::OrderEvent;
 use super::retention::{AgeIndex, Retention};
+use super::write_fence::LastWriter;
 
 /// The replicated state of one partition of an existing topic: its name, its options and its range of message IDs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
     /// The partition's topic ID.
     pub id: TopicId,
-    /// The topic's name. It is empty for a [delay log](crate#delays), the hidden topic in which another topic's delayed
-    /// messages wait.
+    /// The topic's name. It is empty for a [hidden topic](TopicId::is_hidden).
     pub name: Arc<str>,
     /// The encoded topic options. This crate only compares them bytewise.
     pub options: Arc<[u8]>,
@@ -28,9 +31,10 @@ pub struct Topic {
     /// The Raft index at which the options were last set. It serves as their version: updates and expiries that were
     /// proposed under an earlier value are rejected. That of partition 0 advances with a change of any partition.
     pub config_index: u64,
-    /// The ID of the first message that has not expired.
+    /// The first ID that is neither expired nor compacted. Readers start at [`Self::first_readable_id`].
     pub earliest_id: MessageId,
-    /// A client has requested that the messages below this ID expire. At most `next_id`.
+    /// A client has requested that the messages below this ID expire. In a compacted log, an abandoned compaction wrote them.
+    /// At most `next_id`.
     pub(super) trim_below: MessageId,
     /// The retention time at which IDs were last assigned, in milliseconds.
     pub(super) last_assigned_ms: u64,
@@ -38,6 +42,9 @@ pub struct Topic {
     pub(super) ages: AgeIndex,
     /// The delayed messages that have been released so far. It is set exactly if this is a [delay log](crate#delays).
     pub releases: Option<Box<Releases>>,
+    pub(super) last_writer: LastWriter,
+    /// Set exactly if the partition has a compacted log.
+    pub(super) compaction: Option<Box<CompactionState>>,
 }
 
 impl Topic {
@@ -54,7 +61,19 @@ impl Topic {
             last_assigned_ms: 0,
             ages: AgeIndex::default(),
             releases: None,
+            last_writer: LastWriter::default(),
+            compaction: None,
         }
+    }
+
+    /// Returns the result of the partition's latest compaction, unless all its messages have expired.
+    pub fn compacted(&self) -> Option<Compaction> {
+        self.compaction.as_ref()?.current()
+    }
+
+    /// Returns the first ID that has not expired. Compaction may have removed its message.
+    pub fn first_readable_id(&self) -> MessageId {
+        self.compacted().map_or(self.earliest_id, |compacted| compacted.earliest)
     }
 
     /// Returns an ID below which all messages are at least `age_ms` milliseconds old. `retention_ms` is the current
@@ -101,7 +120,7 @@ impl Topic {
             Some(releases) => below <= releases.copied_below(),
             None => self.retention.bytes > 0 || below <= self.older_than(self.retention.age_ms, retention_ms),
         };
-        below > self.earliest_id && below <= self.next_id && (is_expired || below <= self.trim_below)
+        below > self.first_readable_id() && below <= self.next_id && (is_expired || below <= self.trim_below)
     }
 }
 
@@ -119,7 +138,7 @@ pub struct TopicTable {
     counter: u64,
     by_id: BTreeMap<TopicId, Topic>,
     by_name: BTreeMap<Arc<str>, TopicId>,
-    /// The number of entries in `by_id` that are not delay logs.
+    /// The number of entries in `by_id` that are not hidden topics.
     len: usize,
 }
 
@@ -159,7 +178,7 @@ impl TopicTable {
         self.counter
     }
 
-    /// Returns the number of partitions of all existing topics, without the hidden topics in which delayed messages wait.
+    /// Returns the number of partitions of all existing topics, without the hidden topics.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -193,13 +212,13 @@ impl TopicTable {
         self.by_name.get(name).and_then(|id| self.by_id.get(id))
     }
 
-    /// Returns all topics in ID order, including the hidden ones in which delayed messages wait.
+    /// Returns all topics in ID order, including the hidden ones.
     pub fn iter(&self) -> impl Iterator<Item = &Topic> + '_ {
         self.by_id.values()
     }
 
-    /// Returns whether the topic exists, was deleted or has not been created yet. The hidden topic for a topic's
-    /// delayed messages (its [delay log](crate#delays)) has the status of that topic.
+    /// Returns whether the topic exists, was deleted or has not been created yet. A [hidden topic](TopicId::is_hidden) has the
+    /// status of its topic.
     pub fn status(&self, id: TopicId) -> TopicStatus {
         if self.by_id.contains_key(&id.base()) {
             return TopicStatus::Live;
@@ -282,12 +301,24 @@ impl TopicTable {
     /// Creates the delay log `id` if its topic exists and has none yet. Returns `false` otherwise, and for the ID of a
     /// topic.
     pub(super) fn create_delay_log(&mut self, index: u64, id: TopicId) -> bool {
-        let is_new = id.is_delay_log() && self.get(id).is_none() && self.get(id.base()).is_some();
+        let is_new = id == id.base().delay_log() && self.get(id).is_none() && self.get(id.base()).is_some();
         if is_new {
             let log = Topic::new(id, Arc::default(), index, MessageId::FIRST);
             self.by_id.insert(id, Topic { releases: Some(Box::default()), ..log });
         }
         is_new
+    }
+
+    /// Creates the compacted log of the partition `id`, which must exist, unless it has one.
+    pub(super) fn create_compacted_log(&mut self, index: u64, id: TopicId, events: &mut Vec<OrderEvent>) {
+        let partition = self.by_id.get_mut(&id).expect("the caller has found the partition");
+        if partition.compaction.is_none() {
+            partition.compaction = Some(Box::default());
+            let topic = id.compacted_log();
+            self.by_id.insert(topic, Topic::new(topic, Arc::default(), index, MessageId::FIRST));
+            let (name, options, retention) = Default::default();
+            events.push(OrderEvent::TopicCreated { topic, name, options, retention });
+        }
     }
 
     /// Returns the state of the delay log `id`, or `None` if there is no such delay log.
@@ -309,39 +340,46 @@ impl TopicTable {
         self.get(id).map_or(0, |topic| topic.retention.max_age_ms())
     }
 
-    /// Removes a topic's oldest messages at retention time `retention_ms`. Returns `false` if the trim is
-    /// rejected.
+    /// Removes a topic's oldest messages at retention time `retention_ms`. Adds no event if the trim is rejected.
     ///
     /// **Invariant** (I10): a message is trimmed by age only if it is old enough at that time. A trim is
     /// rejected if it was proposed under other topic options or extends beyond the assigned IDs.
-    pub(super) fn trim(&mut self, part: TrimPart, retention_ms: u64) -> bool {
+    pub(super) fn trim(&mut self, part: TrimPart, retention_ms: u64, events: &mut Vec<OrderEvent>) {
         let is_valid = |topic: &&mut Topic| {
             topic.config_index == part.config_index && topic.may_trim(part.below, retention_ms)
         };
-        let Some(topic) = self.by_id.get_mut(&part.topic).filter(is_valid) else { return false };
-        topic.earliest_id = part.below;
+        let Some(topic) = self.by_id.get_mut(&part.topic).filter(is_valid) else { return };
         topic.ages.forget_below(part.below);
-        true
+        compaction::expire(self, part.topic, part.below, events);
+        self.drop_below(part.topic, part.below, events);
+    }
+
+    /// Lets the stores delete the records of `topic` below this ID, unless they already may.
+    pub(super) fn drop_below(&mut self, topic: TopicId, below: MessageId, events: &mut Vec<OrderEvent>) {
+        if let Some(found) = self.by_id.get_mut(&topic).filter(|found| below > found.earliest_id) {
+            found.earliest_id = below;
+            events.push(OrderEvent::Trimmed { topic, below });
+        }
     }
 
     /// Raises the ID below which a partition's messages must expire. Returns `false` if that changes nothing.
     pub(super) fn request_trim(&mut self, id: TopicId, below: MessageId) -> bool {
         let Some(topic) = self.by_id.get_mut(&id) else { return false };
-        let is_valid = !id.is_delay_log() && below > topic.trim_below && below <= topic.next_id;
+        let is_valid = !id.is_hidden() && below > topic.trim_below && below <= topic.next_id;
         if is_valid {
             topic.trim_below = below;
         }
         is_valid
     }
 
-    /// Deletes the [partitions](Self::partitions) of a topic and their delay logs. Returns the IDs of both.
+    /// Deletes the [partitions](Self::partitions) of a topic and their hidden topics. Returns the IDs of both.
     pub(super) fn delete(&mut self, topic: TopicId) -> Vec<TopicId> {
         let partitions: Vec<TopicId> = self.partitions(topic).map(|partition| partition.id).collect();
         if !partitions.is_empty() {
             self.by_name.remove(&self.by_id[&topic].name);
         }
         self.len -= partitions.len();
-        let ids = partitions.into_iter().flat_map(|id| [id, id.delay_log()]);
+        let ids = partitions.into_iter().flat_map(|id| [id, id.delay_log(), id.compacted_log()]);
         ids.filter(|id| self.by_id.remove(id).is_some()).collect()
     }
 
@@ -365,7 +403,7 @@ impl TopicTable {
         topics: impl IntoIterator<Item = Topic>,
     ) -> Self {
         let by_id: BTreeMap<TopicId, Topic> = topics.into_iter().map(|topic| (topic.id, topic)).collect();
-        let partitions = || by_id.values().filter(|topic| !topic.id.is_delay_log());
+        let partitions = || by_id.values().filter(|topic| !topic.id.is_hidden());
         let named = partitions().filter(|topic| topic.id.partition() == Partition::FIRST);
         let by_name = named.map(|topic| (topic.name.clone(), topic.id)).collect();
         let len = partitions().count();

@@ -290,7 +290,7 @@ impl FakeTopics {
         let partition_ids = live.map_or(Vec::new(), |(_, id)| self.partition_ids(*id));
         let range = |id: &TopicId| {
             let earliest_id = self.state().messages[id].earliest.max(1);
-            PartitionRange { earliest_id, next_id: self.next_id(*id), delayed_messages: 0 }
+            PartitionRange { earliest_id, next_id: self.next_id(*id), delayed_messages: 0, compaction: None }
         };
         let found = live.zip(partition_ids.get(requested.partition().index()));
         let PartitionRange { earliest_id, next_id, .. } = found.map(|(_, id)| range(id)).unwrap_or_default();

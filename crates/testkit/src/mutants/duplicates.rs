@@ -56,7 +56,12 @@ impl Dedupe {
             if count == 0 {
                 continue;
             }
-            let resolved_run = Run { count, batch_continues: run.batch_continues, ..resolved_run };
+            let resolved_run = Run {
+                count,
+                batch_continues: run.batch_continues,
+                seen_below: run.seen_below,
+                ..resolved_run
+            };
             // An `Continuation` run continues the previous record, which has already been rewritten.
             let changed = match run.kind {
                 RunKind::Continuation => vec![resolved_run],
@@ -128,7 +133,7 @@ fn explicit(run: Run) -> PartRun {
         let producer = ProducerReference::Id(producer_seq.producer);
         RunKind::WithProducer { topic_counter, producer, sequence: producer_seq.sequence }
     });
-    PartRun { kind, count: run.count, batch_continues: run.batch_continues }
+    PartRun { kind, count: run.count, batch_continues: run.batch_continues, seen_below: run.seen_below }
 }
 
 /// Returns the run with `salt` mixed into its producer ID.

@@ -2,8 +2,11 @@
 
 use tokio::time::Instant;
 use trunkline_api::Message as _;
-use trunkline_api::v1::{RestoredPartition, SavedProducer, SequenceRange, TopicOptions, TopicRestore};
+use trunkline_api::v1::{
+    RestoredGaps, RestoredPartition, SavedProducer, SequenceRange, TopicOptions, TopicRestore,
+};
 use trunkline_ordering::group::{ApplyResult, Entry};
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{PAGE_BYTES_MAX, PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX, RESTORE_RANGES_MAX};
 use trunkline_types::{ClusterId, MessageId, PartitionedId, ProducerId, TopicId};
 use trunkline_wire::internal::{
@@ -11,6 +14,7 @@ use trunkline_wire::internal::{
     OrderListProducersResponse, OrderRestoreProducersRequest, OrderUpdateTopicResponse,
 };
 
+use super::update::with_implied_retention;
 use super::{Topics, UPDATE_ATTEMPTS, check_options};
 use crate::convert::{options_bytes, partition_options_bytes, retention, topic_message};
 use crate::error::{GroupError, InvalidField, TopicError};
@@ -29,7 +33,7 @@ impl Topics {
         request: OrderBeginRestoreRequest,
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
-        let options = request.options.unwrap_or_default();
+        let options = with_implied_retention(request.options.unwrap_or_default(), &[]);
         check_options(&options)?;
         let restore = options.restore.ok_or_else(|| InvalidField::new("restore", "must be set"))?;
         let restore = TopicRestore { complete: false, ..restore };
@@ -40,6 +44,12 @@ impl Topics {
             name: request.name.clone(),
             partitions: rows.iter().map(|row| (options_bytes(row), row.first_id())).collect(),
             counter_min: counter_min(&restore, self.ctx.map().cluster),
+            compactions: options
+                .restored_ranges()
+                .into_iter()
+                .enumerate()
+                .filter_map(|(partition, range)| Some((partition, restored_compaction(range)?)))
+                .collect(),
         };
         let response =
             self.find_or_commit(member, &request.name, &entry, options.partition_count(), deadline).await?;
@@ -92,11 +102,14 @@ impl Topics {
             expired_below: Vec::new(),
         };
         for _ in 0..UPDATE_ATTEMPTS {
-            let CurrentTopic { name, mut options, next_ids, config_index } =
+            let CurrentTopic { name, mut options, next_ids, unfilled_below, config_index } =
                 CurrentTopic::read(member, topic, deadline).await?;
             let Some(restore) = options.restore else { return Err(TopicError::NotRestoring(name)) };
             if restore.complete {
                 return Ok(response(&name, &options_bytes(&options), config_index));
+            }
+            if let Some(below) = unfilled_below {
+                return Err(TopicError::CompactedMessagesMissing { name, below });
             }
             for (next_id, range) in next_ids.into_iter().zip(options.restored_ranges()) {
                 if next_id.id.0 != range.last_id + 1 {
@@ -156,6 +169,8 @@ struct CurrentTopic {
     options: TopicOptions,
     /// For partition 0: the next ID of each of the topic's partitions.
     next_ids: Vec<PartitionedId>,
+    /// For partition 0: the end of the first compacted part whose positions are not all filled.
+    unfilled_below: Option<PartitionedId>,
     config_index: u64,
 }
 
@@ -168,10 +183,17 @@ impl CurrentTopic {
                 partition: partition.id.partition(),
                 id: partition.next_id,
             });
+            let unfilled_below = state.topics().partitions(id).find_map(|partition| {
+                let (compacted, log) =
+                    (partition.compacted()?, state.topics().get(partition.id.compacted_log())?);
+                let below = PartitionedId { partition: partition.id.partition(), id: compacted.below };
+                (log.next_id < compacted.end_position).then_some(below)
+            });
             Ok(Self {
                 name: topic.name.to_string(),
                 options: TopicOptions::decode(&topic.options[..]).unwrap_or_default(),
                 next_ids: next_ids.collect(),
+                unfilled_below,
                 config_index: topic.config_index,
             })
         })
@@ -189,7 +211,7 @@ fn check_restore(restore: &TopicRestore, options: &TopicOptions) -> Result<(), I
             format!("has {further} entries, but options.partitions is {count}; it needs one fewer than that");
         return Err(InvalidField::new("further_partitions", problem));
     }
-    for (partition, RestoredPartition { first_id, last_id }) in
+    for (partition, RestoredPartition { first_id, last_id, gaps }) in
         options.restored_ranges().into_iter().enumerate()
     {
         let (first_field, last_field) = match partition {
@@ -204,6 +226,15 @@ fn check_restore(restore: &TopicRestore, options: &TopicOptions) -> Result<(), I
             let problem = format!("is {first_id}, 1 to {} are allowed", last_id + 1);
             return Err(InvalidField::new(first_field, problem));
         }
+        if let Some(RestoredGaps { below, messages }) = gaps
+            && (below > last_id + 1 || !(1..=below.saturating_sub(first_id)).contains(&messages))
+        {
+            let field = if partition == 0 { "restore.gaps" } else { "further_partitions.gaps" };
+            let problem = format!(
+                "has {messages} messages below ID {below}, but needs 1 or more within {first_id} to {last_id}"
+            );
+            return Err(InvalidField::new(field, problem));
+        }
     }
     let source_topic_id = restore.source_topic_id;
     if TopicId(source_topic_id).counter() > SOURCE_COUNTER_MAX {
@@ -211,6 +242,18 @@ fn check_restore(restore: &TopicRestore, options: &TopicOptions) -> Result<(), I
         return Err(InvalidField::new("restore.source_topic_id", problem));
     }
     Ok(())
+}
+
+/// Returns the compaction with which a partition starts if its restored IDs have gaps.
+fn restored_compaction(range: RestoredPartition) -> Option<Compaction> {
+    let RestoredGaps { below, messages } = range.gaps?;
+    Some(Compaction {
+        earliest: MessageId(range.first_id),
+        below: MessageId(below),
+        tombstones_below: MessageId(below),
+        first_position: MessageId::FIRST,
+        end_position: MessageId::FIRST + messages,
+    })
 }
 
 /// Returns the lowest counter for the restored topic's ID, so that it differs from the source topic's ID.

@@ -1,6 +1,6 @@
 //! Applies an update mask to topic options.
 
-use trunkline_api::v1::TopicOptions;
+use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 
 use crate::error::InvalidField;
 
@@ -58,6 +58,10 @@ pub(super) fn merge(
             }
             "default_ttl" => merged.default_ttl = requested.default_ttl,
             "compression" => merged.compression = requested.compression,
+            "cleanup_policy" => merged.cleanup_policy = requested.cleanup_policy,
+            "tombstone_retention" => merged.tombstone_retention = requested.tombstone_retention,
+            "compaction_lag_min" => merged.compaction_lag_min = requested.compaction_lag_min,
+            "compaction_lag_max" => merged.compaction_lag_max = requested.compaction_lag_max,
             "partitions" => {}
             other => {
                 let Some(setting) = other.strip_prefix("kafka_settings.") else {
@@ -73,7 +77,26 @@ pub(super) fn merge(
             }
         }
     }
-    Ok(merged)
+    Ok(with_implied_retention(merged, mask))
+}
+
+/// Makes a topic with the policy `COMPACT` retain its messages forever. Keeps the limits that the request with this mask
+/// sets, so that validation rejects them.
+pub(super) fn with_implied_retention(options: TopicOptions, mask: &[String]) -> TopicOptions {
+    if options.cleanup_policy() != CleanupPolicy::Compact {
+        return options;
+    }
+    let sets = |option: &str| mask.is_empty() || mask.iter().any(|name| name == option);
+    TopicOptions {
+        retain_forever: true,
+        retention_age: options.retention_age.filter(|_| sets("retention_age")),
+        retention_bytes: if sets("retention_bytes") { options.retention_bytes } else { 0 },
+        retain_until_acknowledged: options
+            .retain_until_acknowledged
+            .filter(|_| sets("retain_until_acknowledged")),
+        retain_within_limits: false,
+        ..options
+    }
 }
 
 /// Returns whether an update with this mask sets the age at which messages expire.
@@ -138,6 +161,17 @@ mod tests {
         ] {
             assert_eq!(&merge(current.clone(), requested, &[path.to_owned()]).unwrap(), expected, "{path}");
         }
+    }
+
+    #[test]
+    fn compact_clears_only_the_retention_that_the_request_does_not_set() {
+        let current = TopicOptions { retention_bytes: 1 << 30, ..TopicOptions::default() };
+        let requested = TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..current.clone() };
+        let merged = |mask: &[String]| merge(current.clone(), &requested, mask).unwrap();
+        let expected = TopicOptions { retain_forever: true, retention_bytes: 0, ..requested.clone() };
+        assert_eq!(merged(&["cleanup_policy".to_owned()]), expected);
+        let error = trunkline_api::check::topic_options(&merged(&[])).unwrap_err();
+        assert!(error.message().starts_with("options.cleanup_policy is COMPACT"), "{error}");
     }
 
     #[test]

@@ -94,7 +94,7 @@ async fn finish_needs_all_messages() {
 
 /// Returns a restore whose partition 0 is empty, and whose partition 1 has the IDs 8 to `last_id`.
 fn partitioned(partitions: u32, last_id: u64) -> TopicOptions {
-    let restored_partitions = vec![RestoredPartition { first_id: 8, last_id }];
+    let restored_partitions = vec![RestoredPartition { first_id: 8, last_id, gaps: None }];
     TopicOptions { partitions, restore: Some(source(4)), restored_partitions, ..TopicOptions::default() }
 }
 

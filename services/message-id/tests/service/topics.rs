@@ -71,7 +71,7 @@ async fn create_is_idempotent_for_equal_options() {
     let cluster = Cluster::new().await;
     let (id, created, options) = create(&cluster, Some(labeled("a")), false).await.unwrap();
     assert!(created);
-    assert_eq!(options.default_ack_level(), v1::AckLevel::Local, "an unset option gets its default");
+    assert_eq!(options.default_ack_level(), v1::AckLevel::Unspecified, "its default depends on the policy");
     assert_eq!(TopicId(id).bucket(), cluster.bucket_of("orders"));
     assert_eq!(create(&cluster, Some(labeled("a")), false).await.unwrap(), (id, false, options.clone()));
     assert_eq!(
@@ -125,6 +125,7 @@ async fn feed_reports_updates_and_deletions() {
             ..Default::default()
         }),
         update_mask: ["message_bytes_max", "default_ttl", "compression"].map(str::to_owned).into(),
+        confirm_moved_keys: false,
     };
     let updated = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap().index;
     let deleted = delete(&cluster, "mci", "orders").await.unwrap().index;
@@ -137,7 +138,6 @@ async fn feed_reports_updates_and_deletions() {
             message_bytes_max: 7,
             default_ttl: Some(prost_types::Duration { seconds: 30, nanos: 0 }),
             compression: v1::Compression::Zstd.into(),
-            default_ack_level: v1::AckLevel::Local.into(),
             ..change(updated)
         },
         MetadataChange { topic_deleted: true, ..change(deleted) },
@@ -256,11 +256,36 @@ fn partitioned(partitions: u32) -> v1::TopicOptions {
     v1::TopicOptions { partitions, ..Default::default() }
 }
 
+#[tokio::test(start_paused = true)]
+async fn compacted_topic_grows_only_with_confirmation() {
+    let cluster = Cluster::new().await;
+    let options =
+        v1::TopicOptions { cleanup_policy: v1::CleanupPolicy::Compact.into(), ..Default::default() };
+    let (_, _, created) = create(&cluster, Some(options), false).await.unwrap();
+    assert!(created.retain_forever && created.fences_pushes());
+    let options = v1::TopicOptions { partitions: 2, ..created };
+    assert_eq!(update(&cluster, options.clone(), "partitions").await, Err(Code::FailedPrecondition));
+    let request = OrderUpdateTopicRequest {
+        envelope: Some(cluster.caller.ctx.envelope()),
+        name: "orders".to_owned(),
+        options: Some(options),
+        update_mask: Vec::new(),
+        confirm_moved_keys: true,
+    };
+    cluster.call("nyc", order_service::UPDATE_TOPIC, request).await.unwrap();
+}
+
 /// Returns the resulting option `partitions`.
 async fn update(cluster: &Cluster, options: v1::TopicOptions, mask: &str) -> Result<u32, Code> {
     let (envelope, options) = (Some(cluster.caller.ctx.envelope()), Some(options));
     let update_mask = vec![mask.to_owned()];
-    let request = OrderUpdateTopicRequest { envelope, name: "orders".to_owned(), options, update_mask };
+    let request = OrderUpdateTopicRequest {
+        envelope,
+        name: "orders".to_owned(),
+        options,
+        update_mask,
+        confirm_moved_keys: false,
+    };
     let response = cluster.call("nyc", order_service::UPDATE_TOPIC, request).await;
     Ok(response.map_err(|error| error.code())?.topic.unwrap().options.unwrap().partitions)
 }

@@ -29,8 +29,8 @@ pub(super) fn save(id: MessageId, stored: StoredMessage) -> v1::SavedMessage {
     (content.producer_id, content.producer_sequence) = match restored {
         Some(restored) if restored.lost => return v1::SavedMessage { commit_time, ..placeholder(id) },
         Some(restored) => (restored.producer_id, restored.producer_sequence),
-        // The key of a delayed message stays in its delay log. The topic's producer state has it.
-        None => from_producer_seq(key.filter(|key| key.producer != ProducerId::RELEASE)),
+        // The key of a delayed message stays in its delay log, and a compacted one has none. The topic's producer state has both.
+        None => from_producer_seq(key.filter(|key| !key.producer.is_reserved())),
     };
     let received = v1::ReceivedMessage { message: Some(content), ..without_content(id, &properties) };
     v1::SavedMessage { received: Some(received), commit_time, lost: false, waiting: false }

@@ -7,6 +7,7 @@
 //! Only the ID ranges in the topic's options keep such records out of a topic that is in use: once the restore
 //! is complete, the next ID is above the range. Waiting messages go to their partition's delay log by the same rule. A late
 //! retry of one is discarded too, because the log's next ID is above its number.
+//! Messages whose IDs have gaps go to the compacted log in the same way, with their positions as numbers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
@@ -28,6 +29,7 @@ use trunkline_types::{Checksum, IntervalSet, MessageId, Partition, PartitionedId
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::ChunkedPayload;
 
+use super::gaps;
 use super::record::{self, RestoredMessage};
 use super::topic::{FoundTopic, with_id};
 use crate::calls::validate;
@@ -53,6 +55,17 @@ enum Appended {
     Discarded,
     /// The store failed or rejected a record. Some records may have got their IDs.
     Failed(PopError),
+}
+
+/// The place to which the records of one request go.
+#[derive(Clone, Copy)]
+struct Destination {
+    /// The partition, or one of its hidden topics.
+    topic: TopicId,
+    /// The number of the last record in `topic`.
+    last: MessageId,
+    /// Set exactly for the compacted log.
+    gap_position: Option<v1::GapPosition>,
 }
 
 impl Restorer {
@@ -177,20 +190,17 @@ impl Restorer {
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
         let reference = with_id(request.topic.as_ref())?;
         let waiting = request.messages.first().is_some_and(|saved| saved.waiting);
-        let records = batch(request.messages, waiting)?;
-        let (Some(&first), Some(&last)) = (records.keys().next(), records.keys().next_back()) else {
-            return Err(invalid("messages", "must not be empty"));
-        };
+        let records = batch(request.messages, waiting, request.gap_position.is_some())?;
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
-        let to = destination(&found, "messages", waiting, first, last)?;
+        let to = destination(&found, "messages", waiting, request.gap_position, &records)?;
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
-        for store in self.peers.stores(to.bucket()).iter() {
+        for store in self.peers.stores(to.topic.bucket()).iter() {
             appended = self.append(store, &found, to, &records, None, deadline).await;
             if !matches!(appended, Appended::Failed(_)) || Instant::now() >= deadline {
                 break;
             }
         }
-        let next_id = self.next_id(appended, reference, to, last, deadline).await?;
+        let next_id = self.next_id(appended, reference, to, deadline).await?;
         Ok(v1::RestoreMessagesResponse { next_id: next_id.0 })
     }
 
@@ -209,9 +219,10 @@ impl Restorer {
         let payload = chunked_payload(large, first.chunk_checksums)?;
         let found =
             FoundTopic::confirmed(self.topics.client(), reference, validate::deadline(context)).await?;
-        let to = destination(&found, "message", waiting, id, id)?;
-        let next_id = self.current_next_id(&found, to, validate::deadline(context)).await?;
-        if next_id != id {
+        let records = BTreeMap::from([(id, stored)]);
+        let to = destination(&found, "message", waiting, first.gap_position, &records)?;
+        let next_id = self.current_next_id(&found, to.topic, validate::deadline(context)).await?;
+        if next_id != to.last {
             return Ok(next_id);
         }
         let (store, mut upload) = self.open_upload(found.partition_id, &payload).await?;
@@ -232,9 +243,9 @@ impl Restorer {
         upload.finish().await?;
         // The upload may have taken longer than a call is allowed to.
         let deadline = validate::deadline(context);
-        let (records, uploaded) = (BTreeMap::from([(id, stored)]), Some((upload.id(), payload)));
+        let uploaded = Some((upload.id(), payload));
         let appended = self.append(&store, &found, to, &records, uploaded, deadline).await;
-        self.next_id(appended, reference, to, id, deadline).await
+        self.next_id(appended, reference, to, deadline).await
     }
 
     pub(super) async fn finish(
@@ -273,13 +284,12 @@ impl Restorer {
         Err(last_error)
     }
 
-    /// Appends records to `topic`, which is the partition of `found` or its delay log, at `store`. Waits until the ordering group has
-    /// processed them.
+    /// Appends records at `store`, and waits until the ordering group has processed them.
     async fn append(
         &self,
         store: &Candidate,
         found: &FoundTopic,
-        topic: TopicId,
+        to: Destination,
         records: &BTreeMap<MessageId, StoredMessage>,
         uploaded: Option<(u64, ChunkedPayload)>,
         deadline: Instant,
@@ -287,7 +297,7 @@ impl Restorer {
         let copy = |id: MessageId| records[&id].clone();
         let push = Push {
             peers: &self.peers,
-            topic,
+            topic: to.topic,
             compression: match found.topic.options.as_ref().map(v1::TopicOptions::compression) {
                 // The producers may have compressed the messages. Without compression, they could exceed the disk, or
                 // expire by `retention_bytes`.
@@ -307,7 +317,14 @@ impl Restorer {
             Ok(None) | Err(PopError::TopicDeleted) => is_discarded = true,
             Err(error) => drop(rejection.get_or_insert(error)),
         };
-        let append = push.append_uploaded(store, &ids, BATCH_MESSAGES_MAX, uploaded, on_result);
+        let append = async {
+            let Some(place) = to.gap_position else {
+                return push.append_uploaded(store, &ids, BATCH_MESSAGES_MAX, uploaded, on_result).await;
+            };
+            let (batches, tags) =
+                gaps::encode(to.topic, place, records, push.compression, uploaded, deadline);
+            push.append_encoded(store, batches, tags, on_result).await
+        };
         let result = timeout_at(deadline, append).await;
         match rejection.or(result.unwrap_or(Err(PopError::StoresUnreachable)).err()) {
             Some(error) => Appended::Failed(error),
@@ -316,33 +333,34 @@ impl Restorer {
         }
     }
 
-    /// Returns the ID at which the caller continues after it has sent the messages up to ID `last` to the topic or
-    /// delay log `to`.
+    /// Returns the number at which the caller continues after it has sent records to `to`.
     async fn next_id(
         &self,
         appended: Appended,
         reference: &v1::TopicReference,
-        to: TopicId,
-        last: MessageId,
+        to: Destination,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
         match appended {
-            Appended::All => Ok(last + 1),
+            Appended::All => Ok(to.last + 1),
             Appended::Discarded => {
                 let found = FoundTopic::confirmed(self.topics.client(), reference, deadline).await?;
-                self.current_next_id(&found, to, deadline).await
+                self.current_next_id(&found, to.topic, deadline).await
             }
             Appended::Failed(error) => Err(status::maybe_stored(&error.to_status()).into()),
         }
     }
 
-    /// Returns the next ID of `to`, which is the partition of `found` or its delay log.
+    /// Returns the next ID of `to`, which is the partition of `found` or one of its hidden topics.
     async fn current_next_id(
         &self,
         found: &FoundTopic,
         to: TopicId,
         deadline: Instant,
     ) -> Result<MessageId, PopError> {
+        if to.is_compacted_log() {
+            return Ok(self.topics.client().next_id(to, deadline).await?);
+        }
         if !to.is_delay_log() {
             return Ok(found.next_id);
         }
@@ -399,33 +417,47 @@ pub(super) fn restored_ranges(found: &FoundTopic) -> Result<Vec<v1::RestoredPart
     Ok(ranges)
 }
 
-/// Checks that the topic's restore is incomplete, and includes the partition's IDs from `first` to `last`. Returns the
-/// partition, or its delay log for `waiting` messages.
+/// Checks that the topic's restore is incomplete, and includes the IDs of `records`. They go to the partition, to its delay
+/// log if they are `waiting`, or to its compacted log if they have a `gap_position`.
 fn destination(
     found: &FoundTopic,
     field: &str,
     waiting: bool,
-    first: MessageId,
-    last: MessageId,
-) -> Result<TopicId, PopError> {
-    let v1::RestoredPartition { first_id, last_id } =
-        restored_ranges(found)?[found.partition_id.partition().index()];
-    if waiting && first >= MessageId::FIRST {
-        return Ok(found.partition_id.delay_log());
+    gap_position: Option<v1::GapPosition>,
+    records: &BTreeMap<MessageId, StoredMessage>,
+) -> Result<Destination, PopError> {
+    let [first, last] =
+        [records.keys().next(), records.keys().next_back()].map(|id| id.copied().unwrap_or_default());
+    let (partition, ranges) = (found.partition_id, restored_ranges(found)?);
+    let range = ranges[partition.partition().index()];
+    if let Some(place) = gap_position {
+        if waiting {
+            return Err(invalid("gap_position", "cannot be set for waiting messages"));
+        }
+        let last = gaps::last_position(range, place, records)?;
+        return Ok(Destination { topic: partition.compacted_log(), last, gap_position });
     }
+    if waiting && first >= MessageId::FIRST {
+        return Ok(Destination { topic: partition.delay_log(), last, gap_position });
+    }
+    let (first_id, last_id) = (range.gaps.map_or(range.first_id, |gaps| gaps.below), range.last_id);
     if first.0 < first_id || last.0 > last_id {
         let problem =
             format!("has the IDs {first} to {last}, but the restore covers {first_id} to {last_id}");
         return Err(invalid(field, problem));
     }
-    Ok(found.partition_id)
+    Ok(Destination { topic: partition, last, gap_position })
 }
 
 /// Validates the messages of a `RestoreMessages` call, and returns their records.
 fn batch(
     messages: Vec<v1::SavedMessage>,
     waiting: bool,
+    has_gaps: bool,
 ) -> Result<BTreeMap<MessageId, StoredMessage>, PopError> {
+    if messages.is_empty() {
+        return Err(invalid("messages", "must not be empty"));
+    }
     validate::at_most("messages", messages.len(), BATCH_MESSAGES_MAX, "messages")?;
     let bytes = messages.iter().map(v1::SavedMessage::encoded_len).sum();
     validate::at_most("messages", bytes, BATCH_BYTES_MAX, "bytes")?;
@@ -439,8 +471,12 @@ fn batch(
         if large.is_some() {
             return Err(invalid(field, "has a large payload; use RestoreLargeMessage"));
         }
-        if records.last_key_value().is_some_and(|(&previous, _)| previous + 1 != id) {
-            return Err(invalid(field, format!("has the ID {id}, but the IDs must be consecutive")));
+        if records
+            .last_key_value()
+            .is_some_and(|(&previous, _)| id <= previous || (!has_gaps && id != previous + 1))
+        {
+            let rule = if has_gaps { "ascend" } else { "be consecutive" };
+            return Err(invalid(field, format!("has the ID {id}, but the IDs must {rule}")));
         }
         records.insert(id, stored);
     }

@@ -176,12 +176,24 @@ impl Saver {
             }
             (next_id, released) = (current_next_id, Some(released_messages(&releases)));
         }
+        let (compaction, mut next_position) = (found.compaction, 0);
+        if compaction.is_some() && found.topic.is_restoring() {
+            next_position =
+                self.topics.client().next_id(found.partition_id.compacted_log(), deadline).await?.0;
+        }
+        let kept = compaction.map_or(0, |compaction| compaction.end_position - compaction.first_position);
         Ok(v1::GetTopicRangeResponse {
             topic: Some(found.topic),
             first_id: found.earliest_id.0,
             last_id: next_id.0.saturating_sub(1),
             cluster_id: self.ctx.envelope().cluster,
             released,
+            compacted_below: compaction.map_or(0, |compaction| compaction.below.0),
+            tombstones_removed_below: compaction.map_or(0, |compaction| compaction.tombstones_below.0),
+            messages: kept
+                + next_id
+                    .saturating_since(compaction.map_or(found.earliest_id, |compaction| compaction.below)),
+            next_position,
         })
     }
 
@@ -222,9 +234,17 @@ impl Saver {
                 break batch;
             }
         };
-        let mut messages = saved_messages(&batch, last);
-        self.add_commit_times(topic, batch.first_id, &mut messages, deadline).await?;
-        Ok(v1::ReadSavedMessagesResponse { messages, earliest: batch.earliest.0, ..Default::default() })
+        let compacted_below = batch.compacted_below().0;
+        let mut messages =
+            if compacted_below > last.0 + 1 { Vec::new() } else { saved_messages(&batch, last) };
+        self.add_commit_times(topic, &mut messages, deadline).await?;
+        Ok(v1::ReadSavedMessagesResponse {
+            messages,
+            earliest: batch.earliest.0,
+            compacted_below,
+            tombstones_removed_below: batch.tombstones_removed_below().0,
+            ..Default::default()
+        })
     }
 
     /// Returns the first messages from `from` to `last` of a partition's delay log, without those that have an ID in the
@@ -268,23 +288,26 @@ impl Saver {
         Ok(response)
     }
 
-    /// Sets the commit times that `messages` lack. They are consecutive, and start at ID `first`.
+    /// Sets the commit times that `messages` lack. Their IDs ascend.
     async fn add_commit_times(
         &self,
         topic: TopicId,
-        first: MessageId,
         messages: &mut [v1::SavedMessage],
         deadline: Instant,
     ) -> Result<(), PopError> {
         if messages.iter().all(|saved| saved.commit_time.is_some()) {
             return Ok(());
         }
-        let last = first + (messages.len() as u64 - 1);
+        let id_of =
+            |saved: &v1::SavedMessage| saved.received.as_ref().map_or(0, |received| received.message_id);
+        let (first, last) = (MessageId(id_of(&messages[0])), MessageId(id_of(&messages[messages.len() - 1])));
         let rows = self.stores.commit_times(topic, first, last, deadline).await?;
-        for (id, saved) in (first.0..).zip(messages).filter(|(_, saved)| saved.commit_time.is_none()) {
+        for saved in messages.iter_mut().filter(|saved| saved.commit_time.is_none()) {
+            let id = id_of(saved);
             // The row is missing if the message has just expired. The retry then starts after it.
             let row = rows[..rows.partition_point(|row| row.first_id <= id)].last();
-            let row = row.ok_or(PopError::Stale("commit times"))?;
+            // A lost batch of a compacted log took its commit times with it.
+            let row = row.or(rows.first().filter(|_| saved.lost)).ok_or(PopError::Stale("commit times"))?;
             // A restore rejects the time 0, which a group has before its clocks first agree.
             saved.commit_time = Some(timestamp::from_ms(row.commit_time_ms.max(1)));
         }
@@ -326,7 +349,9 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
 /// Returns the messages of `batch` up to ID `last`.
 fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     if batch.lost && batch.placeholder.is_none() {
-        return Vec::from_iter((batch.first_id <= last).then(|| record::placeholder(batch.first_id)));
+        // Of a lost batch of a compacted log, only the last ID is known to have had a message.
+        let id = batch.next_id() - 1;
+        return Vec::from_iter((id <= last).then(|| record::placeholder(id)));
     }
     let messages = batch.placeholder.iter().chain(&batch.messages).take_while(|message| message.id() <= last);
     messages.map(|message| record::save(message.id(), message.stored())).collect()

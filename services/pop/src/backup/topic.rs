@@ -3,6 +3,7 @@
 use tokio::time::Instant;
 use trunkline_api::{partitions, v1};
 use trunkline_cluster::topics::TopicClient;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId, TopicName};
 use trunkline_wire::internal::OrderFindTopicResponse;
 
@@ -19,6 +20,8 @@ pub(super) struct FoundTopic {
     pub(super) earliest_id: MessageId,
     /// The partition's next ID.
     pub(super) next_id: MessageId,
+    /// The partition's latest compaction.
+    pub(super) compaction: Option<Compaction>,
 }
 
 impl FoundTopic {
@@ -62,6 +65,8 @@ impl FoundTopic {
         let range =
             found.partitions.get(partition.index()).ok_or(PopError::MalformedResponse("partitions"))?;
         let (earliest_id, next_id) = (MessageId(range.earliest_id), MessageId(range.next_id));
+        let compaction = range.compaction.map(Compaction::try_from).transpose();
+        let compaction = compaction.map_err(|_| PopError::MalformedResponse("compaction"))?;
         let id = TopicId(topic.topic_id);
         Ok(Self {
             name,
@@ -70,6 +75,7 @@ impl FoundTopic {
             partition_id: topics.layout().partition_id(id, partition),
             earliest_id,
             next_id,
+            compaction,
         })
     }
 }

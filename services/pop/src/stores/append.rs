@@ -156,11 +156,22 @@ impl Push<'_> {
         uploaded: Option<(u64, ChunkedPayload)>,
         on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
     ) -> Result<(), PopError> {
+        let (batches, tags) = self.encode(ids, messages_max, uploaded);
+        self.append_encoded(to, batches, tags, on_result).await
+    }
+
+    /// Like [`Self::append_uploaded`], for encoded batches. `tags` has the ID to report for the tag of each record.
+    pub(crate) async fn append_encoded(
+        &self,
+        to: &Candidate,
+        batches: Vec<TaggedBatch>,
+        tags: BTreeMap<u64, MessageId>,
+        on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
+    ) -> Result<(), PopError> {
         let ctx = self.peers.ctx();
         let opening = ctx.network.open(&to.peer, APPEND, CallOptions::default());
         let reached = timeout_at(Instant::now() + ctx.process.failure_timeout(), opening).await;
         let (sender, responses) = reached.map_err(|_| PopError::NoReplicaReachable)??;
-        let (batches, tags) = self.encode(ids, messages_max, uploaded);
         tokio::select! {
             biased;
             result = receive_results(responses, tags, on_result) => result,

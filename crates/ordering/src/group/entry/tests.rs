@@ -6,11 +6,11 @@ use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference
 use crate::group::predecessor::Predecessor;
 
 const RETENTION: Retention =
-    Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0, is_size_strict: true };
+    Retention { age_ms: 300, bytes: 5, until_acknowledged_ms: 0, is_size_strict: true, compaction: None };
 const PRODUCER: ProducerId = ProducerId([7; 16]);
 
 fn run(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false }
+    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false, seen_below: MessageId(0) }
 }
 
 fn producer_run(topic_counter: u64, producer: ProducerReference, sequence: u64, count: u64) -> PartRun {
@@ -18,6 +18,7 @@ fn producer_run(topic_counter: u64, producer: ProducerReference, sequence: u64, 
         kind: RunKind::WithProducer { topic_counter, producer, sequence },
         count,
         batch_continues: false,
+        seen_below: MessageId(0),
     }
 }
 
@@ -49,8 +50,8 @@ fn golden_bytes() {
     let opening = LogPart { log: LogReference::Number(5), from: Sequence(9), runs: Vec::new() };
     let opening = Assignment { map_version: 1, logs: vec![opening], ..Assignment::default() };
     let runs = vec![
-        PartRun { kind: RunKind::Continuation, count: 1, batch_continues: false },
-        PartRun { kind: RunKind::Continuation, count: 4, batch_continues: false },
+        PartRun { kind: RunKind::Continuation, count: 1, batch_continues: false, seen_below: MessageId(0) },
+        PartRun { kind: RunKind::Continuation, count: 4, batch_continues: false, seen_below: MessageId(0) },
         PartRun { batch_continues: true, ..producer_run(7, ProducerReference::Number(9), 5, 1) },
         producer_run(7, ProducerReference::Number(9), 6, 2),
         producer_run(7, ProducerReference::Id(PRODUCER), 300, 1),
@@ -58,27 +59,27 @@ fn golden_bytes() {
     let with_producers = LogPart { log: LogReference::Number(5), from: Sequence(9), runs };
     let with_producers = Assignment { map_version: 1, logs: vec![with_producers], ..Assignment::default() };
     let producer_bytes: Vec<u8> =
-        [&[7, 2, 36, 4, 5, 9][..], &[0, 2, 4, 62, 0, 18, 5, 58, 0, 19, 6, 2, 59, 0, 0], &[7; 16], &[0xac, 2]]
+        [&[8, 2, 36, 4, 5, 9][..], &[0, 2, 4, 62, 0, 18, 5, 58, 0, 19, 6, 2, 59, 0, 0], &[7; 16], &[0xac, 2]]
             .concat();
     let forget =
         Entry::ForgetProducers { map_version: 1, topic: TopicId(7 << 16 | 1), producers: vec![(9, 300)] };
     let drained = vec![DrainedStore { store: NodeId(3), buckets: vec![Bucket(4), Bucket(5)] }];
     let fence = Fence { map_version: 300, retired: vec![NodeId(2)], drained };
     let cases: [(Entry, &[u8]); 11] = [
-        (create, &[7, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 1, 9, 0xac, 2, 5, 0, 1]),
-        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[7, 1, 0x81, 0x80, 28]),
+        (create, &[8, 0, 6, b'o', b'r', b'd', b'e', b'r', b's', 1, 1, 9, 0xac, 2, 5, 0, 1, 0]),
+        (Entry::DeleteTopic { topic: TopicId(7 << 16 | 1) }, &[8, 1, 0x81, 0x80, 28]),
         (
             Entry::Assign(assign),
             &[
-                7, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 59, 2, 6, 0xac, 2, 56,
+                8, 2, 27, 7, 2, 2, 0, 3, 0, 1, 2, 3, 4, 0, 5, 1, 4, 0xac, 2, 0, 1, 59, 2, 6, 0xac, 2, 56,
                 0xc3, 12, 3,
             ],
         ),
-        (Entry::Assign(opening), &[7, 2, 5, 4, 5, 9, 3, 0]),
-        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[7, 3, 2, 4]),
-        (Entry::CloseLogs { map_version: 1, logs: vec![(6, Sequence(301))] }, &[7, 4, 1, 1, 6, 0xad, 2]),
+        (Entry::Assign(opening), &[8, 2, 5, 4, 5, 9, 3, 0]),
+        (Entry::EndIncarnations { node: NodeId(2), counter: 4 }, &[8, 3, 2, 4]),
+        (Entry::CloseLogs { map_version: 1, logs: vec![(6, Sequence(301))] }, &[8, 4, 1, 1, 6, 0xad, 2]),
         (Entry::Assign(with_producers), &producer_bytes),
-        (forget, &[7, 5, 1, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
+        (forget, &[8, 5, 1, 0x81, 0x80, 28, 1, 9, 0xac, 2]),
         (
             Entry::ConfigureTopic {
                 topic: TopicId(7),
@@ -86,7 +87,7 @@ fn golden_bytes() {
                 options: vec![vec![9], vec![]],
                 retention: RETENTION,
             },
-            &[7, 6, 7, 8, 2, 1, 9, 0, 0xac, 2, 5, 0, 1],
+            &[8, 6, 7, 8, 2, 1, 9, 0, 0xac, 2, 5, 0, 1, 0],
         ),
         (
             Entry::Trim(Trim {
@@ -95,9 +96,9 @@ fn golden_bytes() {
                 durable_everywhere: 3,
                 topics: vec![TrimPart { topic: TopicId(7), config_index: 8, below: MessageId(300) }],
             }),
-            &[7, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
+            &[8, 7, 1, 2, 2, 0, 3, 1, 7, 8, 0xac, 2],
         ),
-        (Entry::Fence(fence), &[7, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
+        (Entry::Fence(fence), &[8, 8, 0xac, 2, 1, 2, 1, 3, 2, 4, 5]),
     ];
     for (entry, bytes) in cases {
         assert_eq!(entry.encode(), bytes, "{entry:?}");
@@ -108,18 +109,23 @@ fn golden_bytes() {
 #[test]
 fn restore_entries_keep_their_encoding() {
     let (name, first_id) = ("t".to_owned(), MessageId(300));
-    let topic = Entry::RestoreTopic { name, partitions: vec![(vec![9], first_id)], counter_min: 5 };
-    assert_eq!(topic.encode(), [7, 9, 1, b't', 1, 1, 9, 0xac, 2, 5]);
+    let topic = Entry::RestoreTopic {
+        name,
+        partitions: vec![(vec![9], first_id)],
+        counter_min: 5,
+        compactions: Vec::new(),
+    };
+    assert_eq!(topic.encode(), [8, 9, 1, b't', 1, 1, 9, 0xac, 2, 5, 0]);
     let producers = Entry::RestoreProducers { topic: TopicId(7), producers: vec![(PRODUCER, vec![(1, 5)])] };
-    assert_eq!(producers.encode(), [&[7, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
+    assert_eq!(producers.encode(), [&[8, 10, 7, 1][..], &PRODUCER.0, &[1, 1, 5]].concat());
 }
 
 #[test]
 fn decode_rejects_unknown_and_malformed_entries() {
     assert_eq!(Entry::decode(&[6, 0, 0]), Err(InvalidEntry::Format(6)));
     assert!(matches!(Entry::decode(&[]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[7, 99]), Err(InvalidEntry::Malformed(_))));
-    assert!(matches!(Entry::decode(&[7, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[8, 99]), Err(InvalidEntry::Malformed(_))));
+    assert!(matches!(Entry::decode(&[8, 2, 3, 4, 5, 9]), Err(InvalidEntry::Malformed(_))));
 }
 
 /// Measures the Raft log bytes per message at 3,000 messages per second, with one assignment per group every
@@ -177,7 +183,12 @@ fn bytes_per_message_stay_small() {
         let numbered = ProducerReference::Number(60);
         let producer_run = RunKind::WithProducer { topic_counter, producer: numbered, sequence: 20_000 };
         for kind in [plain, if workload.single_topic { RunKind::Continuation } else { producer_run }] {
-            let run = PartRun { kind, count: (messages / logs) as u64, batch_continues: false };
+            let run = PartRun {
+                kind,
+                count: (messages / logs) as u64,
+                batch_continues: false,
+                seen_below: MessageId(0),
+            };
             let part = LogPart { log: LogReference::Number(number), from: Sequence(from), runs: vec![run] };
             let entry = |time| {
                 let logs = vec![part.clone(); logs];
@@ -207,7 +218,7 @@ proptest! {
                 2 => producer_run(topic, ProducerReference::Number(number), sequence, count),
                 _ => producer_run(topic, ProducerReference::Id(PRODUCER), sequence, count),
             };
-            PartRun { batch_continues: kind % 2 == 1, ..run }
+            PartRun { batch_continues: kind % 2 == 1, seen_below: MessageId(sequence % 3), ..run }
         });
         let runs: Vec<PartRun> = runs.collect();
         let predecessor = Some(Predecessor { ordinal, end: Sequence(end), overtaking });

@@ -261,6 +261,7 @@ fn part_runs(state: &GroupState, previous: Option<Run>, runs: &[Run]) -> Vec<Par
         kind: run_kind(state, run),
         count: run.count,
         batch_continues: run.batch_continues,
+        seen_below: run.seen_below,
     };
     let mut parts: Vec<PartRun> = runs.iter().map(part_run).collect();
     if let (Some(previous), Some(first), Some(part)) = (previous, runs.first(), parts.first_mut())

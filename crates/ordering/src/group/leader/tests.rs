@@ -1,6 +1,7 @@
 //! Tests of the leader together with a state that applies its proposals.
 
 mod closing;
+mod compaction;
 mod events;
 mod fence;
 mod histories;

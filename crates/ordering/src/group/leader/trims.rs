@@ -74,7 +74,7 @@ impl TrimPlanner {
             let below = topic
                 .older_than(topic.retention.age_ms, retention_ms)
                 .max(excess_below(topic, replicas, sessions));
-            topic.retention.until_acknowledged_ms > 0 && below > topic.earliest_id
+            topic.retention.until_acknowledged_ms > 0 && below > topic.first_readable_id()
         };
         let (topics, last_queried) = (state.topics(), self.last_queried);
         let rotation = topics
@@ -111,7 +111,7 @@ impl TrimPlanner {
                 break;
             }
             let below = self.trimmable_below(topic, replicas, sessions, now_ms);
-            if below > topic.earliest_id {
+            if below > topic.first_readable_id() {
                 parts.push(TrimPart { topic: topic.id, config_index: topic.config_index, below });
             }
         }
@@ -138,7 +138,7 @@ impl TrimPlanner {
             by_bytes = topic.retain_unacknowledged(by_bytes, now_ms, acknowledged);
         }
         let below = by_age.max(by_bytes).max(topic.trim_below);
-        if below <= topic.earliest_id {
+        if below <= topic.first_readable_id() {
             return below;
         }
         let readable = |store| sessions.topic(store, topic.id).map(|progress| progress.readable_end);
@@ -178,5 +178,7 @@ fn excess_below(topic: &Topic, replicas: &Replicas, sessions: &Sessions) -> Mess
         let progress = sessions.topic(store, topic.id)?;
         (progress.bytes_limit == topic.retention.bytes).then_some(progress.excess_below)
     };
-    replicas.reached_by_every_datacenter(topic.id.bucket(), excess_below)
+    let below = replicas.reached_by_every_datacenter(topic.id.bucket(), excess_below);
+    // Stores measure only the messages that are not compacted. The others expire if those alone exceed the limit.
+    if below > topic.earliest_id { below } else { MessageId::FIRST }
 }

@@ -8,6 +8,7 @@ mod partitions;
 mod producers;
 mod restore;
 mod snapshots;
+mod write_fence;
 
 use super::*;
 use crate::group::{InvalidApplyResult, Predecessor};
@@ -38,7 +39,12 @@ fn part_by_number(number: u32, from: u64, runs: &[(u64, u64)]) -> LogPart {
 fn part(log: LogReference, from: u64, runs: &[(u64, u64)]) -> LogPart {
     let runs = runs
         .iter()
-        .map(|&(counter, count)| PartRun { kind: RunKind::Topic(counter), count, batch_continues: false })
+        .map(|&(counter, count)| PartRun {
+            kind: RunKind::Topic(counter),
+            count,
+            batch_continues: false,
+            seen_below: MessageId(0),
+        })
         .collect();
     LogPart { log, from: Sequence(from), runs }
 }

@@ -48,6 +48,7 @@ impl Cluster for SimulatedCluster<'_> {
         &self,
         _: v1::TopicReference,
         _: v1::SavedMessage,
+        _: Option<v1::GapPosition>,
         _: Bytes,
     ) -> Result<u64, Status> {
         Err(Status::internal("a message was restored with a large payload"))

@@ -26,7 +26,12 @@ fn assign_ten_to(group: &mut Group, topic_counter: u64, now_ms: u64) {
     let part = LogPart {
         log: LogReference::Id { log_id: log(1, 1, 1), predecessor: None },
         from,
-        runs: vec![PartRun { kind: RunKind::Topic(topic_counter), count: 10, batch_continues: false }],
+        runs: vec![PartRun {
+            kind: RunKind::Topic(topic_counter),
+            count: 10,
+            batch_continues: false,
+            seen_below: MessageId(0),
+        }],
     };
     group.apply(&Entry::Assign(Assignment {
         map_version: 1,
@@ -148,8 +153,13 @@ fn size_trim_requires_every_datacenter() {
 #[test]
 fn only_strict_size_limit_trims_unacknowledged_messages() {
     for (is_size_strict, earliest) in [(false, 15), (true, 40)] {
-        let kept =
-            Retention { age_ms: HOUR, bytes: 1 << 20, until_acknowledged_ms: 24 * HOUR, is_size_strict };
+        let kept = Retention {
+            age_ms: HOUR,
+            bytes: 1 << 20,
+            until_acknowledged_ms: 24 * HOUR,
+            is_size_strict,
+            compaction: None,
+        };
         let (mut group, topic) = group_with_retention(kept, 9);
         STORES.iter().for_each(|&store| report_topic(&mut group, store, topic, 91, 40));
         group.leader.record_acknowledged([(topic, MessageId(15))].into());

@@ -27,7 +27,11 @@ fn append(
     let from = group.state.logs().first_unordered(&log_id).unwrap();
     let log = LogReference::Id { log_id, predecessor: None };
     assert_eq!(
-        group.assign(LogPart { log, from, runs: vec![PartRun { kind, count, batch_continues: false }] }),
+        group.assign(LogPart {
+            log,
+            from,
+            runs: vec![PartRun { kind, count, batch_continues: false, seen_below: MessageId(0) }]
+        }),
         count
     );
     group.ordered().into_iter().map(|(_, first_id, count)| (first_id, count)).collect()

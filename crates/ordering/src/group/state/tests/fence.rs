@@ -64,6 +64,7 @@ fn fence_rejects_older_deletions() {
         kind: RunKind::WithProducer { topic_counter: 1, producer, sequence: 1 },
         count: 2,
         batch_continues: false,
+        seen_below: MessageId(0),
     }];
     group.assign(LogPart { runs, ..part_by_id(log(1, 1, 1), 1, &[]) });
     let pushed = group.index;

@@ -127,6 +127,11 @@ fn deletion_removes_all_partitions_with_their_delay_logs_and_producers() {
 fn restored_partitions_start_at_their_own_ids() {
     let mut group = Group { state: GroupState::new(LAYOUT), index: 0 };
     let partitions = vec![(vec![7], MessageId(5)), (vec![8], MessageId(90))];
-    group.apply(&Entry::RestoreTopic { name: "t".to_owned(), partitions, counter_min: 1 });
+    group.apply(&Entry::RestoreTopic {
+        name: "t".to_owned(),
+        partitions,
+        counter_min: 1,
+        compactions: Vec::new(),
+    });
     assert_eq!(next_ids(&group), [5, 90]);
 }

@@ -20,6 +20,7 @@ fn producer_run(topic_counter: u64, producer: u8, sequence: u64, count: u64) -> 
         kind: RunKind::WithProducer { topic_counter, producer, sequence },
         count,
         batch_continues: false,
+        seen_below: MessageId(0),
     }
 }
 
@@ -29,15 +30,16 @@ fn numbered_run(number: u32, sequence: u64, count: u64) -> PartRun {
         kind: RunKind::WithProducer { topic_counter: 1, producer, sequence },
         count,
         batch_continues: false,
+        seen_below: MessageId(0),
     }
 }
 
 fn continuation(count: u64) -> PartRun {
-    PartRun { kind: RunKind::Continuation, count, batch_continues: false }
+    PartRun { kind: RunKind::Continuation, count, batch_continues: false, seen_below: MessageId(0) }
 }
 
 fn plain(topic_counter: u64, count: u64) -> PartRun {
-    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false }
+    PartRun { kind: RunKind::Topic(topic_counter), count, batch_continues: false, seen_below: MessageId(0) }
 }
 
 fn log_part(node: u64, from: u64, runs: &[PartRun]) -> LogPart {
@@ -293,7 +295,12 @@ fn part_runs(state: &GroupState, which: u64, from: u64, upto: u64, compact: bool
     };
     let mut encoded: Vec<PartRun> = runs
         .iter()
-        .map(|run| PartRun { kind: kind(run), count: run.count, batch_continues: false })
+        .map(|run| PartRun {
+            kind: kind(run),
+            count: run.count,
+            batch_continues: false,
+            seen_below: MessageId(0),
+        })
         .collect();
     if compact && from > 1 && content(which, from - 1).continues_with(&runs[0]) {
         encoded[0].kind = RunKind::Continuation;

@@ -16,6 +16,7 @@ fn restore(name: &str, counter_min: u64) -> Entry {
         name: name.to_owned(),
         partitions: vec![(Vec::new(), MessageId(FIRST_ID))],
         counter_min,
+        compactions: Vec::new(),
     }
 }
 
@@ -32,6 +33,7 @@ fn records(node: u64, from: u64, producer: ProducerId, sequence: u64, count: u64
         kind: RunKind::WithProducer { topic_counter: COUNTER, producer, sequence },
         count,
         batch_continues: false,
+        seen_below: MessageId(0),
     };
     LogPart { runs: vec![run], ..part_by_id(log(node, 1, 1), from, &[]) }
 }

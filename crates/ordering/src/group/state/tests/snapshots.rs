@@ -3,21 +3,22 @@
 use super::*;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
-const FORMAT: u8 = 10;
+const FORMAT: u8 = 11;
 
 #[test]
 fn golden_bytes() {
     let mut state = GroupState::new(LAYOUT);
-    let retention = Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0, is_size_strict: true };
+    let retention =
+        Retention { age_ms: 7, bytes: 6, until_acknowledged_ms: 0, is_size_strict: true, compaction: None };
     state.apply(3, &Entry::CreateTopic { name: "a".to_owned(), options: vec![vec![8]], retention });
     state.apply(4, &Entry::EndIncarnations { node: NodeId(9), counter: 2 });
     state.apply(5, &Entry::Fence(Fence { map_version: 6, retired: vec![NodeId(7)], drained: Vec::new() }));
     let bucket = u8::try_from(hash64(b"a") % 4).unwrap();
     let expected: Vec<u8> = [
         vec![FORMAT, 0, 1, 4, 5, 0, 0, 0, 1, 1],
-        vec![0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 1, 7, 6, 0, 1, 3, 1, 0, 0, 0, 1],
+        vec![0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 1, 7, 6, 0, 1, 0, 3, 1, 0, 0, 0, 1, 0, 0, 0],
         vec![0, 0, 0, 2, 7, 0xff, 0xff, 0xff, 0xff, 15, 5, 9, 2, 4, 0, 3],
-        vec![3, 0, 1, 0, 0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 7, 6, 0, 1, 4, 0, 1, 4, 9, 2],
+        vec![3, 0, 1, 0, 0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 7, 6, 0, 1, 0, 4, 0, 1, 4, 9, 2],
         vec![5, 0, 2, 4, 7, 0xff, 0xff, 0xff, 0xff, 15, 10, 6, 0, 0, 0, 6, 5],
     ]
     .concat();

@@ -1,0 +1,75 @@
+//! Backups and exports of compacted topics.
+
+use super::*;
+
+async fn restored_ids(location: &Location) -> Vec<u64> {
+    restored(location, None).await["orders"].messages.keys().copied().collect()
+}
+
+#[tokio::test]
+async fn gaps_survive_a_resumed_restore_and_an_export() {
+    let (cluster, location) = (FakeCluster::new(1), Location::in_memory());
+    push(&cluster, "orders", 9);
+    cluster.topic("orders").options.set_cleanup_policy(v1::CleanupPolicy::Compact);
+    cluster.topic("orders").compact(&[1, 5, 6], 0);
+    push(&cluster, "orders", 2);
+    assert_eq!(back_up(&cluster, &location).await.unwrap().messages, 8);
+
+    let (target, mut calls) = (FakeCluster::new(2), 0);
+    target.before_calls(move |_, method| {
+        calls += usize::from(method == "restore");
+        if method == "restore" && calls == 3 { Err(Status::aborted("interrupted")) } else { Ok(()) }
+    });
+    restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap_err();
+    assert_eq!(target.topic("orders").content.messages.len(), 1);
+    restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+    assert_eq!(target.contents(), cluster.contents());
+
+    let (text, target) = (exported(&cluster, None).await, FakeCluster::new(3));
+    import(&target, "orders", text.as_bytes(), QUIET).await.unwrap();
+    assert!(target.topic("orders").options.is_compacted());
+    assert!(
+        target.topic("orders").content.messages.keys().eq(cluster.topic("orders").content.messages.keys())
+    );
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.remove(2);
+    let result = import(&target, "copy", lines.join("\n").as_bytes(), QUIET).await;
+    assert!(matches!(result, Err(Error::InvalidLine { .. })), "{result:?}");
+}
+
+#[tokio::test]
+async fn backup_includes_the_message_that_replaces_an_uncopied_one() {
+    let (cluster, location) = (source(), Location::in_memory());
+    cluster.before("read", 2, |cluster| {
+        push(cluster, "orders", 1);
+        cluster.topic("orders").compact(&[2, 7], 0);
+    });
+    assert!(back_up(&cluster, &location).await.unwrap().missing.is_empty());
+    assert_eq!(restored_ids(&location).await, [1, 2, 3, 4, 5, 6, 8, 9]);
+    assert_eq!(restored(&location, None).await["orders"].producers, cluster.contents()["orders"].producers);
+}
+
+#[tokio::test]
+async fn removed_tombstone_discards_the_earlier_objects() {
+    let (cluster, _store, location) = backed_up().await;
+    // Message 9 deletes the key of message 3.
+    push(&cluster, "orders", 2);
+    cluster.topic("orders").compact(&[3, 9], 10);
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(restored_ids(&location).await, [1, 2, 4, 5, 6, 7, 8, 10]);
+
+    cluster.topic("orders").trim(3);
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(restored_ids(&location).await, [4, 5, 6, 7, 8, 10]);
+    cluster.topic("orders").compact(&[4, 5, 6, 7], 10);
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(restored_ids(&location).await, [8, 10], "most of the saved messages were replaced");
+}
+
+#[tokio::test]
+async fn export_fails_if_a_compaction_overtakes_it() {
+    let cluster = source();
+    cluster.before("read", 2, |cluster| cluster.topic("orders").compact(&[7], 0));
+    let result = export(&cluster, "orders", &[], Vec::new(), QUIET).await;
+    assert!(matches!(result, Err(Error::Compacted(_))), "{result:?}");
+}

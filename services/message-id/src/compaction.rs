@@ -1,0 +1,123 @@
+//! Serves the steps of the compactions that stores write.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+use trunkline_ordering::group::{
+    ApplyResult, CompactionBounds, CompactionOutcome, CompactionStep, WrittenCopies,
+};
+use trunkline_ports::NodeContext;
+use trunkline_types::{MessageId, NodeId, TopicId};
+use trunkline_wire::internal::compact_request::Step;
+use trunkline_wire::internal::{CompactRequest, CompactResponse, CompactionPlan};
+
+use crate::clocks::Clocks;
+use crate::error::{GroupError, InvalidField};
+use crate::leader::CompactionQuery;
+use crate::member::{Member, Members};
+
+/// Serves the `Compact` requests for this node's ordering groups.
+pub(crate) struct CompactionServer {
+    ctx: NodeContext,
+    members: Arc<Members>,
+    clocks: Arc<Clocks>,
+    /// The queue of each group's leader driver, by group number.
+    drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>,
+}
+
+impl CompactionServer {
+    pub(crate) fn new(
+        ctx: NodeContext,
+        members: Arc<Members>,
+        clocks: Arc<Clocks>,
+        drivers: BTreeMap<u16, mpsc::Sender<CompactionQuery>>,
+    ) -> Self {
+        Self { ctx, members, clocks, drivers }
+    }
+
+    /// Answers a plan from this voter's state, or commits a step. A voter that is not the leader only names the leader.
+    pub(crate) async fn compact(
+        &self,
+        deadline: Instant,
+        request: CompactRequest,
+    ) -> Result<CompactResponse, GroupError> {
+        let topic = TopicId(request.topic_id);
+        let store = NodeId(request.envelope.as_ref().map_or(0, |envelope| envelope.node));
+        let member = self.members.healthy(self.ctx.map().ordering_group(topic.bucket()))?;
+        let is_finish = matches!(request.step, Some(Step::Finish(_)));
+        let outcome = match request.step.ok_or_else(|| InvalidField::new("step", "must be set"))? {
+            Step::Plan(_) => {
+                let now_ms = member.view().retention_ms();
+                let bounds = member.read(|state| {
+                    let partition = state.topics().get(topic)?;
+                    partition.plan_compaction(store, partition.next_id, now_ms)
+                });
+                bounds.map_or(CompactionOutcome::Refused, |bounds| CompactionOutcome::Begun {
+                    bounds,
+                    first_number: 0,
+                })
+            }
+            Step::Begin(_) => self.commit(member, topic, CompactionStep::Begin(store), deadline).await?,
+            Step::Finish(finish) => {
+                let written = WrittenCopies {
+                    first_number: finish.first_number,
+                    count: finish.count,
+                    excess_below: MessageId(finish.excess_below),
+                    bytes_limit: finish.bytes_limit,
+                };
+                self.commit(member, topic, CompactionStep::Finish(written), deadline).await?
+            }
+        };
+        let plan = match outcome {
+            CompactionOutcome::Begun { bounds, first_number } => {
+                Some(plan(bounds, first_number, member.reached_ms(&self.clocks)))
+            }
+            CompactionOutcome::Finished | CompactionOutcome::Waiting | CompactionOutcome::Refused => None,
+        };
+        Ok(CompactResponse {
+            accepted: plan.is_some() || outcome == CompactionOutcome::Finished,
+            waiting: is_finish && outcome == CompactionOutcome::Waiting,
+            plan,
+            leader: member.leadership().leader.map_or(0, |leader| leader.0),
+        })
+    }
+
+    async fn commit(
+        &self,
+        member: &Member,
+        topic: TopicId,
+        step: CompactionStep,
+        deadline: Instant,
+    ) -> Result<CompactionOutcome, GroupError> {
+        if !member.leadership().is_leader {
+            return Ok(CompactionOutcome::Waiting);
+        }
+        // A new leader may not have applied the compaction's records, and would then refuse to finish it.
+        member.confirm(deadline).await?;
+        let (reply, decision) = oneshot::channel();
+        // If the queue is full, this drops `reply`.
+        let _ = self.drivers[&member.number()].try_send(CompactionQuery { topic, step, reply });
+        let entry = match timeout_at(deadline, decision).await {
+            Ok(Ok(Ok(entry))) => entry,
+            Ok(Ok(Err(outcome))) => return Ok(outcome),
+            Ok(Err(_)) | Err(_) => return Ok(CompactionOutcome::Waiting),
+        };
+        match member.commit(&entry, deadline).await?.1 {
+            ApplyResult::Compaction(outcome) => Ok(outcome),
+            other => Err(GroupError::UnexpectedResult(format!("{other:?}"))),
+        }
+    }
+}
+
+fn plan(bounds: CompactionBounds, first_number: u64, commit_time_ms: u64) -> CompactionPlan {
+    CompactionPlan {
+        earliest: bounds.earliest.0,
+        below: bounds.below.0,
+        tombstones_below: bounds.tombstones_below.0,
+        commit_time_ms,
+        overdue_below: bounds.overdue_below.0,
+        first_number,
+    }
+}
