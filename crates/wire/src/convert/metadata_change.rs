@@ -23,6 +23,8 @@ impl MetadataChange {
             },
             compression: options.compression,
             partitions: options.partitions,
+            cleanup_policy: options.cleanup_policy,
+            kafka_local_acks: options.kafka_local_acks,
             ..Self::default()
         }
     }
@@ -36,6 +38,8 @@ impl MetadataChange {
             retention_age: self.retention_age,
             compression: self.compression,
             partitions: self.partitions,
+            cleanup_policy: self.cleanup_policy,
+            kafka_local_acks: self.kafka_local_acks,
             ..TopicOptions::default()
         }
     }
