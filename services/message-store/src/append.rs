@@ -15,16 +15,17 @@ use trunkline_api::v1::AckLevel;
 use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
-    AppendProgress, AppendStage, AppendUpdate, LogNo, LogRollover, PendingAppends,
+    AppendProgress, AppendStage, AppendUpdate, FenceResults, FencedAppends, LogNo, LogRollover,
+    PendingAppends, Run,
 };
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::DEADLINE_MAX;
-use trunkline_types::{Bucket, IntervalSet, Lane, LogId, NodeId, Ordinal, Sequence, TopicId};
+use trunkline_types::{Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, producer};
 use trunkline_wire::internal::{
-    Accepted, AppendResponse, AppendResult, Barrier, Duplicate, Everywhere, Ordered, Stored, StoredBatch,
-    TaggedBatch, append_result,
+    Accepted, AppendResponse, AppendResult, Barrier, Conflict, Duplicate, Everywhere, Ordered, Stored,
+    StoredBatch, TaggedBatch, append_result,
 };
 
 use self::input::AppendInput;
@@ -79,6 +80,8 @@ pub(crate) struct Coordinator {
     /// Decides, for each bucket, when to start an overtaking log.
     rollovers: Vec<LogRollover>,
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
+    /// A client stream is identified by its Append stream and its flow.
+    fenced: FencedAppends<PushId, (u64, Flow)>,
     streams: BTreeMap<u64, AppendStream>,
     /// Streams that have unsent results.
     streams_with_results: BTreeSet<u64>,
@@ -104,6 +107,7 @@ impl Coordinator {
             ended: BTreeMap::new(),
             rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
+            fenced: FencedAppends::default(),
             streams: BTreeMap::new(),
             streams_with_results: BTreeSet::new(),
             waiting: 0,
@@ -227,11 +231,23 @@ impl Coordinator {
                 open.stopped.keep_in_one_log(Flow::of(&append))?;
             }
         }
-        let stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
+        let flow = Flow::of_fenced(&append);
+        let mut stored = append.batch.ok_or(StoreError::Invalid("batch", "is missing"))?;
         let (topic, count) = (TopicId(stored.topic_id), u64::from(stored.count));
         self.check_push_stream(store, push.stream, topic.bucket(), append.push_stream)?;
         self.admit(store, topic)?;
-        let (log, first, duplicates) = self.append_batch(store, blobs, stored, append.upload, now)?;
+        stored.seen_below = 0;
+        if append.fenced {
+            if level < Some(AppendStage::Ordered) || append.upload > 0 {
+                return Err(StoreError::Invalid("fenced", "needs at least the level ORDERED, and no upload"));
+            }
+            stored.seen_below = self.prepare_fenced(store, push.stream, topic, flow, now)?.0;
+        }
+        let runs = convert::batch_runs(&stored)?;
+        let (log, first, duplicates) = self.append_batch(store, blobs, stored, &runs, append.upload, now)?;
+        if append.fenced {
+            self.fenced.add(log, first + (count - 1), runs, push, flow.map(|flow| (push.stream, flow)));
+        }
         self.metrics.appended.inc_by(count);
         match level {
             None => {
@@ -249,31 +265,63 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Appends a batch to its bucket's current log. `upload` is as in [`TaggedBatch`]. Returns the log, the first
-    /// sequence, and the offsets of the known duplicates.
+    /// Returns the `seen_below` of a fenced batch that is about to be appended. Fails if the batch could overtake an earlier
+    /// one of its flow.
+    fn prepare_fenced(
+        &mut self,
+        store: &mut StoreState,
+        stream: u64,
+        topic: TopicId,
+        flow: Option<Flow>,
+        now: Duration,
+    ) -> Result<MessageId, StoreError> {
+        if self.fenced.run_count() >= waiting_max(AppendStage::Ordered) {
+            return Err(StoreError::Overloaded("too many fenced pushes are waiting for their IDs"));
+        }
+        let log = self.current_log(store, topic.bucket(), now);
+        let (seen_below, stopped) = self.fenced.prepare(&store.catalog, topic, log);
+        self.stop_flows(stopped);
+        self.streams.get(&stream).ok_or(StoreError::SlowCaller)?.stopped.check(flow)?;
+        Ok(seen_below)
+    }
+
+    /// Rejects the further batches of these flows, each of which comes with its Append stream.
+    fn stop_flows(&mut self, flows: Vec<(u64, Flow)>) {
+        for (stream, flow) in flows {
+            let Some(open) = self.streams.get_mut(&stream) else { continue };
+            open.stopped.stop(flow);
+            if open.stopped.is_full() {
+                self.streams.remove(&stream);
+            }
+        }
+    }
+
+    /// Appends a batch with these `runs` to its bucket's current log. `upload` is as in [`TaggedBatch`]. Returns the log,
+    /// the first sequence, and the offsets of the known duplicates.
     fn append_batch(
         &mut self,
         store: &mut StoreState,
         blobs: &mut Blobs,
         stored: StoredBatch,
+        runs: &[Run],
         upload: u64,
         now: Duration,
     ) -> Result<(LogNo, Sequence, IntervalSet), StoreError> {
-        let (bucket, runs) = (TopicId(stored.topic_id).bucket(), convert::batch_runs(&stored)?);
+        let bucket = TopicId(stored.topic_id).bucket();
         let payload = (upload > 0).then(|| blobs.find_upload(upload, &stored)).transpose()?;
         // This records the batch's keys, so no check may follow it.
-        let duplicates = store.catalog.producers_mut().try_append(&runs)?;
+        let duplicates = store.catalog.producers_mut().try_append(runs)?;
         let log = match payload {
             None => self.current_log(store, bucket, now),
             Some(_) => self.current_large_log(store, bucket),
         };
         let batch = LogBatch { first: store.catalog.log(log).accepted_end(), stored };
-        store.catalog.logs_mut().accept(log, batch.first, &runs);
+        store.catalog.logs_mut().accept(log, batch.first, runs);
         if let Some(payload_ref) = payload {
             blobs.add_record(store, log, &batch, runs[0], payload_ref);
             self.metrics.payloads_uploaded.inc();
         } else {
-            store.add_batch(log, &batch, &runs, now);
+            store.add_batch(log, &batch, runs, now);
             if store.layout.datacenters > 1 {
                 self.rollovers[usize::from(bucket.0)].appended(now);
             }
@@ -450,15 +498,17 @@ impl Coordinator {
         }
     }
 
-    /// Sends `Ordered` and `Duplicate` results for records that have been sequenced.
+    /// Sends `Ordered`, `Duplicate` and `Conflict` results for records that have been sequenced.
     pub(crate) fn on_records_ordered(
         &mut self,
-        store: &StoreState,
+        store: &mut StoreState,
         log: LogNo,
         from: Sequence,
         runs: &[OrderedRun],
     ) {
-        let results = self.step(log, |appends, results| appends.ordered(from, runs, results));
+        let FenceResults { stopped, conflicts } = self.fenced.ordered(&mut store.catalog, log, from, runs);
+        self.stop_flows(stopped);
+        let results = self.step(log, |appends, results| appends.ordered(from, runs, &conflicts, results));
         self.queue_results(store, log, results);
     }
 
@@ -481,6 +531,9 @@ impl Coordinator {
                 }
                 AppendProgress::Ordered(id) => append_result::Kind::Ordered(Ordered { message_id: id.0 }),
                 AppendProgress::Duplicate => append_result::Kind::Duplicate(Duplicate {}),
+                AppendProgress::Conflict { writer } => {
+                    append_result::Kind::Conflict(Conflict { writer: writer.map_or(0, |node| node.0) })
+                }
                 AppendProgress::Everywhere => {
                     let datacenters =
                         store.layout.map.datacenters.iter().map(|dc| dc.name.0.clone()).collect();
@@ -520,7 +573,9 @@ impl Coordinator {
     }
 
     /// Drops pushes that have timed out or whose stream has closed.
-    pub(crate) fn each_second(&mut self, store: &StoreState) {
+    pub(crate) fn each_second(&mut self, store: &mut StoreState) {
+        let stopped = self.fenced.drop_missed(&mut store.catalog);
+        self.stop_flows(stopped);
         let now = store.now();
         self.streams.retain(|_, stream| !stream.tx.is_closed());
         let streams = &self.streams;

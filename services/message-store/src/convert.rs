@@ -4,6 +4,7 @@ use trunkline_api::Message as _;
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::group::{OrderedRun, Predecessor, TopicProgress};
 use trunkline_ordering::store::{EntryEvents, LogProgress, OrderEvent, Report, Run, StoreProgress};
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::BATCH_MESSAGES_MAX;
 use trunkline_types::{GroupId, IntervalSet, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, from_producer_seq, number, producer, producer_seq_run};
@@ -38,10 +39,16 @@ pub(crate) fn options_bytes(options: Option<&TopicOptions>) -> Vec<u8> {
     options.map(TopicOptions::encode_to_vec).unwrap_or_default()
 }
 
-/// Returns the ID with which a topic started. It is 1 unless the topic was restored.
+/// Returns the ID with which a topic's own log started. It is 1 unless the topic was restored.
 pub(crate) fn first_id(options: Option<&TopicOptions>) -> Result<MessageId, Malformed> {
     let first_id = options.map_or(MessageId::FIRST, TopicOptions::first_id);
-    positive(first_id.0, "options.restore.first_id").map(MessageId)
+    // The restored messages below the end of the gaps are in the compacted log.
+    let gaps = options.and_then(|options| options.restore?.gaps);
+    positive(gaps.map_or(first_id.0, |gaps| gaps.below), "options.restore.first_id").map(MessageId)
+}
+
+pub(crate) fn compaction(from: Option<internal::Compaction>) -> Result<Option<Compaction>, Malformed> {
+    from.map(Compaction::try_from).transpose()
 }
 
 /// Validates a value that starts at 1, such as a sequence, an exclusive end or a count.
@@ -123,6 +130,10 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
             let below = positive(trimmed.below, "trimmed.below")?;
             OrderEvent::Trimmed { topic: TopicId(trimmed.topic_id), below: MessageId(below) }
         }
+        order_event::Kind::Compacted(compacted) => OrderEvent::Compacted {
+            topic: TopicId(compacted.topic_id),
+            compaction: compaction(compacted.compaction)?,
+        },
         order_event::Kind::DurableEverywhere(event) => {
             OrderEvent::DurableEverywhere { index: number(event.index, "everywhere.index")? }
         }
@@ -144,8 +155,15 @@ fn order_event(from: internal::OrderEvent) -> Result<OrderEvent, Malformed> {
 
 fn run(run: &Run) -> internal::Run {
     let (producer_id, producer_sequence) = from_producer_seq(run.producer_seq);
-    let Run { topic, count, batch_continues, .. } = *run;
-    internal::Run { topic_id: topic.0, count, producer_id, producer_sequence, batch_continues }
+    let Run { topic, count, batch_continues, seen_below, .. } = *run;
+    internal::Run {
+        topic_id: topic.0,
+        count,
+        producer_id,
+        producer_sequence,
+        batch_continues,
+        seen_below: seen_below.0,
+    }
 }
 
 pub(crate) fn ordered_run(run: &OrderedRun) -> internal::OrderedRun {
@@ -171,11 +189,13 @@ pub(crate) fn batch_runs(batch: &internal::StoredBatch) -> Result<Vec<Run>, Malf
     if batch.producers.len() > BATCH_MESSAGES_MAX {
         return Err(Malformed("batch.producers"));
     }
+    let seen_below = MessageId(number(batch.seen_below, "batch.seen_below")?);
     let runs = batch.producer_runs()?.into_iter().map(|(offsets, producer_seq)| Run {
         topic: TopicId(batch.topic_id),
         count: u64::from(offsets.end - offsets.start),
         producer_seq,
         batch_continues: offsets.end < batch.count,
+        seen_below,
     });
     Ok(runs.collect())
 }

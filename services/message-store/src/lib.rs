@@ -96,6 +96,7 @@ use diverged::DivergedGroups;
 use handle::WorkerHandle;
 use layout::Layout;
 use metrics::Metrics;
+use read::compacted::BatchSpans;
 use repair::Repairer;
 use rpc_context::RpcContext;
 use scrub::Scrubber;
@@ -153,6 +154,7 @@ pub async fn start(
         chunk_disk: chunk_disk.clone(),
         space,
         cold_reads: Arc::new(Semaphore::new(options.disk_reads_max)),
+        batch_spans: BatchSpans::default(),
         repairer: repairer.clone(),
         scrubber: scrubber.clone(),
         metrics: metrics.clone(),

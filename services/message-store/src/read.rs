@@ -5,9 +5,10 @@
 //!
 //! [`lookup`] answers from memory, on the worker. The RPC's own task ([`stream`]) reads older messages
 //! ([`cold`]) and commit times ([`times`]) from disk. [`describe`] reports the state of many topics at once.
-//! [`timestamps`] indexes and finds the timestamps of records.
+//! [`timestamps`] indexes and finds the timestamps of records. [`compacted`] reads the compacted part of a partition.
 
 pub(crate) mod cold;
+pub(crate) mod compacted;
 pub(crate) mod describe;
 mod disk_permits;
 pub(crate) mod input;
@@ -31,6 +32,7 @@ use trunkline_types::limits::{READ_RESPONSE_BYTES_MAX, READ_WAITERS_MAX, READS_I
 use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, TaggedRead};
 
+use self::compacted::CompactedTopics;
 use self::disk_permits::DiskReadPermits;
 use self::input::{PreparedRead, ReadInput, ReadLookup};
 use self::lookup::read_limits;
@@ -105,6 +107,7 @@ pub(crate) struct Readers {
     /// When a read of each bucket last arrived on a stream.
     read_at: BTreeMap<Bucket, Duration>,
     open_blocks: OpenBlocks,
+    compacted: CompactedTopics,
 }
 
 impl Readers {
@@ -114,8 +117,8 @@ impl Readers {
         metrics: Metrics,
         wake: Arc<Notify>,
     ) -> Self {
-        let (streams, waiting, read_at, open_blocks) = Default::default();
-        Self { ctx, diverged, metrics, wake, streams, waiting, read_at, open_blocks }
+        let (streams, waiting, read_at, open_blocks, compacted) = Default::default();
+        Self { ctx, diverged, metrics, wake, streams, waiting, read_at, open_blocks, compacted }
     }
 
     /// Returns whether a pop server has recently read a topic of `bucket` here.
@@ -159,6 +162,8 @@ impl Readers {
             ReadInput::CountSequenced { topic, key, reply } => {
                 lookup::count_sequenced(store, topic, key, is_copying, reply)
             }
+            ReadInput::Partition { topic, reply } => drop(reply.send(compacted::view(store, topic))),
+            ReadInput::CompactedPartitions { reply } => drop(reply.send(self.compacted.list(store))),
             ReadInput::Flush { reply } => store.batcher.notify_when_durable(reply),
             ReadInput::Earliest { topic, reply } => drop(reply.send(lookup::earliest(store, topic))),
             ReadInput::DeclaredLostBelow { topic, reply } => {
@@ -374,11 +379,13 @@ impl Readers {
             Ok(ReadLookup::Ready(found)) => {
                 (found.batches.iter().map(|batch| batch.encoded_len() as u64).sum(), None)
             }
-            Ok(ReadLookup::Cold { .. }) => match disk_permits.and_then(DiskReadPermits::try_acquire) {
-                // Count the maximum size, because the actual size is not known yet.
-                Some(disk_permit) => (request.max_bytes, Some(disk_permit)),
-                None => return Err(PendingRead { tag, request, rejection: None, span }),
-            },
+            Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. }) => {
+                match disk_permits.and_then(DiskReadPermits::try_acquire) {
+                    // Count the maximum size, because the actual size is not known yet.
+                    Some(disk_permit) => (request.max_bytes, Some(disk_permit)),
+                    None => return Err(PendingRead { tag, request, rejection: None, span }),
+                }
+            }
             Err(_) => (0, None),
         };
         Ok(PreparedRead { tag, request, lookup, counted_bytes, disk_permit, span })

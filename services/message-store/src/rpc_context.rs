@@ -8,8 +8,8 @@ use trunkline_api::Message;
 use trunkline_cluster::stream::StreamError;
 use trunkline_ports::{NodeContext, Storage, StorageError};
 use trunkline_rpc::Receiver;
-use trunkline_types::LogId;
 use trunkline_types::limits::CONNECT_TIMEOUT;
+use trunkline_types::{LogId, MessageId, TopicId};
 use trunkline_wire::internal::{ReadRequest, ReadResponse};
 
 use crate::blobs::chunks::ChunkDisk;
@@ -20,6 +20,7 @@ use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
 use crate::metrics::Metrics;
 use crate::read::cold;
+use crate::read::compacted::{BatchSpans, CompactedLog};
 use crate::read::input::{LogLocation, ReadInput, ReadLookup};
 use crate::repair::Repairer;
 use crate::scrub::Scrubber;
@@ -35,6 +36,7 @@ pub(crate) struct RpcContext {
     pub(crate) space: MessageSpace,
     /// Limits the number of concurrent disk reads.
     pub(crate) cold_reads: Arc<Semaphore>,
+    pub(crate) batch_spans: BatchSpans,
     pub(crate) copy_limit: CopyLimit,
     pub(crate) repairer: Repairer,
     pub(crate) scrubber: Scrubber,
@@ -53,8 +55,46 @@ impl RpcContext {
         StoreError::WriteFailed(error)
     }
 
-    /// Completes the worker's lookup, reading the records from disk if necessary.
+    /// Looks up a read in the worker's memory.
+    pub(crate) async fn look_up(&self, request: ReadRequest) -> Result<ReadLookup, StoreError> {
+        self.handle.request(|reply| ReadInput::Read { request, reply }).await?
+    }
+
+    /// Completes the worker's lookup, reading the records from disk if necessary. Starts again if a compaction has moved
+    /// them since.
     pub(crate) async fn complete_read(
+        &self,
+        request: &ReadRequest,
+        mut lookup: ReadLookup,
+    ) -> Result<ReadResponse, StoreError> {
+        loop {
+            let source = lookup.source();
+            let result = match lookup {
+                ReadLookup::Ready(response) => return Ok(response),
+                ReadLookup::Compacted { response, compaction } => {
+                    CompactedLog::new(self, TopicId(request.topic_id), compaction)
+                        .read(request, response)
+                        .await
+                }
+                cold @ ReadLookup::Cold { .. } => Ok(self.complete_in_own_log(request, cold).await?),
+            };
+            if result.as_ref().is_ok_and(|response| response.lost || !response.batches.is_empty()) {
+                return result;
+            }
+            lookup = self.look_up(*request).await?;
+            if lookup.source() == source {
+                return result;
+            }
+        }
+    }
+
+    /// Reads messages that have consecutive IDs. Fails with [`StoreError::NotIndexed`] if they have been compacted.
+    pub(crate) async fn read_own_log(&self, request: ReadRequest) -> Result<ReadResponse, StoreError> {
+        let lookup = self.look_up(request).await?;
+        self.complete_in_own_log(&request, lookup).await
+    }
+
+    async fn complete_in_own_log(
         &self,
         request: &ReadRequest,
         lookup: ReadLookup,
@@ -65,6 +105,7 @@ impl RpcContext {
                 let _permit = self.acquire_disk_permit().await?;
                 cold::read(&*self.storage, &self.repairer, *request, found, runs).await
             }
+            ReadLookup::Compacted { .. } => Err(StoreError::NotIndexed(MessageId(request.from))),
         }
     }
 

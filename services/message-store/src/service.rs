@@ -20,7 +20,7 @@ use trunkline_wire::internal::{
 use crate::change::input::ChangeInput;
 use crate::disk::rows;
 use crate::error::StoreError;
-use crate::read::input::{MeasureInput, ReadInput};
+use crate::read::input::{MeasureInput, ReadInput, ReadLookup};
 use crate::read::{self, cold, describe, times, timestamps};
 use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
@@ -79,17 +79,15 @@ impl StoreService for Server {
 
     async fn read(&self, context: CallContext, request: ReadRequest) -> Result<ReadResponse, StoreError> {
         self.rpc.ctx.check_sender(request.envelope.as_ref())?;
-        if request.from == 0 {
-            return Err(StoreError::Invalid("from", "must be at least 1"));
+        if !context.caller.is_node_without(Role::Pop) {
+            return self.rpc.read_local(request).await;
         }
-        self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
-        let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
-        let mut response = self.rpc.complete_read(&request, lookup).await?;
-        if context.caller.is_node_without(Role::Pop) {
-            // Push nodes call this method for a topic's range of IDs, and must not see its messages.
-            response.batches.clear();
-        }
-        Ok(response)
+        // Push nodes call this method for a topic's range of IDs, and must not see its messages.
+        self.rpc.check_read(&request)?;
+        let (ReadLookup::Ready(response)
+        | ReadLookup::Cold { response, .. }
+        | ReadLookup::Compacted { response, .. }) = self.rpc.look_up(request).await?;
+        Ok(ReadResponse { batches: Vec::new(), ..response })
     }
 
     async fn resolve(&self, _: CallContext, request: ResolveRequest) -> Result<ResolveResponse, StoreError> {
@@ -124,8 +122,7 @@ impl StoreService for Server {
     ) -> Result<StoreFindTimeResponse, StoreError> {
         self.rpc.ctx.check_sender(request.envelope.as_ref())?;
         self.rpc.diverged.check(TopicId(request.topic_id).bucket())?;
-        let _permit = self.rpc.acquire_disk_permit().await?;
-        times::find(&*self.rpc.storage, &self.rpc.handle, &request).await
+        times::serve(&self.rpc, &request).await
     }
 
     async fn find_timestamp(

@@ -32,10 +32,10 @@ impl AddAssign for Volume {
     }
 }
 
-/// The usage of one partition or delay log.
+/// The usage of one partition or hidden topic.
 #[derive(Debug, Default)]
 struct Usage {
-    /// The topic's name. Empty for a delay log.
+    /// The topic's name. Empty for a hidden topic.
     name: Arc<str>,
     retained: Volume,
     /// The latest traffic, oldest first, with the time at which it was counted.

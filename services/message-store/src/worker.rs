@@ -386,7 +386,7 @@ impl Worker {
 
     /// Notifies the pushes and reads that wait for a catalog change.
     fn on_published(&mut self, change: &StagedChange) {
-        let store = &self.store;
+        let store = &mut self.store;
         match change {
             StagedChange::Ordered { log, from, runs } => {
                 self.coordinator.on_records_ordered(store, *log, *from, runs);
@@ -471,7 +471,7 @@ impl Worker {
     }
 
     fn each_second(&mut self) {
-        self.coordinator.each_second(&self.store);
+        self.coordinator.each_second(&mut self.store);
         self.replication.remove_closed_followers(&mut self.store);
         self.sequencer.each_second(&mut self.store);
         self.route_effects();

@@ -3,11 +3,11 @@
 //!
 //! A push is one batch. It is tracked as one range of records, which is split only where their outcomes differ.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use trunkline_types::{IntervalSet, MessageId, Sequence};
+use trunkline_types::{IntervalSet, MessageId, NodeId, Sequence};
 
 use crate::group::OrderedRun;
 
@@ -52,6 +52,11 @@ pub enum AppendProgress {
     /// The records were discarded as duplicates. This is the final response. The status of the original messages must be
     /// looked up separately.
     Duplicate,
+    /// The records were fenced, and are discarded (I13). This is the final response.
+    Conflict {
+        /// The store whose origin log has the topic's latest message, if that is known.
+        writer: Option<NodeId>,
+    },
 }
 
 /// Consecutive records of one push that are in the same state.
@@ -87,7 +92,7 @@ impl<T> Default for PendingAppends<T> {
     }
 }
 
-impl<T: Copy> PendingAppends<T> {
+impl<T: Copy + Ord> PendingAppends<T> {
     /// Returns the number of tracked ranges of records. A push is one range, unless only some of its records are
     /// discarded. A range is tracked at least until it has had all its responses or has expired.
     pub fn len(&self) -> usize {
@@ -157,8 +162,15 @@ impl<T: Copy> PendingAppends<T> {
     }
 
     /// Notes that some messages have got their IDs, or were discarded. `runs` holds the results for the messages from
-    /// position `from` of the log on. Appends the push responses that are now due to `responses`.
-    pub fn ordered(&mut self, from: Sequence, runs: &[OrderedRun], responses: &mut Vec<AppendUpdate<T>>) {
+    /// position `from` of the log on. `conflicts` is as in [`FenceResults`](super::FenceResults). Appends the push
+    /// responses that are now due to `responses`.
+    pub fn ordered(
+        &mut self,
+        from: Sequence,
+        runs: &[OrderedRun],
+        conflicts: &BTreeMap<T, Option<NodeId>>,
+        responses: &mut Vec<AppendUpdate<T>>,
+    ) {
         let mut start = from;
         self.split_at(from);
         for runs in runs.chunk_by(have_one_outcome) {
@@ -166,7 +178,10 @@ impl<T: Copy> PendingAppends<T> {
             self.split_at(end);
             let (range, everywhere) = (self.ending_in(start, end), self.everywhere);
             for waiting in self.waiting.range_mut(range).filter(|waiting| !waiting.done) {
-                if run.is_duplicate() {
+                if let Some(&writer) = conflicts.get(&waiting.push) {
+                    responses.push(waiting.update(AppendProgress::Conflict { writer }));
+                    waiting.done = true;
+                } else if run.is_duplicate() {
                     waiting.respond_duplicate(responses);
                 } else if run.is_discarded() {
                     waiting.respond_ordered(OrderedRun::DISCARDED, everywhere, responses);
@@ -337,7 +352,7 @@ mod tests {
         out.clear();
         appends.everywhere(Sequence(9), &mut out);
         assert_eq!(out, [], "Everywhere is not sent before Ordered");
-        appends.ordered(Sequence(1), &[run(7, 2), run(0, 1), run(20, 2)], &mut out);
+        appends.ordered(Sequence(1), &[run(7, 2), run(0, 1), run(20, 2)], &BTreeMap::new(), &mut out);
         assert_eq!(
             out,
             [one('b', ordered(0)), one('c', stored(4, false)), one('c', ordered(20)), one('c', Everywhere)]
@@ -348,7 +363,7 @@ mod tests {
     #[test]
     fn everywhere_waits_for_last_datacenter() {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
-        appends.ordered(Sequence(3), &[run(1, 2)], &mut out);
+        appends.ordered(Sequence(3), &[run(1, 2)], &BTreeMap::new(), &mut out);
         out.clear();
         appends.everywhere(Sequence(4), &mut out);
         assert_eq!(out, []);
@@ -361,7 +376,7 @@ mod tests {
         let (mut appends, mut out) = (three_pushes(), Vec::new());
         appends.push(Sequence::range(5..6), 'd', AppendStage::Stored, LATE, &std::iter::once(0..1).collect());
         appends.stored(Sequence(2), &mut out);
-        appends.ordered(Sequence(1), &[duplicates(3), run(8, 1)], &mut out);
+        appends.ordered(Sequence(1), &[duplicates(3), run(8, 1)], &BTreeMap::new(), &mut out);
         appends.stored(Sequence(9), &mut out);
         appends.everywhere(Sequence(9), &mut out);
         assert_eq!(
@@ -388,7 +403,7 @@ mod tests {
         appends.push(Sequence::range(20..21), 'b', AppendStage::Ordered, LATE, &IntervalSet::new());
         appends.stored(Sequence(21), &mut out);
         let runs = [duplicates(2), run(5, 1), run(6, 2), duplicates(1), duplicates(1), run(8, 3)];
-        appends.ordered(Sequence(11), &runs, &mut out);
+        appends.ordered(Sequence(11), &runs, &BTreeMap::new(), &mut out);
         appends.everywhere(Sequence(21), &mut out);
         assert_eq!(
             out,
@@ -406,6 +421,18 @@ mod tests {
             ]
         );
         assert!(appends.is_empty());
+    }
+
+    #[test]
+    fn conflict_is_final_and_spares_a_barrier() {
+        let (mut appends, mut out) = (PendingAppends::default(), Vec::new());
+        appends.push(Sequence::range(1..2), 'a', AppendStage::Everywhere, LATE, &IntervalSet::new());
+        appends.push(Sequence::range(1..2), 'b', AppendStage::Ordered, LATE, &IntervalSet::new());
+        let writer = Some(NodeId(7));
+        appends.ordered(Sequence(1), &[run(0, 1)], &[('a', writer)].into(), &mut out);
+        appends.everywhere(Sequence(2), &mut out);
+        let conflict = one('a', AppendProgress::Conflict { writer });
+        assert_eq!(out, [conflict, one('b', stored(1, false)), one('b', ordered(0))]);
     }
 
     #[test]

@@ -267,7 +267,10 @@ impl Catalog {
         }
         match event {
             // Repeating these would undo the later events that the copy includes. All others have no effect twice.
-            OrderEvent::TopicConfigured { .. } | OrderEvent::ProducersForgotten { .. } if is_copied => {}
+            OrderEvent::TopicConfigured { .. }
+            | OrderEvent::ProducersForgotten { .. }
+            | OrderEvent::Compacted { .. }
+                if is_copied => {}
             OrderEvent::TopicCreated { topic, name, options, first_id } => {
                 self.topics.stage_created(topic, name, options, first_id, rows);
             }
@@ -278,6 +281,9 @@ impl Catalog {
                 }
             }
             OrderEvent::TopicConfigured { topic, options } => self.topics.stage_options(topic, options, rows),
+            OrderEvent::Compacted { topic, compaction } => {
+                self.topics.stage_compaction(topic, compaction, rows)
+            }
             OrderEvent::LogOpened { number, log, predecessor } => {
                 self.logs.stage_opened(group, number, log, predecessor, is_indexed, rows);
             }
@@ -318,6 +324,7 @@ impl Catalog {
             | OrderEvent::TopicDeleted { topic }
             | OrderEvent::TopicConfigured { topic, .. }
             | OrderEvent::ProducersForgotten { topic, .. }
+            | OrderEvent::Compacted { topic, .. }
             | OrderEvent::Trimmed { topic, .. } => Some(topic.bucket()),
             OrderEvent::LogOpened { log, .. } => Some(log.bucket),
             OrderEvent::Ordered { number, .. } | OrderEvent::LogClosed { number, .. } => {
@@ -657,8 +664,8 @@ impl Catalog {
     /// `orders` and `markers` are as for [`Catalog::first_to_keep`], but `orders` may have gaps. `kept_until` holds the
     /// IDs that earlier plans have returned in [`MergePlan::kept`], keyed by the row's first position.
     ///
-    /// The row of a duplicate push is needed to look up the push's receipt. It is therefore kept until a later message
-    /// of its topic has expired, by which time the original has expired too.
+    /// The row of a discarded push is needed to look up the push's receipt. It is therefore kept until a later message
+    /// of its topic has been trimmed, by which time the original of a duplicate has been trimmed too.
     pub fn plan_merge(
         &self,
         orders: &[(Sequence, OrderedRun)],
@@ -670,7 +677,7 @@ impl Catalog {
         let mut trimmed_end = None;
         for (at, &(seq, run)) in orders.iter().enumerate() {
             let mut is_trimmed = self.trimmed_count(&run, markers.get(&seq)) == run.count;
-            if run.is_duplicate()
+            if run.is_discarded()
                 && let Some(topic) = self.topics.get(run.topic)
                 && !topic.may_purge_whole(self.groups.durable_everywhere_of(run.topic))
             {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{IntervalSet, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::log::LogNo;
@@ -34,8 +35,10 @@ pub struct CopiedTopic {
     pub deleted_at: u64,
     /// The topic's next message ID.
     pub next: MessageId,
-    /// The ID of the first message that has not expired.
+    /// The first ID that has not been trimmed.
     pub trimmed: MessageId,
+    /// The topic's latest compaction.
+    pub compaction: Option<Compaction>,
 }
 
 /// The topics, logs and producers of some [buckets](crate#logs) (shards of topics), copied from another store.

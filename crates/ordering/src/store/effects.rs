@@ -80,7 +80,7 @@ pub enum RowWrite {
         /// The group's number for the log.
         number: u32,
     },
-    /// Write the topic's current name, options and deletion status from the catalog.
+    /// Write the topic's current name, options, compaction and deletion status from the catalog.
     Topic(TopicId),
     /// Write the topic's current next ID and watermark from the catalog.
     Watermark(TopicId),
@@ -231,7 +231,7 @@ impl StagedChange {
     }
 }
 
-/// Consecutive stored messages (records) that got no ID, because they are duplicates or their topic is deleted. The
+/// Consecutive stored messages (records) that got no ID, for example because they are duplicates. The
 /// store saves this marker until it may delete them from disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Discarded {

@@ -1,6 +1,7 @@
 //! Order events in the form in which a store receives them.
 
 use thiserror::Error;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{LogId, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use crate::group::{OrderedRun, Predecessor};
@@ -88,6 +89,13 @@ pub enum OrderEvent {
     Fenced {
         /// The version of the cluster map.
         map_version: u64,
+    },
+    /// A topic's compaction was replaced. The trims that result from it follow in the same entry.
+    Compacted {
+        /// The compacted topic.
+        topic: TopicId,
+        /// The new compaction, or `None` if all compacted messages have expired.
+        compaction: Option<Compaction>,
     },
 }
 

@@ -203,6 +203,15 @@ impl ProducerTracker {
         Ok(duplicates)
     }
 
+    /// Stops tracking the appended sequence numbers of `runs`, for which no order event will name a producer.
+    pub(super) fn release(&mut self, runs: &[Run]) {
+        for run in runs {
+            if let Some(first) = run.producer_seq {
+                self.remove_appended(run.topic, first.producer, first.sequence..first.sequence + run.count);
+            }
+        }
+    }
+
     /// Removes sequence numbers that were appended, and their producer if it has no others.
     fn remove_appended(&mut self, topic: TopicId, producer: ProducerId, sequences: Range<u64>) {
         let has_no_ids = self.edit(topic, producer, |state| {

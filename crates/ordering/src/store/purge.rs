@@ -73,7 +73,7 @@ pub struct MergePlan {
     /// Ranges of at least two adjacent rows, as indexes into the given rows. Each range must be replaced with one row
     /// of [`TRIMMED_TOPIC`].
     pub merged: Vec<Range<usize>>,
-    /// The rows of duplicates that must stay for now. Each has its first log position, and a message ID that must
+    /// The rows of discarded records that must stay for now. Each has its first log position, and a message ID that must
     /// expire before the row may go. The caller must save that ID, and plan again once it has expired.
     pub kept: Vec<(Sequence, OrderedRun, MessageId)>,
 }

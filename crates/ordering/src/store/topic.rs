@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, Sequence};
 
 use super::log::LogNo;
@@ -76,6 +77,8 @@ pub struct TopicIndex {
     pub deleted: bool,
     /// The Raft index of the entry that deleted the topic, or 0 if the topic exists.
     pub deleted_at: u64,
+    /// The latest compaction. The IDs below [`Self::earliest`] that it covers are read from the compacted log.
+    pub compaction: Option<Compaction>,
     /// The first ID that staged events have not trimmed.
     earliest_id: MessageId,
     /// The records of all IDs below this one have been deleted from disk.
@@ -103,6 +106,7 @@ impl TopicIndex {
             options,
             deleted: false,
             deleted_at: 0,
+            compaction: None,
             earliest_id: MessageId::FIRST,
             purged_below: MessageId::FIRST,
             staged_next: MessageId::FIRST,
@@ -119,7 +123,12 @@ impl TopicIndex {
         self.earliest_id = self.earliest_id.max(below);
     }
 
-    /// Returns the first message ID that retention has not removed.
+    /// Returns the first ID that has not expired, which readers see as the topic's earliest one.
+    pub fn first_unexpired(&self) -> MessageId {
+        self.compaction.map_or(self.earliest_id, |compaction| compaction.earliest)
+    }
+
+    /// Returns the first ID that neither retention nor a compaction has trimmed from the topic's own log.
     pub fn earliest(&self) -> MessageId {
         self.earliest_id
     }

@@ -40,6 +40,7 @@ impl<P: Ord> PushSpans<P> {
             AppendProgress::Ordered(_) => (AppendStage::Ordered, "ordered"),
             AppendProgress::Everywhere => (AppendStage::Everywhere, "everywhere"),
             AppendProgress::Duplicate => (AppendStage::Everywhere, "duplicate"),
+            AppendProgress::Conflict { .. } => (AppendStage::Everywhere, "conflict"),
         };
         waiting.span.event(event);
         if level >= waiting.level {

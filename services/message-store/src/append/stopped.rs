@@ -1,5 +1,5 @@
 //! Keeps a batch from overtaking a rejected one that its client will retry, or one in the backlog of an outage. See
-//! `TaggedBatch.rejects_following`.
+//! `TaggedBatch.rejects_following` and `TaggedBatch.fenced`.
 //!
 //! The network side and the worker of an Append stream each remember their own rejections, because each sees the batches
 //! in order, but at another time.
@@ -24,6 +24,13 @@ impl Flow {
     /// Returns `None` unless `append` has `rejects_following`.
     pub(super) fn of(append: &TaggedBatch) -> Option<Self> {
         let batch = append.batch.as_ref().filter(|_| append.rejects_following)?;
+        Some(Self { push_stream: append.push_stream, topic: batch.topic_id })
+    }
+
+    /// Returns the flow that a conflict stops. Returns `None` unless `append` is fenced and belongs to a client stream.
+    pub(super) fn of_fenced(append: &TaggedBatch) -> Option<Self> {
+        let is_streamed = append.rejects_following || append.push_stream != 0;
+        let batch = append.batch.as_ref().filter(|_| append.fenced && is_streamed)?;
         Some(Self { push_stream: append.push_stream, topic: batch.topic_id })
     }
 }
@@ -70,6 +77,11 @@ impl StoppedFlows {
         {
             self.rejected.extend(flow);
         }
+    }
+
+    /// Stops a flow whose fenced batches may be discarded.
+    pub(super) fn stop(&mut self, flow: Flow) {
+        self.rejected.insert(flow);
     }
 
     /// Returns whether the Append stream must end, because no flow can be forgotten while it is open.

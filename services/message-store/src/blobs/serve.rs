@@ -7,6 +7,7 @@ use tokio::time::{Instant, timeout};
 use trunkline_ordering::store::LogNo;
 use trunkline_rpc::process::failure_timeout;
 use trunkline_rpc::{Receiver, Responder};
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{DEADLINE_MAX, HEARTBEAT_INTERVAL};
 use trunkline_types::{Bucket, LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::{Malformed, number};
@@ -20,6 +21,7 @@ use crate::convert;
 use crate::disk::payloads::{self, PayloadRef};
 use crate::error::{RepairError, StoreError};
 use crate::read::cold;
+use crate::read::compacted::CompactedLog;
 use crate::read::input::ReadInput;
 use crate::replication::input::ReplicationInput;
 use crate::rpc_context::{RpcContext, first_request};
@@ -121,11 +123,18 @@ pub(super) async fn open_by_message(
     let not_here = || StoreError::MessageNotFound(id);
     let topic = TopicId(topic_id);
     rpc.diverged.check(topic.bucket())?;
-    let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await??;
-    let request = ReadRequest { topic_id, from: id.0, max_messages: 1, ..ReadRequest::default() };
-    let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs.ok_or_else(not_here)?).await?;
-    let run = runs.into_iter().find(|run| run.first <= id && id < run.end()).ok_or_else(not_here)?;
-    let at = (run.log, run.seq_of(id));
+    let at = match locate_record(rpc, topic, id).await? {
+        Some(at) => at,
+        None => {
+            let covers = |compaction: &Compaction| (compaction.earliest..compaction.below).contains(&id);
+            let compaction = rpc.compaction(topic).await?.filter(covers).ok_or_else(not_here)?;
+            let (position, kept) = CompactedLog::new(rpc, topic, compaction).find(id).await?;
+            if kept.is_none_or(|kept| kept.id != id) {
+                return Err(not_here());
+            }
+            locate_record(rpc, topic.compacted_log(), position).await?.ok_or(StoreError::NotIndexed(id))?
+        }
+    };
     let payload_ref = payloads::find_for_record(&*rpc.storage, at.0, at.1).await?;
 
     Ok(PayloadReader {
@@ -134,6 +143,20 @@ pub(super) async fn open_by_message(
         durable_chunks: None,
         repair: true,
     })
+}
+
+/// Returns the record of a message in a topic's own log, or `None` if it is not readable there.
+async fn locate_record(
+    rpc: &RpcContext,
+    topic: TopicId,
+    id: MessageId,
+) -> Result<Option<(LogNo, Sequence)>, StoreError> {
+    let runs = rpc.handle.request(|reply| ReadInput::LocateMessage { topic, id, reply }).await??;
+    let Some(runs) = runs else { return Ok(None) };
+    let request = ReadRequest { topic_id: topic.0, from: id.0, max_messages: 1, ..ReadRequest::default() };
+    let runs = cold::find_index_runs(&*rpc.storage, &request, id + 1, 1, runs).await?;
+    let run = runs.into_iter().find(|run| run.first <= id && id < run.end());
+    Ok(run.map(|run| (run.log, run.seq_of(id))))
 }
 
 impl PayloadReader {

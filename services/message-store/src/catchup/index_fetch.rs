@@ -317,6 +317,7 @@ impl CopyValidator {
             deleted_at,
             next: MessageId(next),
             trimmed: MessageId(earliest),
+            compaction: convert::compaction(copied.compaction)?,
         })
     }
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use trunkline_api::Message;
 use trunkline_api::v1::{Topic, TopicOptions};
 use trunkline_ordering::group::OrderedRun;
-use trunkline_ordering::store::{LogNo, TRIMMED_TOPIC};
+use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Storage, StorageError};
 use trunkline_rpc::{Receiver, Responder};
 use trunkline_types::limits::PAGE_BYTES_MAX;
@@ -70,6 +70,7 @@ pub(super) fn snapshot(
         deleted_at: if topic.deleted { topic.deleted_at.max(1) } else { 0 },
         next_id: topic.staged_next.0,
         earliest: topic.earliest().0,
+        compaction: topic.compaction.map(Into::into),
     });
     // Include fully purged topics, because the logs' ordered runs may still refer to them.
     let purged =
@@ -78,6 +79,7 @@ pub(super) fn snapshot(
             deleted_at: 1,
             next_id: 1,
             earliest: 1,
+            compaction: None,
         });
     let ended = store.catalog.logs().incarnations_ended(group);
     let ended = ended.map(|(node, counter)| IncarnationsEnded { node: node.0, counter });
@@ -250,13 +252,9 @@ async fn send_orders(
                 return Err(StoreError::IndexGap);
             }
             let discard_index = page.discarded_runs.get(&seq).map_or(0, |discarded| discarded.index);
-            // Discarded records that have been purged are sent as trimmed. Duplicates keep their topic and
-            // deduplication key.
-            let is_purged = run.is_discarded() && discard_index == 0 && !run.is_duplicate();
-            let topic = if is_purged { TRIMMED_TOPIC } else { run.topic };
             // The receiver's cursor can lie inside a row, because each store merges its trimmed rows on its own.
             let rest = convert::ordered_run(&without_first(run, next - seq));
-            runs.push(internal::OrderedRun { topic_id: topic.0, discard_index, ..rest });
+            runs.push(internal::OrderedRun { discard_index, ..rest });
             next = seq + run.count;
         }
         if next == from {

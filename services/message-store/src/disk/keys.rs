@@ -13,6 +13,7 @@ use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{Discarded, IndexRun, LogNo, Run, SizeChunk, TRIMMED_TOPIC};
 use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::AccessPattern;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{
     Bucket, Incarnation, IntervalSet, Lane, LogId, MessageId, NodeId, Ordinal, ProducerId, ProducerSeq,
     Sequence, TopicId,
@@ -354,14 +355,15 @@ pub(crate) fn decode_ordered_run(value: &[u8]) -> Option<OrderedRun> {
     Some(OrderedRun { topic, first_id: MessageId(first_id), count, producer_seq })
 }
 
-/// Encodes a run of duplicates that is kept until the message `until` of its topic is trimmed.
-pub(crate) fn kept_duplicates_value(run: &OrderedRun, until: MessageId) -> Bytes {
+/// Encodes a discarded run that is kept until the message `until` of its topic is trimmed.
+pub(crate) fn kept_discarded_value(run: &OrderedRun, until: MessageId) -> Bytes {
     [&order_value(run)[..], &until.0.to_be_bytes()].concat().into()
 }
 
-/// Returns the ID in a [`kept_duplicates_value`], or `None` for any other row of [`ORDERS`].
+/// Returns the ID in a [`kept_discarded_value`], or `None` for any other row of [`ORDERS`].
 pub(crate) fn decode_kept_until(value: &[u8]) -> Option<MessageId> {
-    FieldReader(value.get(48..)?).u64().map(MessageId)
+    // Only a run of duplicates has a deduplication key, which takes 24 bytes.
+    FieldReader(value.get(48..).or(value.get(24..))?).u64().map(MessageId)
 }
 
 pub(crate) fn pair_value(a: u64, b: u64) -> Bytes {
@@ -405,21 +407,25 @@ pub(crate) fn decode_batch(value: Bytes) -> Option<StoredBatch> {
     StoredBatch::decode(value).ok()
 }
 
-/// Encodes consecutive runs, each as its topic, count, first deduplication key and whether its batch continues.
+/// Encodes consecutive runs, each as its topic, count, first deduplication key, whether its batch continues, and
+/// its `seen_below`.
 pub(crate) fn runs_value(runs: &[Run]) -> Bytes {
-    let runs: Vec<_> =
-        runs.iter().map(|run| (run.topic, run.count, run.producer_seq, run.batch_continues)).collect();
+    let runs: Vec<_> = runs
+        .iter()
+        .map(|run| (run.topic, run.count, run.producer_seq, run.batch_continues, run.seen_below))
+        .collect();
     encode(&runs)
 }
 
 pub(crate) fn decode_runs(value: &[u8]) -> Option<Vec<Run>> {
-    let runs: Vec<(TopicId, u64, Option<ProducerSeq>, bool)> = decode(value)?;
+    let runs: Vec<(TopicId, u64, Option<ProducerSeq>, bool, MessageId)> = decode(value)?;
     let total = runs.iter().try_fold(0_u64, |total, (_, count, ..)| total.checked_add(*count))?;
-    let runs = runs.into_iter().map(|(topic, count, producer_seq, batch_continues)| Run {
+    let runs = runs.into_iter().map(|(topic, count, producer_seq, batch_continues, seen_below)| Run {
         topic,
         count,
         producer_seq,
         batch_continues,
+        seen_below,
     });
     (total <= NUMBER_MAX).then(|| runs.collect())
 }
@@ -472,6 +478,7 @@ pub(crate) struct TopicRow {
     pub(crate) deleted_at: Option<u64>,
     /// The topic has been fully purged, and this row is only a tombstone.
     pub(crate) purged: bool,
+    pub(crate) compaction: Option<Compaction>,
 }
 
 pub(crate) fn encode<T: Serialize>(row: &T) -> Bytes {
@@ -523,12 +530,15 @@ mod tests {
         assert_eq!(row.key(TopicId(3))[..], [&key[..], &[0, 0, 0, 0, 0, 0, 0, 5]].concat());
         assert_eq!(row.id_value()[..], [&[7; 16][..], &[9, 2]].concat());
         assert_eq!(SequenceRow::decode(&id_key(TopicId(3), MessageId(5)), &row.id_value()), Some(row));
-        let kept = kept_duplicates_value(&duplicates, MessageId(6));
+        let kept = kept_discarded_value(&duplicates, MessageId(6));
         assert_eq!(
             (decode_ordered_run(&kept), decode_kept_until(&kept)),
             (Some(duplicates), Some(MessageId(6)))
         );
         assert_eq!(decode_kept_until(&order_value(&duplicates)), None);
+        let fenced = OrderedRun { producer_seq: None, ..duplicates };
+        let kept = kept_discarded_value(&fenced, MessageId(6));
+        assert_eq!((decode_ordered_run(&kept), decode_kept_until(&kept)), (Some(fenced), Some(MessageId(6))));
         let marker = MergeMarker::due(LogNo(1), Sequence(300));
         assert_eq!(marker.key()[..], [&[0; 16][..], &[0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 0]].concat());
         assert_eq!(MergeMarker::decode(&marker.key()), Some(marker));
@@ -549,10 +559,16 @@ mod tests {
             [0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0, 0, 5]
         );
         assert_eq!(decode_closed(&closed_value(LogNo(7), Sequence(9))), Some((LogNo(7), Sequence(9))));
-        let plain = Run { topic: TopicId(7), count: 2, producer_seq: None, batch_continues: true };
+        let plain = Run {
+            topic: TopicId(7),
+            count: 2,
+            producer_seq: None,
+            batch_continues: true,
+            seen_below: MessageId(5),
+        };
         let producer_seq = Run::single(TopicId(300), Some(dedup_key));
         let value = runs_value(&[plain, producer_seq]);
-        assert_eq!(value[..], [&[2, 7, 2, 0, 1, 0xac, 2, 1, 1][..], &[7; 16], &[9, 0]].concat());
+        assert_eq!(value[..], [&[2, 7, 2, 0, 1, 5, 0xac, 2, 1, 1][..], &[7; 16], &[9, 0, 0]].concat());
         assert_eq!(decode_runs(&value), Some(vec![plain, producer_seq]));
         let (number, next) = (PayloadNo::new(incarnation, 7), PayloadNo::new(incarnation, 8));
         assert_eq!(chunk_key(number, 5)[..], [0, 0, 0, 3, 0, 0, 0, 7, 0, 0, 0, 5]);

@@ -1,7 +1,7 @@
 //! The cache of recent batches, which serves most reads and replication. All logs share one size limit.
 //!
 //! Every batch stays for [`FRESH_FOR`], in which the followers normally get it. After that, the store keeps it only if
-//! it serves the reads of its bucket.
+//! it serves the reads of its bucket. It never keeps the copies of a compaction, which would displace all other batches.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -39,6 +39,8 @@ impl CachedBatch {
 struct Arrival {
     log: LogNo,
     bucket: Bucket,
+    /// The batch belongs to a compacted log.
+    is_copy: bool,
     /// The sequence after the batch's last record.
     end: Sequence,
     at: Duration,
@@ -87,7 +89,13 @@ impl RecentBatches {
         let cached = CachedBatch { first: batch.first, end, topic, value: value.clone() };
         self.batch_bytes += cached.bytes();
         self.logs.entry(log).or_default().push_back(cached);
-        self.fresh.push_back(Arrival { log, bucket: topic.bucket(), end, at: now });
+        self.fresh.push_back(Arrival {
+            log,
+            bucket: topic.bucket(),
+            is_copy: topic.is_compacted_log(),
+            end,
+            at: now,
+        });
         value
     }
 
@@ -154,7 +162,7 @@ impl RecentBatches {
         while let Some(arrival) =
             self.fresh.pop_front_if(|fresh| fresh.at + FRESH_FOR <= now && durable(fresh.log) >= fresh.end)
         {
-            if is_served(arrival.bucket) {
+            if !arrival.is_copy && is_served(arrival.bucket) {
                 self.kept.push_back(arrival);
             } else {
                 self.remove_through(arrival, &mut topics);

@@ -126,6 +126,7 @@ async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<
             catalog.topics_mut().recover_purged_topic(id);
         } else {
             catalog.topics_mut().recover_topic(id, row.name, row.options, row.deleted_at);
+            catalog.topics_mut().recover_compaction(id, row.compaction);
         }
     }
     let mut rows = RowScanner::new(keys::MARKS);

@@ -28,7 +28,7 @@ pub(crate) struct OrderedRuns {
     pub(crate) runs: Vec<(Sequence, OrderedRun)>,
     /// Discarded runs that have not been purged, by first sequence.
     pub(crate) discarded_runs: BTreeMap<Sequence, Discarded>,
-    /// For runs of duplicates, by first sequence: the ID until whose trim the run is kept, once that is decided.
+    /// For discarded runs, by first sequence: the ID until whose trim the run is kept, once that is decided.
     pub(crate) kept_until: BTreeMap<Sequence, MessageId>,
 }
 

@@ -474,6 +474,6 @@ fn put_topic(batch: &mut Batch, catalog: &Catalog, id: TopicId) {
     let Some(topic) = catalog.topic(id) else { return };
     let (name, options) = (topic.name.clone(), topic.options.clone());
     let deleted_at = topic.deleted.then_some(topic.deleted_at);
-    let row = keys::TopicRow { name, options, deleted_at, purged: false };
+    let row = keys::TopicRow { name, options, deleted_at, purged: false, compaction: topic.compaction };
     batch.put(keys::TOPICS, keys::topic_key(id), keys::encode(&row));
 }

@@ -162,6 +162,12 @@ pub(crate) async fn resolve(
         // Topics share logs, so a forged receipt can point to a record of a topic that its sender may not see.
         && (run.topic.0 == request.topic_id || run.topic == TRIMMED_TOPIC)
     {
+        if run.is_discarded() && !run.is_duplicate() && run.topic != TRIMMED_TOPIC && earliest.is_some() {
+            // The topic exists, so the records were fenced.
+            response.beyond_end = true;
+            limit_count(&mut response, run.count);
+            return Ok(response);
+        }
         // A trimmed run no longer identifies its topic or IDs. For a deleted topic, only the deletion is
         // known.
         let is_trimmed = run.topic == TRIMMED_TOPIC;

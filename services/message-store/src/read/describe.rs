@@ -2,12 +2,14 @@
 
 use tokio::sync::oneshot;
 use trunkline_api::v1::TopicStats;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::TOPIC_QUERIES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{DescribeTopicsResponse, TopicDescription, TopicQuery};
 
 use crate::delay::Schedulers;
 use crate::error::{StoreError, WorkerStopped};
+use crate::read::compacted::CompactedLog;
 use crate::read::input::{DescribeInput, DescribedTopic};
 use crate::read::lookup::last_restored;
 use crate::read::times::CommitTimes;
@@ -28,17 +30,56 @@ pub(crate) async fn serve(
     if let Some(on_disk) = on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
     }
-    for (query, DescribedTopic { description: found, last_restored }) in queries.iter().zip(&mut described) {
+    for (query, DescribedTopic { description: found, last_restored, compaction }) in
+        queries.iter().zip(&mut described)
+    {
         let topic = TopicId(query.topic_id);
         if rpc.diverged.check(topic.bucket()).is_err() {
             *found = unavailable();
-        } else if lacks_time(query, found) {
+            continue;
+        }
+        if lacks_time(query, found) {
             let _permit = rpc.acquire_disk_permit().await?;
             let times = CommitTimes::new(&*rpc.storage, topic, *last_restored);
             found.commit_time_ms = times.time_of(MessageId(query.message_id)).await?;
         }
+        if let Some(compaction) = compaction.filter(|_| found.compacted_below > 0)
+            && describe_compacted(rpc, query, compaction, found).await.is_err()
+            // The range of IDs is valid without the compacted log, for example during its restore.
+            && query.message_id > 0
+        {
+            *found = unavailable();
+        }
     }
     Ok(DescribeTopicsResponse { topics: described.into_iter().map(|topic| topic.description).collect() })
+}
+
+/// Adds the values that depend on the compacted log to `found`.
+async fn describe_compacted(
+    rpc: &RpcContext,
+    query: &TopicQuery,
+    compaction: Compaction,
+    found: &mut TopicDescription,
+) -> Result<(), StoreError> {
+    let (log, id) =
+        (CompactedLog::new(rpc, TopicId(query.topic_id), compaction), MessageId(query.message_id));
+    if id >= compaction.below {
+        return Ok(());
+    }
+    let position = if id >= compaction.earliest {
+        let (position, kept) = log.find(id).await?;
+        found.commit_time_ms = kept.map_or(0, |kept| kept.commit_time_ms);
+        position
+    } else {
+        log.position_of(compaction.earliest).await?
+    };
+    let kept = compaction.end_position.saturating_since(position);
+    found.compacted_after = (compaction.below - id.max(compaction.earliest)).saturating_sub(kept);
+    if let Some(stats) = found.stats.as_mut().filter(|_| id <= compaction.earliest) {
+        // The worker also counts the kept messages that have expired since the compaction.
+        stats.retained_messages = (found.watermark + 1).saturating_sub(compaction.below.0) + kept;
+    }
+    Ok(())
 }
 
 /// Describes the topics from the worker's memory. `is_copying` returns whether the index of an ordering group is being
@@ -62,7 +103,8 @@ pub(crate) fn on_input(
         let found = TopicDescription {
             watermark: topic.watermark().0,
             indexed: topic.next_id().0 - 1,
-            earliest: topic.earliest().0,
+            earliest: topic.first_unexpired().0,
+            compacted_below: topic.compaction.map_or(0, |compaction| compaction.below.0),
             commit_time_ms: topic.recent_commit_time(MessageId(query.message_id)).unwrap_or(0),
             ..Default::default()
         };
@@ -79,7 +121,8 @@ pub(crate) fn on_input(
             // The time in memory is that of the restore.
             description.commit_time_ms = 0;
         }
-        topics.push(DescribedTopic { description, last_restored });
+        let compaction = store.catalog.topic(TopicId(query.topic_id)).and_then(|topic| topic.compaction);
+        topics.push(DescribedTopic { description, last_restored, compaction });
     }
     // If a message's row is not on disk yet, a lookup finds an earlier row, whose time can be days older.
     let on_disk =
@@ -92,9 +135,10 @@ pub(crate) fn on_input(
     let _ = reply.send((topics, on_disk));
 }
 
-/// Returns whether the query requests a commit time that this store has only on disk.
+/// Returns whether the query requests a commit time that this store has only in a row on disk.
 fn lacks_time(query: &TopicQuery, found: &TopicDescription) -> bool {
-    found.commit_time_ms == 0 && (found.earliest.max(1)..=found.indexed).contains(&query.message_id)
+    found.commit_time_ms == 0
+        && (found.earliest.max(found.compacted_below).max(1)..=found.indexed).contains(&query.message_id)
 }
 
 fn unavailable() -> TopicDescription {

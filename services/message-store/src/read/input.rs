@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 use trunkline_ordering::store::{IndexRun, LogNo};
 use trunkline_ports::Span;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, LogId, MessageId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::{
     MeasureStorageResponse, ReadRequest, ReadResponse, StoreFindTopicRequest, StoreFindTopicResponse,
@@ -13,6 +14,7 @@ use trunkline_wire::internal::{
 
 use crate::disk::timestamps::TimestampBlock;
 use crate::error::StoreError;
+use crate::read::compacted::{CompactedPartition, PartitionView};
 use crate::read::disk_permits::DiskReadPermit;
 use crate::stream_queue::StreamTx;
 
@@ -37,7 +39,11 @@ pub(crate) enum ReadInput {
     FindTopic { request: Box<StoreFindTopicRequest>, reply: oneshot::Sender<Option<StoreFindTopicResponse>> },
     /// Returns the topic's `declared_lost_below` option.
     DeclaredLostBelow { topic: TopicId, reply: oneshot::Sender<MessageId> },
-    /// Returns the topic's lowest retained ID.
+    /// Returns the state of a partition, or `None` if it is unknown or deleted, or this store is not a replica.
+    Partition { topic: TopicId, reply: oneshot::Sender<Option<PartitionView>> },
+    /// Lists the compacted partitions of which this store is a replica, except those that are being restored.
+    CompactedPartitions { reply: oneshot::Sender<Vec<CompactedPartition>> },
+    /// Returns the lowest ID in the topic's own log.
     Earliest { topic: TopicId, reply: oneshot::Sender<Option<MessageId>> },
     /// Returns the number of consecutive deduplication keys, from this one on, whose messages are known to have had an ID.
     /// Replies only after the index rows of those messages are durable.
@@ -74,6 +80,7 @@ pub(crate) struct DescribedTopic {
     pub(crate) description: TopicDescription,
     /// The last restored ID, or 0 if the topic was not restored or the query needs no commit time.
     pub(crate) last_restored: MessageId,
+    pub(crate) compaction: Option<Compaction>,
 }
 
 /// The result of looking up a read in the worker's memory.
@@ -84,6 +91,18 @@ pub(crate) enum ReadLookup {
     /// The records must be read from disk, from the response's `first_id` up to its watermark. `runs` are
     /// their index runs, as far as those are in memory.
     Cold { response: ReadResponse, runs: Vec<IndexRun> },
+    /// The messages from the response's `first_id` on must be read from the compacted log.
+    Compacted { response: ReadResponse, compaction: Compaction },
+}
+
+impl ReadLookup {
+    /// Returns a value that differs between two lookups of one read if a compaction has moved its messages in between.
+    pub(crate) fn source(&self) -> (u64, Option<Compaction>) {
+        match self {
+            Self::Ready(response) | Self::Cold { response, .. } => (response.compacted_below, None),
+            Self::Compacted { compaction, .. } => (compaction.below.0, Some(*compaction)),
+        }
+    }
 }
 
 /// A read of a `Reads` stream, together with its lookup result or the reason for its rejection.
@@ -124,8 +143,9 @@ pub(crate) struct TimesQuery {
 #[derive(Debug)]
 pub(crate) struct TopicTimes {
     pub(crate) deleted: bool,
-    /// The lowest retained ID.
+    /// The lowest ID in the topic's own log.
     pub(crate) earliest: MessageId,
+    pub(crate) compaction: Option<Compaction>,
     /// The next ID, according to the order events applied so far.
     pub(crate) next: MessageId,
     /// The last restored ID, or 0 if the topic was not restored.

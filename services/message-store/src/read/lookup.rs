@@ -35,8 +35,15 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
         return ReadLookup::Ready(response);
     }
     // A `first_id` above the requested ID tells the caller that the IDs in between have expired.
-    let first_id = MessageId(request.from).max(topic.earliest());
-    (response.earliest, response.first_id) = (topic.earliest().0, first_id.0);
+    let first_id = MessageId(request.from).max(topic.first_unexpired());
+    (response.earliest, response.first_id) = (topic.first_unexpired().0, first_id.0);
+    if let Some(compaction) = topic.compaction {
+        response.compacted_below = compaction.below.0;
+        response.tombstones_removed_below = compaction.tombstones_below.0;
+        if first_id < compaction.below {
+            return ReadLookup::Compacted { response, compaction };
+        }
+    }
     let (messages, bytes_max) = read_limits(request);
     let (mut next, mut bytes) = (first_id, 0);
     while next - first_id < messages
@@ -58,7 +65,7 @@ pub(super) fn read(store: &StoreState, metrics: &Metrics, request: &ReadRequest)
     ReadLookup::Ready(response)
 }
 
-/// Returns a topic's lowest retained ID, or `None` if the topic is unknown or deleted.
+/// Returns the lowest ID in a topic's own log, or `None` if the topic is unknown or deleted.
 pub(super) fn earliest(store: &StoreState, topic: TopicId) -> Option<MessageId> {
     store.catalog.topic(topic).filter(|topic| !topic.deleted).map(TopicIndex::earliest)
 }
@@ -80,11 +87,18 @@ pub(super) fn count_sequenced(
 }
 
 /// Returns the topic's `declared_lost_below` option, or 0 if the topic is unknown. The messages of a delay log count as
-/// declared lost while the option covers the ID that its topic assigns next.
+/// declared lost while the option covers the ID that its topic assigns next, and those of a compacted log while it
+/// covers all compacted IDs.
 pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> MessageId {
     if topic.is_delay_log() {
         let below = declared_lost_below(store, topic.base());
         let is_declared = store.catalog.topic(topic.base()).is_some_and(|base| base.next_id() < below);
+        return if is_declared { MessageId::MAX } else { MessageId(0) };
+    }
+    if topic.is_compacted_log() {
+        let compaction = store.catalog.topic(topic.base()).and_then(|base| base.compaction);
+        let is_declared =
+            compaction.is_some_and(|compaction| compaction.below <= declared_lost_below(store, topic.base()));
         return if is_declared { MessageId::MAX } else { MessageId(0) };
     }
     let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
@@ -138,12 +152,13 @@ pub(super) fn times(
     let (deleted, earliest, next) = (topic.deleted, topic.earliest(), topic.staged_next);
     let (id, last_restored) = (query.id.max(earliest), last_restored(topic));
     let commit_time_ms = topic.recent_commit_time(id).filter(|_| id > last_restored);
+    let compaction = topic.compaction;
     let on_disk = (query.all_rows || id <= last_restored).then(|| {
         let (waiter, on_disk) = oneshot::channel();
         store.batcher.notify_when_durable(waiter);
         on_disk
     });
-    Ok(Some(TopicTimes { deleted, earliest, next, last_restored, commit_time_ms, on_disk }))
+    Ok(Some(TopicTimes { deleted, earliest, compaction, next, last_restored, commit_time_ms, on_disk }))
 }
 
 /// Returns the last ID of the topic's restore, or 0 if it was not restored.

@@ -70,7 +70,7 @@ async fn send_results(
                 let Some(ready) = ready else { return Ok(()) };
                 for read in ready {
                     match read.lookup {
-                        Ok(ReadLookup::Cold { .. }) => from_disk.push(read_from_disk(rpc, read)),
+                        Ok(ReadLookup::Cold { .. } | ReadLookup::Compacted { .. }) => from_disk.push(read_from_disk(rpc, read)),
                         Ok(ReadLookup::Ready(found)) => {
                             response.results.push(read_result(read.tag, read.counted_bytes, Ok(found)));
                         }

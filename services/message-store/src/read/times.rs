@@ -4,10 +4,12 @@
 //! differs from that of the topic's previous message, so lookups are exact.
 //!
 //! The rows of restored messages have the time of the restore. Their original commit times are in their records.
+//! Compacted messages have no rows. Their commit times are in the batches of the compacted log.
 
 use std::ops::Range;
 
 use trunkline_ports::{Storage, StorageError};
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{CommitTimeRow, StoreFindTimeRequest, StoreFindTimeResponse};
@@ -16,31 +18,80 @@ use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
 use crate::error::{StoreError, WorkerStopped};
 use crate::handle::WorkerHandle;
+use crate::read::compacted::CompactedLog;
 use crate::read::input::{ReadInput, TimesQuery};
+use crate::rpc_context::RpcContext;
 
 /// The maximum number of IDs whose rows one call requests. It covers the largest response to a read.
 const ROWS_IDS_MAX: u64 = READ_AHEAD_MESSAGES_MAX + ENCODED_BATCH_RECORDS_MAX as u64;
 
 /// Handles a `FIND_TIME` call.
+pub(crate) async fn serve(
+    rpc: &RpcContext,
+    request: &StoreFindTimeRequest,
+) -> Result<StoreFindTimeResponse, StoreError> {
+    let (topic, id) = (TopicId(request.topic_id), MessageId(request.id));
+    let (mut response, compaction) = {
+        let _permit = rpc.acquire_disk_permit().await?;
+        find_with_compaction(&*rpc.storage, &rpc.handle, request).await?
+    };
+    // A compaction purges rows whose messages remain, so a search that it has overlapped could skip those.
+    let has_searched = response.next_id > 0 && (request.at_ms > 0 || request.rows_until > 0);
+    let below = |compaction: Option<Compaction>| compaction.map(|compaction| compaction.below);
+    if has_searched && below(rpc.compaction(topic).await?) != below(compaction) {
+        return Err(StoreError::NotIndexed(id));
+    }
+    let Some(compaction) = compaction else { return Ok(response) };
+    let log = CompactedLog::new(rpc, topic, compaction);
+    if request.at_ms > 0 && response.first_id <= compaction.below.0 {
+        response.first_id = log.first_at(request.at_ms).await?.0;
+    }
+    if (MessageId::FIRST..compaction.below).contains(&id) {
+        let from = id.max(compaction.earliest);
+        response.commit_time_ms = log.find(from).await?.1.map_or(0, |kept| kept.commit_time_ms);
+        if request.rows_until > 0 {
+            let ids = from..compaction.below.min(MessageId(request.rows_until) + 1);
+            let own = std::mem::replace(&mut response.rows, log.time_rows(ids, ROWS_IDS_MAX).await?);
+            let in_own_log =
+                |row: CommitTimeRow| CommitTimeRow { first_id: row.first_id.max(compaction.below.0), ..row };
+            response.rows.extend(own.into_iter().map(in_own_log));
+        }
+    }
+    Ok(response)
+}
+
+/// Like [`serve`], but ignores the compacted part of the topic, and takes no disk permit.
 pub(crate) async fn find(
     storage: &dyn Storage,
     handle: &WorkerHandle,
     request: &StoreFindTimeRequest,
 ) -> Result<StoreFindTimeResponse, StoreError> {
+    Ok(find_with_compaction(storage, handle, request).await?.0)
+}
+
+/// Like [`find`], but also returns the compaction that has the other part of the topic.
+async fn find_with_compaction(
+    storage: &dyn Storage,
+    handle: &WorkerHandle,
+    request: &StoreFindTimeRequest,
+) -> Result<(StoreFindTimeResponse, Option<Compaction>), StoreError> {
     let (topic, id, at_ms) = (TopicId(request.topic_id), MessageId(request.id), request.at_ms);
     let rows_until = (request.rows_until > 0).then_some(MessageId(request.rows_until));
-    if rows_until.is_some_and(|last| last < id || last - id >= ROWS_IDS_MAX) {
+    let query = TimesQuery { topic, id, all_rows: at_ms > 0 || rows_until.is_some() };
+    let state = handle.request(|reply| ReadInput::Times { query, reply }).await??;
+    let compaction = state.as_ref().and_then(|state| state.compaction);
+    let rows_from = compaction.map_or(id, |compaction| id.max(compaction.below));
+    if rows_until.is_some_and(|last| last < id || last.saturating_since(rows_from) >= ROWS_IDS_MAX) {
         return Err(StoreError::Invalid("rows_until", "must be at least id, and within one read of it"));
     }
-    let query = TimesQuery { topic, id, all_rows: at_ms > 0 || rows_until.is_some() };
     let mut response = StoreFindTimeResponse::default();
-    let Some(state) = handle.request(|reply| ReadInput::Times { query, reply }).await?? else {
+    let Some(state) = state else {
         response.unknown_topic = true;
-        return Ok(response);
+        return Ok((response, None));
     };
     response.topic_deleted = state.deleted;
     if state.deleted {
-        return Ok(response);
+        return Ok((response, None));
     }
     if let Some(on_disk) = state.on_disk {
         on_disk.await.map_err(|_| WorkerStopped)?;
@@ -62,9 +113,11 @@ pub(crate) async fn find(
         if last >= state.next {
             return Err(StoreError::NotIndexed(last));
         }
-        response.rows = times.rows(id..last + 1).await?;
+        if rows_from <= last {
+            response.rows = times.rows(rows_from..last + 1).await?;
+        }
     }
-    Ok(response)
+    Ok((response, compaction))
 }
 
 /// Reads the commit times of one topic from disk.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use trunkline_api::batch::header_timestamp_ms;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::READ_RESPONSE_BYTES_MAX;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{FindTimestampRequest, FindTimestampResponse, ReadRequest, ReadResponse};
@@ -16,6 +17,7 @@ use crate::disk::keys;
 use crate::disk::rows::{self, RowScanner};
 use crate::disk::timestamps::TimestampBlock;
 use crate::error::StoreError;
+use crate::read::compacted::CompactedLog;
 use crate::read::input::ReadInput;
 use crate::rpc_context::RpcContext;
 use crate::state::StoreState;
@@ -58,14 +60,33 @@ pub(crate) async fn find(
     request: &FindTimestampRequest,
 ) -> Result<FindTimestampResponse, StoreError> {
     let topic = TopicId(request.topic_id);
-    let earliest = rpc.handle.request(|reply| ReadInput::Earliest { topic, reply }).await?;
-    let ids = MessageId(request.from).max(earliest.unwrap_or(MessageId::FIRST))..MessageId(request.to);
+    let view = rpc.partition(topic).await?;
+    let (earliest, compaction) =
+        view.map_or((MessageId::FIRST, None), |view| (view.earliest, view.compaction));
+    let (mut from, to) = (MessageId(request.from).max(earliest), MessageId(request.to));
+    let log = compaction.map(|compaction| CompactedLog::new(rpc, topic, compaction));
+    let mut parts = Vec::new();
+    if let Some((log, compaction)) = log.as_ref().zip(compaction)
+        && from < compaction.below.min(to)
+    {
+        parts.push((topic.compacted_log(), log.position_of(from).await?..log.position_of(to).await?));
+        from = compaction.below;
+    }
+    parts.push((topic, from..to));
     let mut search = Search { rpc, topic, at_least_ms: request.at_least_ms, highest_ms: None };
-    let mut found = search.run(ids.clone()).await?;
+    let mut found = search.run_parts(&parts).await?;
     if search.at_least_ms.is_none() && search.highest_ms.is_some() {
         search.at_least_ms = search.highest_ms;
         // The batch can have expired since the first pass.
-        found = Some(search.run(ids.clone()).await?.ok_or(StoreError::NotIndexed(ids.start))?);
+        found = Some(search.run_parts(&parts).await?.ok_or(StoreError::NotIndexed(from))?);
+    }
+    if let Some((log, position)) = log.zip(found).filter(|_| search.topic != topic) {
+        found = Some(log.id_at(position).await?);
+    }
+    // The search takes the positions that a later compaction has trimmed for expired.
+    let positions = |compaction: Option<Compaction>| compaction.map(|compaction| compaction.end_position);
+    if compaction.is_some() && positions(rpc.compaction(topic).await?) != positions(compaction) {
+        return Err(StoreError::NotIndexed(from));
     }
     Ok(FindTimestampResponse { id: found.map_or(0, |id| id.0) })
 }
@@ -92,6 +113,20 @@ struct Search<'a> {
 impl Search<'_> {
     fn matches(&self, highest_ms: Option<u64>) -> bool {
         self.at_least_ms.is_some() && highest_ms >= self.at_least_ms
+    }
+
+    /// Runs over the IDs of several logs in turn. If a batch matches, `self.topic` is its log afterward.
+    async fn run_parts(
+        &mut self,
+        parts: &[(TopicId, Range<MessageId>)],
+    ) -> Result<Option<MessageId>, StoreError> {
+        for (topic, ids) in parts {
+            self.topic = *topic;
+            if let Some(id) = self.run(ids.clone()).await? {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the first of `ids` whose batch matches.
@@ -162,8 +197,7 @@ impl Search<'_> {
             max_messages: u32::try_from(ids.end - ids.start).unwrap_or(u32::MAX),
             max_bytes: READ_RESPONSE_BYTES_MAX,
         };
-        let lookup = self.rpc.handle.request(|reply| ReadInput::Read { request, reply }).await??;
-        let response = self.rpc.complete_read(&request, lookup).await?;
+        let response = self.rpc.read_own_log(request).await?;
         if response.topic_deleted { Err(StoreError::TopicDeleted) } else { Ok(response) }
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn merge(batch: &mut Batch, catalog: &Catalog, page: &MergePage) {
             replace_with_one_row(batch, log, &orders.runs[rows]);
         }
         for (seq, run, until) in plan.kept {
-            batch.put(keys::ORDERS, keys::record_key(log, seq), keys::kept_duplicates_value(&run, until));
+            batch.put(keys::ORDERS, keys::record_key(log, seq), keys::kept_discarded_value(&run, until));
             let marker = MergeMarker { after: (run.topic, until), ..MergeMarker::due(log, seq) };
             batch.put(keys::MERGES, marker.key(), Bytes::new());
         }

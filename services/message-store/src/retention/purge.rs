@@ -348,6 +348,12 @@ fn delete_topic(batch: &mut Batch, topic: TopicId) {
     if topic.is_delay_log() {
         batch.delete_range(keys::DELAYS, keys::topic_key(topic), keys::topic_end_key(topic));
     }
-    let row = TopicRow { name: String::new(), options: Vec::new(), deleted_at: Some(0), purged: true };
+    let row = TopicRow {
+        name: String::new(),
+        options: Vec::new(),
+        deleted_at: Some(0),
+        purged: true,
+        compaction: None,
+    };
     batch.put(keys::TOPICS, keys::topic_key(topic), keys::encode(&row));
 }

@@ -143,8 +143,10 @@ impl TopicSizes {
 
     /// Returns the topic's current size and rates, or `None` if its saved sizes are still being loaded.
     pub(crate) fn stats(&mut self, store: &mut StoreState, id: TopicId) -> Option<TopicStats> {
-        if self.needs_update(id, store.catalog.topic(id)?) {
-            self.update(store, id);
+        for id in [id.compacted_log(), id] {
+            if store.catalog.topic(id).is_some_and(|topic| self.needs_update(id, topic)) {
+                self.update(store, id);
+            }
         }
         self.usage.stats(id)
     }
@@ -158,7 +160,10 @@ impl TopicSizes {
         }
         let retained =
             self.topics.get(&id).map_or(Some(0), |state| state.is_loaded.then_some(state.retained_bytes));
-        Some(retained? + store.uncounted.bytes(id))
+        if !id.is_hidden() && self.topics.get(&id.compacted_log()).is_some_and(|log| !log.is_loaded) {
+            return None;
+        }
+        Some(retained? + self.compacted(store, id).bytes + store.uncounted.bytes(id))
     }
 
     /// Returns the size of the readable messages and the largest topic of each bucket that has topics.
@@ -247,6 +252,7 @@ impl TopicSizes {
             store.forget_counted(id);
             return self.forget(id);
         };
+        let compacted = self.compacted(store, id);
         // A topic that was not recovered has no saved sizes.
         let state = self.topics.entry(id).or_insert_with(|| TopicSize::new(true, MessageId::FIRST));
         let (limit, excess_before) = (limit(topic), state.excess);
@@ -255,11 +261,12 @@ impl TopicSizes {
             state.apply_retention(&mut store.batcher, id, topic);
             needs_read = needs_read && !state.count_cached(store, topic);
             (state.ids, state.excess) = (readable_ids(topic), (state.sizes.excess_below(), limit));
-            let retained = Volume {
+            let mut retained = Volume {
                 messages: state.ids.end.saturating_since(state.ids.start),
                 bytes: state.sizes.retained_bytes(state.ids.clone()),
             };
             state.retained_bytes = retained.bytes;
+            retained += compacted;
             self.usage.record(id, &topic.name, retained, std::mem::take(&mut state.traffic));
             self.unsaved.insert(id);
         }
@@ -276,6 +283,24 @@ impl TopicSizes {
             self.queued.push_back(id);
             self.start_queued_reads(store);
         }
+        if id.is_compacted_log() {
+            self.update(store, id.base());
+        }
+    }
+
+    /// Returns the volume of the messages that the topic's latest compaction has kept. The records of other compactions do
+    /// not count.
+    fn compacted(&self, store: &StoreState, id: TopicId) -> Volume {
+        let Some(compaction) = store.catalog.topic(id).and_then(|topic| topic.compaction) else {
+            return Volume::default();
+        };
+        let messages = compaction.end_position - compaction.first_position;
+        // All records of the log are assumed to have the same mean size.
+        let bytes = self.topics.get(&id.compacted_log()).map_or(0, |log| {
+            let readable = log.ids.end.saturating_since(log.ids.start);
+            u128::from(log.retained_bytes) * u128::from(messages.min(readable)) / u128::from(readable.max(1))
+        });
+        Volume { messages, bytes: u64::try_from(bytes).expect("it is a part of the log's size") }
     }
 
     fn start_queued_reads(&mut self, store: &mut StoreState) {

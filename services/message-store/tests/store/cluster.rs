@@ -552,6 +552,12 @@ impl Pusher {
         self.append(vec![tagged]).await;
     }
 
+    /// Sends a fenced record at ORDERED.
+    pub(crate) async fn send_fenced(&mut self, topic: TopicId, body: &str, push_stream: u64) {
+        let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Ordered);
+        self.append(vec![TaggedBatch { fenced: true, push_stream, ..tagged }]).await;
+    }
+
     fn tagged(&mut self, batch: Option<StoredBatch>, level: AckLevel) -> TaggedBatch {
         let tag = self.next_tag;
         self.next_tag += batch.as_ref().map_or(1, |batch| u64::from(batch.count));

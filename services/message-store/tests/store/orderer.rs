@@ -9,11 +9,12 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use trunkline_api::v1::{Topic, TopicOptions, TopicRestore};
 use trunkline_rpc::Router;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, ClusterMap, LogId, NodeId, ProducerId, ProducerSeq, TopicId, TopicName};
 use trunkline_wire::internal::{
-    DurableEverywhere, EntryEvents, GetReleasesResponse, LogClosed, Predecessor, ProducersForgotten,
-    StoreProgress, TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed, order_event,
-    order_service,
+    Compacted, DurableEverywhere, EntryEvents, GetReleasesResponse, LogClosed, Predecessor,
+    ProducersForgotten, StoreProgress, TopicConfigured, TopicCreated, TopicDeleted, TopicProgress, Trimmed,
+    order_event, order_service,
 };
 
 #[derive(Debug, Default)]
@@ -22,8 +23,8 @@ struct Log {
     ordered: u64,
     predecessor: Option<Predecessor>,
     durable_ends: BTreeMap<NodeId, u64>,
-    /// The topic and deduplication key of each record, by sequence.
-    records: BTreeMap<u64, (u64, Option<ProducerSeq>)>,
+    /// The topic, deduplication key and `seen_below` of each record, by sequence.
+    records: BTreeMap<u64, (u64, Option<ProducerSeq>, u64)>,
 }
 
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ struct Group {
     kept_from: u64,
     logs: BTreeMap<LogId, Log>,
     next_id: BTreeMap<u64, u64>,
+    /// The highest ID of each topic and log number.
+    last_ids: BTreeMap<(u64, u32), u64>,
     /// The topics and deduplication keys that have IDs.
     producer_seq: BTreeSet<(u64, ProducerSeq)>,
     counter: u64,
@@ -129,6 +132,29 @@ impl Orderer {
         let log = Topic { topic_id: topic.delay_log().0, ..Topic::default() };
         self.emit_for_topic(topic, order_event::Kind::TopicCreated(TopicCreated { topic: Some(log) }));
         topic.delay_log()
+    }
+
+    /// Creates the compacted log of `topic`.
+    pub(crate) fn create_compacted_log(&self, topic: TopicId) {
+        let log = Topic { topic_id: topic.compacted_log().0, ..Topic::default() };
+        self.emit_for_topic(topic, order_event::Kind::TopicCreated(TopicCreated { topic: Some(log) }));
+    }
+
+    /// Replaces the topic's compaction, and trims both of its logs.
+    pub(crate) fn set_compaction(&self, topic: TopicId, compaction: Compaction) {
+        let compacted = Compacted { topic_id: topic.0, compaction: Some(compaction.into()) };
+        let events = vec![
+            order_event::Kind::Compacted(compacted),
+            order_event::Kind::Trimmed(Trimmed { topic_id: topic.0, below: compaction.below.0 }),
+            order_event::Kind::Trimmed(Trimmed {
+                topic_id: topic.compacted_log().0,
+                below: compaction.first_position.0,
+            }),
+        ];
+        self.with(|state| {
+            let group = state.map.ordering_group(topic.bucket()).number;
+            state.groups.entry(group).or_default().emit(events);
+        });
     }
 
     /// Creates a topic in the bucket of `other`, so that the two share origin logs. Its name starts with `prefix`.

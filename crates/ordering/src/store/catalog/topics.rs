@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use trunkline_types::compaction::Compaction;
 use trunkline_types::{Bucket, MessageId, Partition, Sequence, TopicId};
 
 use super::logs::LogCatalog;
@@ -29,6 +30,7 @@ pub struct TopicCatalog {
     /// Topics whose index runs were not on disk yet when they were read. They are read again after the next
     /// write.
     index_late: BTreeSet<TopicId>,
+    options_version: u64,
 }
 
 /// Queries.
@@ -75,6 +77,11 @@ impl TopicCatalog {
         self.purged_topics.contains(&id)
     }
 
+    /// Returns a number that grows whenever an event or an index copy sets the options of a topic.
+    pub fn options_version(&self) -> u64 {
+        self.options_version
+    }
+
     /// Checks that the runs' IDs continue their topics without a gap.
     pub(super) fn check_ids(&self, runs: &[OrderedRun]) -> Result<(), InconsistentEvent> {
         let mut next = BTreeMap::new();
@@ -109,7 +116,8 @@ impl TopicCatalog {
         if self.topics.contains_key(&id) || self.is_purged(id) {
             return;
         }
-        if !id.is_delay_log() {
+        self.options_version += 1;
+        if !id.is_hidden() {
             self.topic_names.insert((name.clone(), id.partition()), id);
         }
         let topic = self.topics.entry(id).or_insert(TopicIndex::new(name, options));
@@ -138,6 +146,19 @@ impl TopicCatalog {
     pub(super) fn stage_options(&mut self, id: TopicId, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
         if let Some(topic) = self.topics.get_mut(&id) {
             topic.options = options;
+            self.options_version += 1;
+            rows.push(RowWrite::Topic(id));
+        }
+    }
+
+    pub(super) fn stage_compaction(
+        &mut self,
+        id: TopicId,
+        compaction: Option<Compaction>,
+        rows: &mut Vec<RowWrite>,
+    ) {
+        if let Some(topic) = self.topics.get_mut(&id) {
+            topic.compaction = compaction;
             rows.push(RowWrite::Topic(id));
         }
     }
@@ -178,9 +199,11 @@ impl TopicCatalog {
             self.topic_names.remove(&key);
         }
         self.purged_topics.remove(&id);
+        self.options_version += 1;
         let topic = self.get_or_insert(id);
         (topic.name, topic.options) = (source.name, source.options);
         (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
+        topic.compaction = source.compaction;
         topic.trim(source.trimmed);
         // The copied rows may cover records that this store has already purged, so purge again from the start.
         topic.purged_below = MessageId::FIRST;
@@ -319,6 +342,11 @@ impl TopicCatalog {
             self.topic_names.insert((name, id.partition()), id);
         }
         self.topics.insert(id, topic);
+    }
+
+    /// Restores a topic's latest compaction from disk at startup.
+    pub fn recover_compaction(&mut self, id: TopicId, compaction: Option<Compaction>) {
+        self.get_or_insert(id).compaction = compaction;
     }
 
     /// Restores, at startup, the ID of a deleted topic whose records have all been removed from disk.

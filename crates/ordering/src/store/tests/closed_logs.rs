@@ -112,6 +112,7 @@ fn copy_closes_logs_and_tolerates_replay() {
         deleted_at: 0,
         next: MessageId(4),
         trimmed: MessageId(1),
+        compaction: None,
     };
     let logs = vec![
         CopiedLog { log, number: None, first_unordered: Sequence(3) },

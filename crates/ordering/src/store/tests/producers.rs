@@ -98,6 +98,7 @@ fn copy_replaces_producers() {
         deleted_at: 0,
         next: MessageId(9),
         trimmed: MessageId(1),
+        compaction: None,
     };
     let sequences = [((topic(1), key(1, 1).producer), IntervalSet::from_iter([1..8]))].into();
     let copied = CopiedIndex { topics: vec![copied_topic], producers: sequences, ..CopiedIndex::default() };

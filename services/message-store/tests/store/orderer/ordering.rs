@@ -59,6 +59,7 @@ impl Group {
         let of_topic = |topic_id| TopicId(topic_id).bucket();
         let bucket: Bucket = match event.kind.as_ref().unwrap() {
             Kind::TopicCreated(created) => of_topic(created.topic.as_ref().unwrap().topic_id),
+            Kind::Compacted(event) => of_topic(event.topic_id),
             Kind::TopicDeleted(event) => of_topic(event.topic_id),
             Kind::TopicConfigured(event) => of_topic(event.topic_id),
             Kind::ProducersForgotten(event) => of_topic(event.topic_id),
@@ -135,11 +136,17 @@ impl Group {
         log.ordered = end;
         let mut runs: Vec<OrderedRun> = Vec::new();
         for seq in from..end {
-            let (topic_id, key) = log.records.remove(&seq).expect("the runs are dense");
+            let (topic_id, key, seen_below) = log.records.remove(&seq).expect("the runs are dense");
             // The tests send restored records in order and only once.
             let key = key.filter(|key| key.producer != ProducerId::RESTORE);
+            let is_unseen = |(&(topic, log), &id): (&(u64, u32), &u64)| {
+                topic == topic_id && log != number && id >= seen_below
+            };
+            let is_fenced = seen_below > 0 && self.last_ids.iter().any(is_unseen);
+            let key = key.filter(|_| !is_fenced);
             let next = self.next_id.entry(topic_id).or_insert(1);
             let is_new = !self.deleted.contains(&topic_id)
+                && !is_fenced
                 && key.is_none_or(|key| self.producer_seq.insert((topic_id, key)));
             let (producer_id, producer_sequence) = from_producer_seq(key);
             let continues = |run: &&mut OrderedRun| {
@@ -161,7 +168,10 @@ impl Group {
                     });
                 }
             }
-            *next += u64::from(is_new);
+            if is_new {
+                self.last_ids.insert((topic_id, number), *next);
+                *next += 1;
+            }
         }
         events.push(order_event::Kind::Ordered(RecordsOrdered { number, from, runs }));
         self.emit(events);

@@ -188,7 +188,10 @@ impl Orderer {
                     let first = seq;
                     for _ in 0..run.count {
                         let key = producer_seq(&run.producer_id, run.producer_sequence).unwrap();
-                        log.records.insert(seq, (run.topic_id, key.map(|key| key.plus(seq - first))));
+                        log.records.insert(
+                            seq,
+                            (run.topic_id, key.map(|key| key.plus(seq - first)), run.seen_below),
+                        );
                         seq += 1;
                     }
                 }

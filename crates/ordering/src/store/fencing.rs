@@ -1,0 +1,217 @@
+//! The coordinator's part of fenced writes (I13).
+//!
+//! A partition's fenced batches share one value of `seen_below` for as long as possible. If the ordering group discards one
+//! of them, it therefore discards all later ones too. When the value changes, later batches can pass where earlier ones
+//! fail, so the client streams with unsequenced batches must stop.
+
+use std::collections::BTreeMap;
+
+use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
+
+use super::catalog::Catalog;
+use super::log::LogNo;
+use crate::group::{OrderedRun, Run};
+
+/// The consequences of a step of [`FencedAppends`]. `P` identifies a push, and `S` a client stream.
+#[derive(Debug, PartialEq, Eq)]
+pub struct FenceResults<P, S> {
+    /// The streams whose further batches must be rejected, before any conflict is sent. One can occur several times.
+    pub stopped: Vec<S>,
+    /// The discarded pushes, each with the store whose origin log has the partition's latest message, if that is known.
+    pub conflicts: BTreeMap<P, Option<NodeId>>,
+}
+
+#[derive(Debug)]
+struct FencedBatch<P, S> {
+    push: P,
+    /// `None` if the batch has no stream, or if that has been stopped.
+    stream: Option<S>,
+    runs: Vec<Run>,
+}
+
+#[derive(Debug)]
+struct FencedPartition<P, S> {
+    /// The log and the `seen_below` of the next batch, unless the value must change.
+    current: Option<(LogNo, MessageId)>,
+    /// The unsequenced batches, by their log and last sequence. It is never empty between two calls.
+    batches: BTreeMap<(LogNo, Sequence), FencedBatch<P, S>>,
+}
+
+impl<P, S> FencedPartition<P, S> {
+    fn end_value(&mut self, stopped: &mut Vec<S>) {
+        if self.current.take().is_some() {
+            stopped.extend(self.batches.values_mut().filter_map(|batch| batch.stream.take()));
+        }
+    }
+}
+
+/// The fenced batches that a store has appended, and that the ordering group has not sequenced yet. `P` identifies a push,
+/// and `S` a client stream.
+#[derive(Debug)]
+pub struct FencedAppends<P, S> {
+    partitions: BTreeMap<TopicId, FencedPartition<P, S>>,
+    runs: usize,
+}
+
+impl<P, S> Default for FencedAppends<P, S> {
+    fn default() -> Self {
+        Self { partitions: BTreeMap::new(), runs: 0 }
+    }
+}
+
+impl<P: Ord, S> FencedAppends<P, S> {
+    /// Returns the number of runs in the tracked batches, to which the memory is proportional.
+    pub fn run_count(&self) -> usize {
+        self.runs
+    }
+
+    /// Returns the `seen_below` for the next batch of `topic` in `log`, and the streams that must stop before it is appended.
+    pub fn prepare(&mut self, catalog: &Catalog, topic: TopicId, log: LogNo) -> (MessageId, Vec<S>) {
+        let mut stopped = Vec::new();
+        if let Some(partition) = self.partitions.get_mut(&topic) {
+            match partition.current {
+                Some((current, seen_below)) if current == log => return (seen_below, stopped),
+                _ => partition.end_value(&mut stopped),
+            }
+        }
+        (catalog.topic(topic).map_or(MessageId::FIRST, |topic| topic.staged_next), stopped)
+    }
+
+    /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`].
+    ///
+    /// # Panics
+    /// If `runs` is empty.
+    pub fn add(&mut self, log: LogNo, last: Sequence, runs: Vec<Run>, push: P, stream: Option<S>) {
+        let empty = || FencedPartition { current: None, batches: BTreeMap::new() };
+        let partition = self.partitions.entry(runs[0].topic).or_insert_with(empty);
+        partition.current = Some((log, runs[0].seen_below));
+        self.runs += runs.len();
+        partition.batches.insert((log, last), FencedBatch { push, stream, runs });
+    }
+
+    /// Applies the results for the records of any `log` from the sequence `from` on, which `catalog` already has. Releases
+    /// the producer state of the discarded batches.
+    pub fn ordered(
+        &mut self,
+        catalog: &mut Catalog,
+        log: LogNo,
+        from: Sequence,
+        runs: &[OrderedRun],
+    ) -> FenceResults<P, S> {
+        let (mut results, mut end) = (FenceResults { stopped: Vec::new(), conflicts: BTreeMap::new() }, from);
+        for run in runs {
+            let ends = (log, end)..(log, end + run.count);
+            end += run.count;
+            let Some(partition) = self.partitions.get_mut(&run.topic) else { continue };
+            let is_overtaken =
+                |(own, seen_below): (LogNo, MessageId)| own != log && run.first_id + run.count > seen_below;
+            if !run.is_discarded() && partition.current.is_some_and(is_overtaken) {
+                partition.end_value(&mut results.stopped);
+            }
+            let is_conflict =
+                run.is_discarded() && !run.is_duplicate() && !catalog.topics().is_deleted(run.topic);
+            let sequenced: Vec<_> = partition.batches.extract_if(ends, |_, _| true).collect();
+            for (_, batch) in sequenced {
+                self.runs -= batch.runs.len();
+                if !is_conflict {
+                    continue;
+                }
+                // After an index copy, the discard can be the first sign of another log's ID.
+                if partition.current == Some((log, batch.runs[0].seen_below)) {
+                    partition.end_value(&mut results.stopped);
+                }
+                catalog.producers_mut().release(&batch.runs);
+                results.stopped.extend(batch.stream);
+                results.conflicts.insert(batch.push, latest_writer(catalog, run.topic));
+            }
+            if partition.batches.is_empty() {
+                self.partitions.remove(&run.topic);
+            }
+        }
+        results
+    }
+
+    /// Drops the batches whose results will not arrive, because an index copy has skipped them or their log has been closed.
+    /// Returns the streams that must stop, because those batches may have been discarded.
+    pub fn drop_missed(&mut self, catalog: &mut Catalog) -> Vec<S> {
+        let mut stopped = Vec::new();
+        for partition in self.partitions.values_mut() {
+            let is_pending = |&(log, last): &(LogNo, Sequence)| {
+                catalog.logs().get(log).is_some_and(|log| log.closed.is_none() && last >= log.ordered_end())
+            };
+            let missed: Vec<_> = partition.batches.extract_if(.., |key, _| !is_pending(key)).collect();
+            for (_, batch) in missed {
+                self.runs -= batch.runs.len();
+                catalog.producers_mut().release(&batch.runs);
+                stopped.extend(batch.stream);
+            }
+        }
+        self.partitions.retain(|_, partition| !partition.batches.is_empty());
+        stopped
+    }
+}
+
+/// Returns the store whose origin log has the topic's latest message, if that part of the index is in memory.
+fn latest_writer(catalog: &Catalog, topic: TopicId) -> Option<NodeId> {
+    let topic = catalog.topic(topic)?;
+    let run = topic.find(topic.next_id() - 1)?;
+    Some(catalog.logs().get(run.log)?.log_id.node)
+}
+
+#[cfg(test)]
+mod tests {
+    use trunkline_types::{ProducerId, ProducerSeq};
+
+    use super::*;
+
+    const TOPIC: TopicId = TopicId(1 << 16);
+    const OWN: LogNo = LogNo(0);
+    const OTHER: LogNo = LogNo(1);
+    const PRODUCER: ProducerId = ProducerId([7; 16]);
+
+    /// Returns batches of one record, whose push is their sequence, from the streams `a`, `b` and `a`.
+    fn three_batches() -> (FencedAppends<u64, char>, Catalog) {
+        let (mut fenced, mut catalog) = (FencedAppends::default(), Catalog::new(vec![true], 1));
+        for (sequence, stream) in [(1, 'a'), (2, 'b'), (3, 'a')] {
+            let (seen_below, _) = fenced.prepare(&catalog, TOPIC, OWN);
+            let key = ProducerSeq { producer: PRODUCER, sequence };
+            let runs = vec![Run { seen_below, ..Run::single(TOPIC, Some(key)) }];
+            catalog.producers_mut().try_append(&runs).unwrap();
+            fenced.add(OWN, Sequence(sequence), runs, sequence, Some(stream));
+        }
+        (fenced, catalog)
+    }
+
+    fn runs(first_id: u64, count: u64) -> [OrderedRun; 1] {
+        [OrderedRun { topic: TOPIC, first_id: MessageId(first_id), count, producer_seq: None }]
+    }
+
+    #[test]
+    fn id_of_another_log_stops_the_streams_with_unsequenced_batches() {
+        let (mut fenced, mut catalog) = three_batches();
+        assert!(fenced.ordered(&mut catalog, OWN, Sequence(1), &runs(1, 2)).stopped.is_empty());
+        assert_eq!(fenced.ordered(&mut catalog, OTHER, Sequence(1), &runs(3, 1)).stopped, ['a']);
+        let results = fenced.ordered(&mut catalog, OWN, Sequence(3), &runs(0, 1));
+        assert_eq!(results, FenceResults { stopped: Vec::new(), conflicts: [(3, None)].into() });
+        assert_eq!((fenced.run_count(), fenced.partitions.len()), (0, 0));
+    }
+
+    #[test]
+    fn discard_stops_all_streams_and_releases_the_producer() {
+        let (mut fenced, mut catalog) = three_batches();
+        assert_eq!(fenced.ordered(&mut catalog, OWN, Sequence(1), &runs(0, 1)).stopped, ['b', 'a', 'a']);
+        assert!(catalog.producers().has_unsequenced(TOPIC, &PRODUCER));
+        assert_eq!(fenced.ordered(&mut catalog, OWN, Sequence(2), &runs(0, 2)).conflicts.len(), 2);
+        assert_eq!(catalog.producers().count(), 0);
+    }
+
+    #[test]
+    fn new_log_and_missed_results_stop_the_streams() {
+        let (mut fenced, catalog) = three_batches();
+        assert_eq!(fenced.prepare(&catalog, TOPIC, OTHER).1, ['a', 'b', 'a']);
+        // The catalog does not have the log.
+        let (mut fenced, mut catalog) = three_batches();
+        assert_eq!(fenced.drop_missed(&mut catalog), ['a', 'b', 'a']);
+        assert_eq!((fenced.run_count(), catalog.producers().count()), (0, 0));
+    }
+}

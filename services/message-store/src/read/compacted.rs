@@ -1,0 +1,114 @@
+//! Reads of compacted partitions (ADR 41).
+//!
+//! [`log`] finds messages in a compacted log, and [`spans`] remembers the IDs that its batches cover. This file gives the
+//! store's own tasks a view of a partition that includes its compacted part.
+
+mod log;
+mod spans;
+
+use trunkline_api::Message as _;
+use trunkline_api::v1::TopicOptions;
+use trunkline_ordering::store::TopicIndex;
+use trunkline_types::compaction::Compaction;
+use trunkline_types::{MessageId, TopicId};
+use trunkline_wire::internal::{ReadRequest, ReadResponse};
+
+pub(crate) use self::log::CompactedLog;
+pub(crate) use self::spans::BatchSpans;
+use crate::error::StoreError;
+use crate::read::input::ReadInput;
+use crate::rpc_context::RpcContext;
+use crate::state::StoreState;
+
+/// The state of a partition at this store.
+#[derive(Clone, Debug)]
+pub(crate) struct PartitionView {
+    /// The first ID that has not expired.
+    pub(crate) earliest: MessageId,
+    /// The first ID that is not readable.
+    pub(crate) readable_end: MessageId,
+    pub(crate) compaction: Option<Compaction>,
+    pub(crate) options: TopicOptions,
+}
+
+/// A partition, its first ID that is not readable, and its latest compaction.
+pub(crate) type CompactedPartition = (TopicId, MessageId, Option<Compaction>);
+
+impl RpcContext {
+    /// Returns `None` if the partition is unknown or deleted, or if this store is not one of its replicas.
+    pub(crate) async fn partition(&self, topic: TopicId) -> Result<Option<PartitionView>, StoreError> {
+        Ok(self.handle.request(|reply| ReadInput::Partition { topic, reply }).await?)
+    }
+
+    /// Returns the latest compaction of [`Self::partition`].
+    pub(crate) async fn compaction(&self, topic: TopicId) -> Result<Option<Compaction>, StoreError> {
+        Ok(self.partition(topic).await?.and_then(|view| view.compaction))
+    }
+
+    /// Lists the partitions whose policy includes compaction, and of which this store is a replica. Omits those that are
+    /// being restored.
+    pub(crate) async fn compacted_partitions(&self) -> Result<Vec<CompactedPartition>, StoreError> {
+        Ok(self.handle.request(|reply| ReadInput::CompactedPartitions { reply }).await?)
+    }
+
+    /// Reads as the `Read` RPC does. Ignores the request's envelope.
+    pub(crate) async fn read_local(&self, request: ReadRequest) -> Result<ReadResponse, StoreError> {
+        self.check_read(&request)?;
+        let lookup = self.look_up(request).await?;
+        self.complete_read(&request, lookup).await
+    }
+
+    /// Rejects a read that is invalid, or whose ordering group has diverged.
+    pub(crate) fn check_read(&self, request: &ReadRequest) -> Result<(), StoreError> {
+        if request.from == 0 {
+            return Err(StoreError::Invalid("from", "must be at least 1"));
+        }
+        self.diverged.check(TopicId(request.topic_id).bucket())?;
+        Ok(())
+    }
+}
+
+/// Handles [`ReadInput::Partition`].
+pub(super) fn view(store: &StoreState, id: TopicId) -> Option<PartitionView> {
+    let topic = served(store, id)?;
+    Some(PartitionView {
+        earliest: topic.first_unexpired(),
+        readable_end: topic.watermark() + 1,
+        compaction: topic.compaction,
+        options: options(topic),
+    })
+}
+
+fn served(store: &StoreState, id: TopicId) -> Option<&TopicIndex> {
+    store.catalog.topic(id).filter(|topic| !topic.deleted && store.layout.is_replica(id.bucket()))
+}
+
+fn options(topic: &TopicIndex) -> TopicOptions {
+    TopicOptions::decode(&topic.options[..]).unwrap_or_default()
+}
+
+/// The partitions whose options ask for compaction. It saves decoding the options of all topics at each poll.
+#[derive(Debug, Default)]
+pub(super) struct CompactedTopics {
+    /// The catalog's version of the options that `ids` reflects.
+    version: Option<u64>,
+    ids: Vec<TopicId>,
+}
+
+impl CompactedTopics {
+    /// Handles [`ReadInput::CompactedPartitions`].
+    pub(super) fn list(&mut self, store: &StoreState) -> Vec<CompactedPartition> {
+        let topics = store.catalog.topics();
+        if self.version != Some(topics.options_version()) {
+            let compacted = topics.iter().filter(|(id, topic)| {
+                let options = options(topic);
+                !id.is_hidden() && options.is_compacted() && !options.is_restoring()
+            });
+            self.ids = compacted.map(|(id, _)| id).collect();
+            self.version = Some(topics.options_version());
+        }
+        let describe =
+            |&id: &TopicId| served(store, id).map(|topic| (id, topic.watermark() + 1, topic.compaction));
+        self.ids.iter().filter_map(describe).collect()
+    }
+}
