@@ -282,6 +282,14 @@ groups:
         annotations:
           summary: "Delayed messages are {{ $value | humanizeDuration }} overdue in {{ $labels.datacenter }}"
           runbook: docs/operations/alerts.md#trunklinedelayedmessagesoverdue
+      - alert: TrunklineCompactionStalled
+        expr: >-
+          max(trunkline_message_store_compaction_waiting_seconds) > 6 * 3600
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A partition has been due for compaction for {{ $value | humanizeDuration }}"
+          runbook: docs/operations/alerts.md#trunklinecompactionstalled
       - alert: TrunklineDiskFullInAWeek
         expr: >-
           predict_linear(trunkline_storage_free_bytes[1d], 7 * 86400) < 0

@@ -38,6 +38,7 @@ const RULES: &[Rule] = &[
     // A push node receives only the range of IDs, because the store removes the records.
     (store::READ.path(), &[PUSH, POP], &[STORE]),
     (store::FIND_TOPIC.path(), &[PUSH, POP], &[STORE]),
+    (store::FIND_KEY.path(), &[POP], &[STORE]),
     (store::FIND_TIME.path(), &[POP], &[STORE]),
     (store::FIND_TIMESTAMP.path(), &[POP], &[STORE]),
     (store::DESCRIBE_TOPICS.path(), &[PUSH, POP], &[STORE]),
@@ -83,6 +84,7 @@ const RULES: &[Rule] = &[
     (order::LIST_PRODUCERS.path(), &[POP], &[ID]),
     (order::GET_RELEASES.path(), &[POP, STORE], &[ID]),
     (order::RELEASE.path(), &[STORE], &[ID]),
+    (order::COMPACT.path(), &[STORE], &[ID]),
     (order::CANCEL_DELAYED.path(), &[POP], &[ID]),
     (order::CONFIRM_COMMIT_TIME.path(), &[ID], &[ID]),
     (order::DECLARE_DATACENTER.path(), &[ID], &[ID]),

@@ -17,7 +17,6 @@ mod error;
 mod index;
 pub(crate) mod input;
 mod metrics;
-mod pacer;
 mod planner;
 mod voters;
 

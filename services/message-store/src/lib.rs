@@ -3,7 +3,8 @@
 //! Its callers are push and pop servers, never clients. The message-id service decides the order of messages,
 //! and the subscription-position service tracks acknowledgements.
 //!
-//! A store writes, replicates, repairs and returns whole batches of records (`log_batch`). Only `delay` opens them.
+//! A store writes, replicates, repairs and returns whole batches of records (`log_batch`). Only `delay` and `compaction`
+//! open them.
 //!
 //! One task, the `worker`, owns all mutable state. It is divided into components, each of which has its own
 //! inputs (`input.rs`) and its own network tasks. A record passes through them in this order:
@@ -23,6 +24,7 @@
 //! | `blobs` | Transfers large payloads in chunks, before their records are written. |
 //! | `catchup` | Copies the index and closed logs from other stores, for a new bucket or after a long absence. |
 //! | `change` | Reports to the reconciler whether the store is complete, and how much it has copied. |
+//! | `compaction` | Indexes the keys of compacted partitions, and copies their newest messages to the compacted log. |
 //! | `delay` | Copies delayed messages from their delay log to their topic when they are due. |
 //! | `repair` | Replaces a corrupt record or chunk with a copy from another replica. |
 //! | `scrub` | Verifies all stored data in the background, and has `repair` replace what is corrupt. |
@@ -44,6 +46,7 @@ mod append;
 mod blobs;
 mod catchup;
 mod change;
+mod compaction;
 mod convert;
 mod copy_limit;
 mod delay;
@@ -54,9 +57,11 @@ mod flush_timer;
 mod handle;
 mod identity;
 mod layout;
+mod local_append;
 mod log_batch;
 mod metrics;
 mod options;
+mod pacer;
 mod publish;
 mod read;
 mod repair;
@@ -158,6 +163,7 @@ pub async fn start(
         metrics: metrics.clone(),
     };
     let process = ctx.process.clone();
+    let compaction = compaction::Supervisor::start(rpc.clone(), options.compaction_rate_limit, registry);
     let init = WorkerInit {
         schedulers: Schedulers::new(rpc.clone(), registry),
         ctx,
@@ -182,7 +188,7 @@ pub async fn start(
     process.spawn("store-worker", worker.run());
     let (status, ready) = (stats.clone(), stats.clone());
     Ok(Service {
-        internal: service::router(rpc),
+        internal: service::router(rpc, compaction),
         public: Router::new(),
         status: Arc::new(move || GetStatusResponse { scrub: Some(scrubber.status()), ..status.status() }),
         ready: Arc::new(move || ready.is_ready()),

@@ -26,6 +26,10 @@ pub struct Options {
     /// least 1 MiB per second, so a small store finishes early. Default: 14 days. Minimum: 1 second.
     #[serde(with = "humantime_serde")]
     pub scrub_interval: Duration,
+    /// The maximum bytes per second that this store's compactions write. They also send these bytes to every other replica.
+    /// Default: 32 MiB. Minimum: 1 MiB.
+    #[serde(serialize_with = "trunkline_types::serialize_size")]
+    pub compaction_rate_limit: ByteSize,
     /// The maximum number of topics for which this store exports metrics with a `topic` label. Half of them are the
     /// busiest topics, and the rest are the largest. With 0, no metric names a topic. Default: 250.
     pub metrics_topics_max: usize,
@@ -38,6 +42,7 @@ impl Default for Options {
             catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
             scrub_interval: Duration::from_secs(14 * 24 * 3_600),
+            compaction_rate_limit: ByteSize::mib(32),
             metrics_topics_max: 250,
         }
     }
@@ -57,6 +62,9 @@ impl Options {
         }
         if self.scrub_interval < Duration::from_secs(1) {
             return Err("scrub-interval must be at least 1s".to_owned());
+        }
+        if self.compaction_rate_limit < ByteSize::mib(1) {
+            return Err("compaction-rate-limit must be at least 1 MiB".to_owned());
         }
         Ok(())
     }

@@ -55,8 +55,11 @@ pub(crate) enum Item {
 }
 
 impl Item {
-    /// Returns the item that is stored under `key`, or `None` if the key is malformed.
+    /// Returns the item that is stored under `key`, or `None` if the key is malformed or no replica has the item.
     pub(crate) fn from_key(family: ColumnFamily, key: &[u8]) -> Option<Self> {
+        if family == keys::KEY_BLOCKS {
+            return None;
+        }
         if family == keys::CHUNKS {
             let (payload, index) = key.split_first_chunk()?;
             let index = u32::from_be_bytes(index.try_into().ok()?);

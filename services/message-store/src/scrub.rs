@@ -46,6 +46,8 @@ struct Inner {
     state: Mutex<ScrubState>,
     /// Notified when an operator has started a pass.
     started: Notify,
+    /// The keys of corrupt blocks of key indexes, which are rebuilt instead of repaired.
+    key_blocks: Mutex<Vec<Bytes>>,
 }
 
 impl Scrubber {
@@ -61,7 +63,9 @@ impl Scrubber {
         let state = saved.and_then(|row| keys::decode(&row));
         let state = Mutex::new(state.unwrap_or_else(|| ScrubState::new(process.wall_clock_ms())));
         let (metrics, started) = (ScrubMetrics::register(registry, interval), Notify::new());
-        let inner = Arc::new(Inner { process, storage, repairer, interval, metrics, state, started });
+        let key_blocks = Mutex::default();
+        let inner =
+            Arc::new(Inner { process, storage, repairer, interval, metrics, state, started, key_blocks });
         inner.process.spawn("store-scrub", inner.clone().run());
         Ok(Self(inner))
     }
@@ -71,6 +75,11 @@ impl Scrubber {
         let number = self.0.state().start_pass(self.0.process.wall_clock_ms(), rate);
         self.0.started.notify_one();
         self.0.save().await.map(|()| number)
+    }
+
+    /// Returns the keys of the corrupt blocks of key indexes that were found since the last call.
+    pub(crate) fn take_corrupt_key_blocks(&self) -> Vec<Bytes> {
+        std::mem::take(&mut self.0.key_blocks.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     pub(crate) fn status(&self) -> ScrubStatus {
@@ -128,6 +137,9 @@ impl Inner {
             }
         };
         self.metrics.verified_bytes.inc_by(page.bytes);
+        for (_, key) in page.corrupt.iter().filter(|(family, _)| *family == keys::KEY_BLOCKS) {
+            self.key_blocks.lock().unwrap_or_else(PoisonError::into_inner).push(key.clone());
+        }
         let mut items: Vec<Item> =
             page.corrupt.iter().filter_map(|(family, key)| Item::from_key(*family, key)).collect();
         // In this order, the replica reads its copies sequentially.

@@ -9,15 +9,16 @@ use trunkline_types::{Bucket, Role, Sequence, TopicId};
 use trunkline_wire::convert::number;
 use trunkline_wire::internal::{
     AppendRequest, AppendResponse, CopyIndexRequest, CopyIndexResponse, CopyLogRequest, CopyLogResponse,
-    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse,
-    FindTimestampRequest, FindTimestampResponse, MeasureStorageRequest, MeasureStorageResponse,
-    PollStoreRequest, PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse, ReadRequest, ReadResponse,
-    ReadsRequest, ReadsResponse, ReplicateRequest, ReplicateResponse, ResolveRequest, ResolveResponse,
-    StartScrubRequest, StartScrubResponse, StoreFindTimeRequest, StoreFindTimeResponse,
-    StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
+    DescribeTopicsRequest, DescribeTopicsResponse, FetchRecordRequest, FetchRecordResponse, FindKeyRequest,
+    FindKeyResponse, FindTimestampRequest, FindTimestampResponse, MeasureStorageRequest,
+    MeasureStorageResponse, PollStoreRequest, PollStoreResponse, ReadPayloadRequest, ReadPayloadResponse,
+    ReadRequest, ReadResponse, ReadsRequest, ReadsResponse, ReplicateRequest, ReplicateResponse,
+    ResolveRequest, ResolveResponse, StartScrubRequest, StartScrubResponse, StoreFindTimeRequest,
+    StoreFindTimeResponse, StoreFindTopicRequest, StoreFindTopicResponse, UploadRequest, UploadResponse,
 };
 
 use crate::change::input::ChangeInput;
+use crate::compaction::Supervisor;
 use crate::disk::rows;
 use crate::error::StoreError;
 use crate::read::input::{MeasureInput, ReadInput};
@@ -26,8 +27,8 @@ use crate::rpc_context::RpcContext;
 use crate::{append, blobs, catchup, convert, replication};
 
 /// Returns a router for all services of the store.
-pub(crate) fn router(rpc: RpcContext) -> Router {
-    let server = Arc::new(Server { rpc });
+pub(crate) fn router(rpc: RpcContext, compaction: Arc<Supervisor>) -> Router {
+    let server = Arc::new(Server { rpc, compaction });
     StoreService::into_router(server.clone())
         .merge(StoreChangeService::into_router(server.clone()))
         .merge(ReplicationService::into_router(server))
@@ -35,6 +36,7 @@ pub(crate) fn router(rpc: RpcContext) -> Router {
 
 struct Server {
     rpc: RpcContext,
+    compaction: Arc<Supervisor>,
 }
 
 /// The RPCs that push and pop servers and the admin listener call.
@@ -103,6 +105,11 @@ impl StoreService for Server {
             }
             None => Ok(ResolveResponse::default()),
         }
+    }
+
+    async fn find_key(&self, _: CallContext, request: FindKeyRequest) -> Result<FindKeyResponse, StoreError> {
+        self.rpc.ctx.check_sender(request.envelope.as_ref())?;
+        self.compaction.find_key(&request).await
     }
 
     async fn find_topic(

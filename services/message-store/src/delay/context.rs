@@ -17,9 +17,9 @@ use trunkline_wire::internal::{
 
 use crate::delay::error::DelayError;
 use crate::delay::metrics::DelayMetrics;
-use crate::delay::pacer::Pacer;
 use crate::delay::voters::Voters;
 use crate::error::StoreError;
+use crate::pacer::Pacer;
 use crate::read::input::ReadInput;
 use crate::read::times;
 use crate::rpc_context::RpcContext;

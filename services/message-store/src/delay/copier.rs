@@ -8,20 +8,19 @@ use std::convert::Infallible;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::v1::AckLevel;
 use trunkline_api::{check, status};
 use trunkline_types::limits::{DEADLINE_MAX, RELEASE_BYTES_PER_SECOND_MAX, RELEASE_MESSAGES_PER_SECOND_MAX};
 use trunkline_types::{MessageId, ProducerId, ProducerSeq};
 use trunkline_wire::convert::{OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{
-    AppendResponse, MessageAddress, RecordProperties, RestoredRecord, StoredBatch, TaggedBatch, append_result,
+    AppendResponse, MessageAddress, RecordProperties, RestoredRecord, StoredBatch, append_result,
 };
 
-use crate::append::input::AppendInput;
 use crate::blobs::upload::copy_local;
 use crate::delay::context::{DelayLog, Progress};
 use crate::delay::error::DelayError;
 use crate::error::{RepairError, StoreError};
+use crate::local_append;
 use crate::stream_queue::StreamRx;
 
 /// The maximum number of messages that a topic appends in one turn.
@@ -186,33 +185,20 @@ async fn copy_large(
 }
 
 /// Queues copies for the coordinator as one batch, with the release numbers from `first` on. `upload` is as in
-/// [`TaggedBatch`].
+/// [`local_append::append`].
 async fn append(
     log: &DelayLog,
     first: u64,
     mut copies: Vec<StoredMessage>,
     upload: u64,
 ) -> Result<AppendedBatch, StoreError> {
-    let rpc = &log.context.rpc;
-    if !rpc.space.allows_new(0) {
-        return Err(StoreError::DiskFull);
-    }
     for (sequence, copy) in (first..).zip(&mut copies) {
         copy.producer_seq = Some(ProducerSeq { producer: ProducerId::RELEASE, sequence });
     }
     let compression = log.compression().await?;
     let batch = StoredBatch::encode(log.id.base(), &copies, compression);
-    let permit = rpc
-        .handle
-        .try_reserve_append(batch.records.len())
-        .ok_or(StoreError::Overloaded("the store's append queue is full"))?;
     let due_ms = copies.iter().map(|copy| copy.properties.due_ms).collect();
-    let level = AckLevel::Ordered.into();
-    let batches =
-        vec![TaggedBatch { tag: first, batch: Some(batch), level, upload, ..TaggedBatch::default() }];
-    let ((tx, results), stream) = (rpc.handle.stream_queue(), rpc.handle.next_stream_id());
-    rpc.handle.send(AppendInput::Opened { stream, tx }).await?;
-    rpc.handle.send(AppendInput::Append { stream, batches, permit }).await?;
+    let results = local_append::append(&log.context.rpc, first, batch, upload).await?;
     Ok(AppendedBatch { first, due_ms, results, deadline: Instant::now() + DEADLINE_MAX })
 }
 

@@ -17,7 +17,7 @@ use trunkline_wire::internal::order_service::{GET_RELEASES, RELEASE};
 use trunkline_wire::internal::{GetReleasesRequest, GetReleasesResponse, ReleaseRequest};
 
 use crate::delay::error::DelayError;
-use crate::delay::pacer::Pacer;
+use crate::pacer::Pacer;
 
 /// How often a group's commit time and leader are read while messages are waiting.
 pub(super) const SYNC_INTERVAL: Duration = Duration::from_secs(1);

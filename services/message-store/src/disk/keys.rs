@@ -77,6 +77,11 @@ pub(crate) const DISCARDED: ColumnFamily = ColumnFamily::new("voids");
 pub(crate) const SIZES: ColumnFamily = ColumnFamily::new("sizes");
 /// (delay log, kind of row, …) → the index of the log's waiting messages. See `delay::index`.
 pub(crate) const DELAYS: ColumnFamily = ColumnFamily::new("delays");
+/// Topic → the runs of its key index. See `compaction::index`.
+pub(crate) const KEY_INDEXES: ColumnFamily = ColumnFamily::new("key-indexes");
+/// (run number, last entry) → a block of a key index. See `compaction::runs`.
+pub(crate) const KEY_BLOCKS: ColumnFamily =
+    ColumnFamily::for_payloads("key-blocks").with_access(AccessPattern::Appended { prefix: 16 });
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 
@@ -108,6 +113,8 @@ pub const COLUMN_FAMILIES: &[ColumnFamily] = &[
     DELAYS,
     TAILS,
     TIMESTAMPS,
+    KEY_INDEXES,
+    KEY_BLOCKS,
 ];
 
 /// Returns the key of a sequence in a log, for the column families that are keyed by both.

@@ -10,15 +10,15 @@ use trunkline_types::RateLimiter;
 const BURST: Duration = Duration::from_millis(10);
 
 /// Spaces the work of concurrent tasks out in time.
-pub(super) struct Pacer(Mutex<RateLimiter<Instant>>);
+pub(crate) struct Pacer(Mutex<RateLimiter<Instant>>);
 
 impl Pacer {
-    pub(super) fn new(per_second: u64) -> Self {
+    pub(crate) fn new(per_second: u64) -> Self {
         Self(Mutex::new(RateLimiter::new(per_second, BURST, Instant::now())))
     }
 
     /// Waits until the rate has paid for the work of all earlier callers, and counts `amount` for later ones.
-    pub(super) async fn admit(&self, amount: u64) {
+    pub(crate) async fn admit(&self, amount: u64) {
         let wait = {
             let (mut limiter, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
             let wait = limiter.wait(now);

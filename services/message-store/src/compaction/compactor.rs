@@ -1,0 +1,257 @@
+//! Decides when to compact one partition, and takes each compaction through the ordering group.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use trunkline_api::convert::duration::to_std;
+use trunkline_placement::replicas;
+use trunkline_rpc::process::next_multiple;
+use trunkline_types::limits::DEADLINE_DEFAULT;
+use trunkline_types::{GroupId, MessageId, NodeId};
+use trunkline_wire::internal::compact_request::Step;
+use trunkline_wire::internal::order_service::COMPACT;
+use trunkline_wire::internal::{
+    BeginCompaction, CompactRequest, CompactResponse, CompactionPlan, FinishCompaction, PlanCompaction,
+};
+
+use crate::compaction::context::CompactionError;
+use crate::compaction::copier;
+use crate::compaction::index::KeyIndex;
+use crate::compaction::partition::{CATCH_UP_MAX, Partition, end_position, is_current};
+use crate::compaction::selection::{Estimate, Selection};
+use crate::compaction::trigger::{Observed, Trigger};
+use crate::error::StoreError;
+use crate::read::compacted::PartitionView;
+
+/// How often the compactor checks its trigger. It is also the shortest time between two plans.
+const TICK: Duration = Duration::from_secs(1);
+/// The longest time between two plans.
+const PLAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// How long a replica waits for each one that is nearer to the group's leader.
+const RANK_DELAY: Duration = Duration::from_secs(10);
+/// The memory for the IDs that a compaction removes.
+const WINDOW_BYTES_MAX: usize = 64 << 20;
+/// A scan that takes longer must precede `begin`, because another store may replace a compaction that writes nothing.
+const SLOW_SCAN: Duration = Duration::from_secs(10);
+/// The first pause between two attempts to finish.
+const FINISH_DELAY_MIN: Duration = Duration::from_millis(20);
+/// The pause after a failure before `begin`.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The longest pause after a failed copy.
+const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+struct Compactor<'a> {
+    partition: &'a Partition,
+    /// The [`end_position`] of the compaction to which the other fields refer.
+    after: MessageId,
+    trigger: Trigger,
+    /// Since when a scan has been needed, and left to other replicas.
+    scan_wanted_at: Option<Instant>,
+    /// The pause after the last failed copy. It grows, because each one stays on disk until a compaction finishes.
+    backoff: Duration,
+}
+
+/// Runs until the partition's task is stopped.
+pub(super) async fn run(partition: &Partition) -> Infallible {
+    let mut compactor = Compactor::new(partition, MessageId(0));
+    loop {
+        sleep_until(next_multiple(TICK)).await;
+        if let Err(error) = compactor.step().await {
+            tracing::debug!(topic = %partition.topic, %error, "failed to start a compaction");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl<'a> Compactor<'a> {
+    fn new(partition: &'a Partition, after: MessageId) -> Self {
+        Self { partition, after, trigger: Trigger::default(), scan_wanted_at: None, backoff: Duration::ZERO }
+    }
+
+    async fn step(&mut self) -> Result<(), CompactionError> {
+        let partition = self.partition;
+        let view = self.view().await?;
+        if end_position(view.compaction) != self.after {
+            *self = Self::new(partition, end_position(view.compaction));
+            partition.set_due(false);
+        }
+        if !is_current(&partition.index(), view.compaction) {
+            return Ok(());
+        }
+        let now =
+            Observed { at: Instant::now(), totals: partition.index().totals(), is_idle: partition.is_idle() };
+        let lag_max = view.options.compaction_lag_max.and_then(to_std).unwrap_or(Duration::MAX);
+        let interval = lag_max.min(view.options.tombstone_age()).min(PLAN_INTERVAL_MAX);
+        if !self.trigger.wants_plan(now, interval) {
+            return Ok(());
+        }
+        let response = self.plan().await?;
+        let Some(plan) = response.plan.filter(|plan| response.accepted && self.trigger.wants_scan(now, plan))
+        else {
+            if response.accepted {
+                partition.set_due(false);
+            }
+            self.trigger.on_plan(now);
+            self.scan_wanted_at = None;
+            return Ok(());
+        };
+        let turn_at =
+            *self.scan_wanted_at.get_or_insert(now.at) + RANK_DELAY * self.rank(NodeId(response.leader));
+        if now.at < turn_at {
+            sleep_until(turn_at).await;
+            return Ok(());
+        }
+        let index = self.index_at(plan.below).await?;
+        let turn = partition.context.index_turns.take().await;
+        let (started, snapshot) = (Instant::now(), index.snapshot());
+        let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
+        let estimate = Estimate::scan(&snapshot, plan, compacted_below).await?;
+        drop((turn, snapshot, index));
+        let (took, is_due) = (started.elapsed(), estimate.is_due(now.is_idle));
+        partition.set_due(is_due);
+        if is_due {
+            return self.compact(&estimate, (took >= SLOW_SCAN).then_some(plan)).await;
+        }
+        self.trigger.on_scan(now, plan, estimate, took);
+        self.scan_wanted_at = None;
+        Ok(())
+    }
+
+    /// Compacts the partition. With `early`, it selects the messages by these bounds, before it begins.
+    async fn compact(
+        &mut self,
+        estimate: &Estimate,
+        early: Option<CompactionPlan>,
+    ) -> Result<(), CompactionError> {
+        let partition = self.partition;
+        let (turn, metrics) = (partition.context.copy_turns.take().await, &partition.context.metrics);
+        let mut prepared = None;
+        if let Some(early) = early {
+            let mut selection = self.select(early).await?;
+            selection.removes(MessageId(early.earliest)).await?;
+            prepared = Some((early, selection));
+        }
+        let view = self.unchanged_view().await?;
+        partition.check_space(estimate.kept_bytes)?;
+        let response = self.call_leader(Step::Begin(BeginCompaction {})).await?;
+        let plan = response.plan.filter(|_| response.accepted).ok_or(CompactionError::Refused)?;
+        // Lower bounds only keep more messages.
+        let prepared = prepared.filter(|(early, _)| {
+            early.below <= plan.below && early.tombstones_below <= plan.tombstones_below
+        });
+        let started = Instant::now();
+        let attempt = async {
+            let selection = match prepared {
+                Some((_, selection)) => selection,
+                None => self.select(plan).await?,
+            };
+            let (finish, removed) = copier::copy(partition, &view.options, plan, selection).await?;
+            drop(turn);
+            // The store has now applied all entries before `begin`. If one has finished another compaction, the copy may
+            // have messages that were removed already.
+            self.unchanged_view().await?;
+            self.finish(finish).await?;
+            Ok::<u64, CompactionError>(removed)
+        };
+        match attempt.await {
+            Ok(removed) => {
+                metrics.finished.inc();
+                metrics.removed_messages.inc_by(removed);
+                tracing::debug!(topic = %partition.topic, below = plan.below, removed, "compacted a partition");
+            }
+            Err(error) => {
+                metrics.failed.inc();
+                tracing::info!(topic = %partition.topic, %error, "a compaction has failed, and will be repeated");
+                self.backoff = (self.backoff * 2).max(started.elapsed()).clamp(TICK, BACKOFF_MAX);
+                self.pause(self.backoff).await;
+                return Ok(());
+            }
+        }
+        self.pause(DEADLINE_DEFAULT).await;
+        Ok(())
+    }
+
+    /// Waits for `duration`, or until the store has applied a new compaction.
+    async fn pause(&self, duration: Duration) {
+        let until = Instant::now() + duration;
+        while Instant::now() < until && self.unchanged_view().await.is_ok() {
+            sleep(TICK).await;
+        }
+    }
+
+    async fn select(&self, plan: CompactionPlan) -> Result<Selection, StoreError> {
+        let index = self.index_at(plan.below).await?;
+        Ok(Selection::new(index.snapshot(), plan, WINDOW_BYTES_MAX))
+    }
+
+    /// Repeats `finish` until the group accepts or refuses it.
+    async fn finish(&self, finish: FinishCompaction) -> Result<(), CompactionError> {
+        let mut delay = FINISH_DELAY_MIN;
+        loop {
+            match self.call_leader(Step::Finish(finish)).await {
+                Ok(response) if response.accepted => return Ok(()),
+                Ok(response) if !response.waiting => return Err(CompactionError::Refused),
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::debug!(topic = %self.partition.topic, %error, "failed to finish a compaction")
+                }
+            }
+            sleep(delay).await;
+            delay = (delay * 2).min(TICK);
+        }
+    }
+
+    async fn index_at(&self, end: u64) -> Result<Arc<KeyIndex>, StoreError> {
+        let index = timeout(CATCH_UP_MAX * 10, self.partition.index_at(MessageId(end))).await;
+        index.map_err(|_| StoreError::NotIndexed(MessageId(end).saturating_sub(1)))
+    }
+
+    async fn view(&self) -> Result<PartitionView, StoreError> {
+        let (rpc, topic) = (&self.partition.context.rpc, self.partition.topic);
+        rpc.diverged.check(topic.bucket())?;
+        rpc.partition(topic).await?.ok_or(StoreError::NotReplica)
+    }
+
+    async fn unchanged_view(&self) -> Result<PartitionView, CompactionError> {
+        let view = self.view().await?;
+        if end_position(view.compaction) == self.after { Ok(view) } else { Err(CompactionError::Outdated) }
+    }
+
+    async fn plan(&self) -> Result<CompactResponse, CompactionError> {
+        let (peers, request) = (&self.partition.context.peers, self.request(Step::Plan(PlanCompaction {})));
+        Ok(peers.call_voters(self.group(), COMPACT, &request, Instant::now() + DEADLINE_DEFAULT).await?)
+    }
+
+    async fn call_leader(&self, step: Step) -> Result<CompactResponse, CompactionError> {
+        let (peers, leader) = (&self.partition.context.peers, self.plan().await?.leader);
+        let voters = peers.voters(self.group());
+        let voter = voters.iter().find(|voter| voter.node.0 == leader).ok_or(CompactionError::NoLeader)?;
+        let (request, deadline) = (self.request(step), Instant::now() + DEADLINE_DEFAULT);
+        let response = peers.call(std::slice::from_ref(voter), COMPACT, &request, deadline).await?;
+        let is_answer = response.accepted || response.waiting || response.leader == leader;
+        if is_answer { Ok(response) } else { Err(CompactionError::NoLeader) }
+    }
+
+    fn request(&self, step: Step) -> CompactRequest {
+        let envelope = Some(self.partition.context.rpc.ctx.envelope());
+        CompactRequest { envelope, topic_id: self.partition.topic.0, step: Some(step) }
+    }
+
+    fn group(&self) -> GroupId {
+        self.partition.context.rpc.ctx.map().ordering_group(self.partition.topic.bucket())
+    }
+
+    /// Returns this store's place among the partition's replicas by their distance from `leader`, starting at 0.
+    fn rank(&self, leader: NodeId) -> u32 {
+        let ctx = &self.partition.context.rpc.ctx;
+        let map = ctx.map();
+        let mut stores = replicas(&map, self.partition.topic.bucket());
+        if let Some(leader) = map.member(leader) {
+            let to = &leader.datacenter;
+            stores.sort_by_key(|store| (store.datacenter != *to, map.round_trip(&store.datacenter, to)));
+        }
+        stores.iter().take_while(|store| store.id != ctx.identity.node).map(|_| 1_u32).sum()
+    }
+}

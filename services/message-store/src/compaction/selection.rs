@@ -1,0 +1,172 @@
+//! Applies the rules of [`CompactionPlan`] to the entries of a key index.
+
+use std::ops::Range;
+
+use roaring::RoaringTreemap;
+use trunkline_ports::StorageError;
+use trunkline_types::MessageId;
+use trunkline_wire::internal::CompactionPlan;
+
+use crate::compaction::entry::{Deletes, Entry};
+use crate::compaction::index::Snapshot;
+
+/// The bytes that a compaction of a partition with ongoing writes must remove, and the least growth between two scans.
+pub(super) const WORTHWHILE_BYTES: u64 = 1 << 20;
+
+/// What a compaction does with a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    /// The message is not below the compaction's bound.
+    Beyond,
+    Expired,
+    /// The message is removed, because its key has this higher ID.
+    Replaced(MessageId),
+    /// The message deletes its key, and is removed.
+    Deleted,
+    /// The message deletes its key, and is kept for readers that are behind.
+    Retained,
+    Kept,
+}
+
+/// Takes the entries of an index in ascending order.
+struct Rules {
+    plan: CompactionPlan,
+    /// The last entry below the bound.
+    previous: Option<Entry>,
+}
+
+impl Rules {
+    fn verdict(&mut self, entry: Entry) -> Verdict {
+        let (plan, id) = (&self.plan, entry.id());
+        if id.0 >= plan.below {
+            return Verdict::Beyond;
+        }
+        let newer =
+            self.previous.replace(entry).filter(|newer| newer.hash() == entry.hash() && newer.id() > id);
+        let deletes = match entry.deletes() {
+            Deletes::Always => true,
+            Deletes::AtMs(ms) => ms <= plan.commit_time_ms,
+            Deletes::Never => false,
+        };
+        match newer {
+            _ if id.0 < plan.earliest => Verdict::Expired,
+            Some(newer) => Verdict::Replaced(newer.id()),
+            None if !deletes || id.0 + 1 == plan.below => Verdict::Kept,
+            None if id.0 < plan.tombstones_below => Verdict::Deleted,
+            None => Verdict::Retained,
+        }
+    }
+}
+
+/// The effect that a compaction would have. Sizes are without compression.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Estimate {
+    /// The number of entries in the index.
+    pub(super) entries: u64,
+    pub(super) kept_bytes: u64,
+    pub(super) removable_bytes: u64,
+    /// Whether the topic's options require a compaction, however little it removes.
+    pub(super) is_required: bool,
+    /// Whether a message that is kept has a TTL.
+    pub(super) has_ttls: bool,
+}
+
+impl Estimate {
+    /// Scans an index that has reached `plan.below`. `compacted_below` is the bound of the previous compaction, or 0.
+    pub(super) async fn scan(
+        snapshot: &Snapshot,
+        plan: CompactionPlan,
+        compacted_below: MessageId,
+    ) -> Result<Self, StorageError> {
+        let (mut merge, mut rules) = (snapshot.entries(), Rules { plan, previous: None });
+        let mut estimate = Self::default();
+        if snapshot.totals.last_keyless.0 >= plan.earliest {
+            estimate.kept_bytes = snapshot.totals.keyless_bytes;
+        }
+        while let Some(entries) = merge.next().await? {
+            estimate.entries += entries.len() as u64;
+            for entry in entries {
+                let is_overdue = entry.id().0 < plan.overdue_below;
+                let is_required = match rules.verdict(entry) {
+                    // Only a compaction frees the expired messages of the compacted log.
+                    Verdict::Expired if entry.id() < compacted_below => false,
+                    Verdict::Beyond | Verdict::Expired => continue,
+                    Verdict::Replaced(newer) => newer.0 < plan.overdue_below,
+                    // TTLs end all the time, so they alone do not justify a copy.
+                    Verdict::Deleted => is_overdue || entry.deletes() == Deletes::Always,
+                    // A tombstone's retention starts with the first compaction that covers it.
+                    Verdict::Retained if entry.id() >= compacted_below => is_overdue,
+                    Verdict::Retained | Verdict::Kept => {
+                        estimate.kept_bytes += entry.bytes();
+                        estimate.has_ttls |= matches!(entry.deletes(), Deletes::AtMs(_));
+                        continue;
+                    }
+                };
+                estimate.removable_bytes += entry.bytes();
+                estimate.is_required |= is_required;
+            }
+        }
+        Ok(estimate)
+    }
+
+    /// Returns whether to compact.
+    pub(super) fn is_due(&self, is_idle: bool) -> bool {
+        let (removable, kept) = (self.removable_bytes, self.kept_bytes);
+        self.is_required
+            || removable >= kept.max(WORTHWHILE_BYTES)
+            || (is_idle && removable > 0 && removable >= kept / 9)
+    }
+}
+
+/// The messages that a compaction removes. It has those of one *window* of IDs in memory.
+pub(super) struct Selection {
+    snapshot: Snapshot,
+    plan: CompactionPlan,
+    bytes_max: usize,
+    window: Range<MessageId>,
+    removed: RoaringTreemap,
+}
+
+impl Selection {
+    /// `snapshot` must have reached `plan.below`. A window takes about `bytes_max` of memory at most.
+    pub(super) fn new(snapshot: Snapshot, plan: CompactionPlan, bytes_max: usize) -> Self {
+        assert!(snapshot.totals.end.0 >= plan.below, "the index must have reached the compaction's bound");
+        Self { snapshot, plan, bytes_max, window: MessageId(0)..MessageId(0), removed: RoaringTreemap::new() }
+    }
+
+    /// Returns whether the message `id` is removed. Scans the index if `id` is outside the window, so the IDs should ascend.
+    pub(super) async fn removes(&mut self, id: MessageId) -> Result<bool, StorageError> {
+        if !self.window.contains(&id) {
+            self.scan(id).await?;
+        }
+        Ok(self.removed.contains(id.0))
+    }
+
+    async fn scan(&mut self, from: MessageId) -> Result<(), StorageError> {
+        let (mut merge, mut rules) = (self.snapshot.entries(), Rules { plan: self.plan, previous: None });
+        (self.window, self.removed) = (from..from, RoaringTreemap::new());
+        let (mut window, mut unmeasured) = (from..MessageId::MAX, 0);
+        while let Some(entries) = merge.next().await? {
+            for entry in entries {
+                let is_removed = matches!(rules.verdict(entry), Verdict::Replaced(_) | Verdict::Deleted);
+                if is_removed && window.contains(&entry.id()) {
+                    self.removed.insert(entry.id().0);
+                    unmeasured += 1;
+                }
+            }
+            // Measuring takes a time that is proportional to the size.
+            if unmeasured > self.bytes_max / 256 {
+                unmeasured = 0;
+                while self.removed.serialized_size() > self.bytes_max
+                    && self.removed.len() > 1
+                    && let Some(middle) = self.removed.select(self.removed.len() / 2)
+                {
+                    self.removed.remove_range(middle..);
+                    window.end = MessageId(middle);
+                }
+            }
+        }
+        self.window = window;
+        Ok(())
+    }
+}
