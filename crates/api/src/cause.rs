@@ -37,6 +37,8 @@ pub enum Cause {
     CutOff,
     /// The principal or the topic prefix has reached a quota.
     QuotaExceeded,
+    /// A push to a compacted topic was discarded, because one through another store came first.
+    WriteConflict,
     /// Any other error.
     Other,
 }
@@ -68,6 +70,7 @@ impl Cause {
             (reason::DRAINING, _) => Self::Draining,
             (reason::CUT_OFF, _) => Self::CutOff,
             (reason::QUOTA_EXCEEDED, _) => Self::QuotaExceeded,
+            (reason::WRITE_CONFLICT, _) => Self::WriteConflict,
             _ => Self::Other,
         }
     }

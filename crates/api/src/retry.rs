@@ -8,7 +8,7 @@
 //! | `Unavailable` | any other `UNAVAILABLE`; `FAILED_PRECONDITION` with reason `STALE` | yes | fails over |
 //! | `Unsupported` | `UNIMPLEMENTED` | yes: the next node may run a newer version | gives up: the address is wrong |
 //! | `DiskFull` | `RESOURCE_EXHAUSTED` with reason `DISK_FULL` | no: it passes the error on | fails over |
-//! | `Overloaded` | any other `RESOURCE_EXHAUSTED` with a retry delay | no: it passes the error on | waits for the delay |
+//! | `Overloaded` | any other `RESOURCE_EXHAUSTED` with a retry delay; `WRITE_CONFLICT`, with a delay of 0 | no: it passes the error on | waits for the delay |
 //! | `Permanent` | all others | no | gives up |
 //!
 //! `INTERNAL` is permanent because it means a bug, which a retry would hide.
@@ -38,7 +38,7 @@ pub enum ErrorClass {
     Unsupported,
     /// A disk in the server's datacenter is full.
     DiskFull,
-    /// The server applies backpressure, and asks for a retry after this delay.
+    /// The server applies backpressure or has met a write conflict, and asks for a retry after this delay.
     Overloaded(Duration),
     /// Every server would return the same error.
     Permanent,
@@ -50,6 +50,7 @@ pub fn classify(error: &Status) -> ErrorClass {
         (Code::Unavailable, None | Some(reason::UNREACHABLE)) => ErrorClass::Unreachable,
         (Code::DeadlineExceeded | Code::Cancelled | Code::Unknown, _) => ErrorClass::NoResponse,
         (Code::Unavailable, Some(reason::DRAINING)) => ErrorClass::Draining,
+        (Code::Unavailable, Some(reason::WRITE_CONFLICT)) => ErrorClass::Overloaded(Duration::ZERO),
         (Code::Unavailable, _) | (Code::FailedPrecondition, Some(reason::STALE)) => ErrorClass::Unavailable,
         (Code::Unimplemented, _) => ErrorClass::Unsupported,
         (Code::ResourceExhausted, Some(reason::DISK_FULL)) => ErrorClass::DiskFull,
@@ -94,6 +95,7 @@ mod tests {
             (Status::unimplemented(""), Unsupported, true, false),
             (disk_full(""), DiskFull, false, false),
             (overloaded("", delay), Overloaded(delay), false, false),
+            (unavailable(reason::WRITE_CONFLICT, ""), Overloaded(Duration::ZERO), false, false),
             (producer_limit(""), Permanent, false, false),
             (failed_precondition(reason::NODE_REPLACED, ""), Permanent, false, false),
             (invalid("topic", "is empty"), Permanent, false, false),

@@ -73,7 +73,7 @@ pub mod reason {
     /// `UNAVAILABLE`: The server's datacenter is cut off from the others, so a call that waits for new messages would
     /// wait in vain. Use another datacenter. This one still returns the messages that it has.
     pub const CUT_OFF: &str = "CUT_OFF";
-    /// A push to a compacted topic was discarded, because one through another store came first. Retry in the same
+    /// `UNAVAILABLE`: A push to a compacted topic was discarded, because one through another store came first. Retry in the same
     /// datacenter.
     pub const WRITE_CONFLICT: &str = "WRITE_CONFLICT";
     /// `UNAVAILABLE`: The push did not reach its ack level before the deadline. `PushResult` has the level

@@ -13,7 +13,7 @@ use trunkline_api::{Status, status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallOptions, Peer, Receiver, Sender, TrafficClass};
 use trunkline_types::limits::{CONNECT_TIMEOUT, PAYLOAD_IDLE_MAX, UPLOAD_CHUNKS_AHEAD};
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{LogId, MessageId, NodeId, Sequence, TopicId};
 use trunkline_wire::convert::chunked_payload;
 use trunkline_wire::internal::append_result::Kind;
 use trunkline_wire::internal::{UploadRequest, UploadResponse, store_service};
@@ -22,6 +22,18 @@ use trunkline_wire::internal::{UploadRequest, UploadResponse, store_service};
 pub fn timeout_ms(deadline: Instant) -> u32 {
     let timeout_ms = deadline.saturating_duration_since(Instant::now()).as_micros().div_ceil(1_000);
     u32::try_from(timeout_ms.max(1)).unwrap_or(u32::MAX)
+}
+
+/// Returns the error for a fenced record that was discarded. `writer` is that of the store's `Conflict`.
+fn write_conflict(writer: u64) -> Status {
+    let message = "a push through another store came first in this partition of a compacted topic; retry";
+    let error = status::not_stored(&status::unavailable(status::reason::WRITE_CONFLICT, message));
+    status::with_metadata(&error, "writer", writer.to_string())
+}
+
+/// Returns the store that has won a write conflict, if `error` names it.
+pub fn conflicting_writer(error: &Status) -> Option<NodeId> {
+    status::metadata_of(error, "writer")?.parse().ok().filter(|id| *id != 0).map(NodeId)
 }
 
 /// One step in the progress of a record that was sent to a store. `E` is the caller's error type.
@@ -39,8 +51,10 @@ pub enum AppendOutcome<E> {
     Duplicate(Option<MessageId>),
     /// The record is durable in every datacenter. Holds their names.
     Everywhere(Vec<String>),
-    /// The record was certainly not stored.
+    /// The record was certainly not stored, or the fence has discarded it (I13).
     Rejected(E),
+    /// The record was discarded, and is being sent again, so its earlier outcomes no longer apply. No store reports this.
+    Resent,
     /// The stream to the store broke, so it reports no further outcome.
     Lost,
 }
@@ -57,6 +71,7 @@ impl<E> AppendOutcome<E> {
             Kind::Duplicate(_) => Self::Duplicate(None),
             Kind::Everywhere(everywhere) => Self::Everywhere(everywhere.datacenters),
             Kind::Rejected(rejection) => Self::Rejected(to_error(status::from_message(&rejection))),
+            Kind::Conflict(conflict) => Self::Rejected(to_error(write_conflict(conflict.writer))),
         })
     }
 
@@ -77,6 +92,7 @@ impl<E> AppendOutcome<E> {
     pub fn is_final(&self, level: AckLevel) -> bool {
         match self {
             Self::Accepted => level <= AckLevel::None,
+            Self::Resent => false,
             Self::Stored(..) => level <= AckLevel::Local,
             Self::Ordered(MessageId(id)) => *id == 0 || level <= AckLevel::Ordered,
             Self::Everywhere(_) | Self::Duplicate(_) | Self::Rejected(_) | Self::Lost => true,

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_types::Role;
 use trunkline_types::access::Principal;
@@ -29,10 +30,23 @@ pub struct Caller {
     /// Set by a gateway on the stream that it keeps for a client's connection. The limits on connections apply to it, in
     /// place of the quota of open streams.
     pub is_connection: bool,
+    /// Set by a gateway whose calls outlive the client's connection.
+    pub connection: Option<watch::Receiver<ConnectionState>>,
     /// The audit record of the call. `None` unless every call of its method gets one.
     pub record: Option<Arc<dyn AuditRecord>>,
     /// The trace of the call.
     pub trace: CallTrace,
+}
+
+/// The state of a client's connection to a gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectionState {
+    /// The gateway has read all that has arrived, and has found no close.
+    Open,
+    /// The gateway has unread input, behind which the client may have closed the connection.
+    Unknown,
+    /// The connection is closed or closing. This state is final.
+    Closed,
 }
 
 /// The audit record of a call in progress.
@@ -67,6 +81,7 @@ impl Caller {
             forwarded_for: None,
             is_admitted: false,
             is_connection: false,
+            connection: None,
             record: None,
             trace: CallTrace::NONE,
         }

@@ -26,7 +26,7 @@ pub mod trace;
 
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
-pub use caller::{AuditRecord, Authentication, Caller};
+pub use caller::{AuditRecord, Authentication, Caller, ConnectionState};
 pub use declaration::{Audit, Backpressure, CallClass, Cost, Declaration, Guard, Limits, Needs};
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,

@@ -130,7 +130,12 @@ pub(crate) async fn update(
     paths: Vec<String>,
 ) -> Result<(), Status> {
     let update_mask = Some(prost_types::FieldMask { paths });
-    let request = UpdateTopicRequest { topic: name.to_owned(), options: Some(options), update_mask };
+    let request = UpdateTopicRequest {
+        topic: name.to_owned(),
+        options: Some(options),
+        update_mask,
+        confirm_moved_keys: false,
+    };
     let result = call.native(topic_service::UPDATE_TOPIC, request).await;
     topics.evict(name);
     result.map(drop)
@@ -245,13 +250,22 @@ async fn add_partitions(
     new: NewPartitions,
     validate_only: bool,
 ) -> Result<(), AdminError> {
-    let before = options_to_change(call, &new.name).await?.partition_count().get();
+    let current = options_to_change(call, &new.name).await?;
+    let before = current.partition_count().get();
     let partitions = partition_count(new.count, before + 1)?;
     if new.assignments.is_some_and(|assignments| assignments.len() != (partitions - before) as usize) {
         return reject(
             ErrorCode::INVALID_REPLICA_ASSIGNMENT,
             "there must be one assignment for each new partition",
         );
+    }
+    if current.is_compacted() {
+        let message = format!(
+            "the topic is compacted, and new partitions move its keys away from their old values; to confirm that, run \
+             `trunkline topics update {} --partitions {partitions}`",
+            new.name
+        );
+        return reject(ErrorCode::POLICY_VIOLATION, message);
     }
     if !validate_only {
         let options = TopicOptions { partitions, ..TopicOptions::default() };

@@ -24,7 +24,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::{AnyRequest, AnyResponse};
-use trunkline_rpc::Reservation;
+use trunkline_rpc::{ConnectionState, Reservation};
 use trunkline_transport::Socket;
 use trunkline_transport::admission::{Connection, InFlight};
 use trunkline_types::limits::DEADLINE_MAX;
@@ -76,6 +76,8 @@ struct Session {
     /// Each request in flight holds one permit. A request that runs alone holds all.
     permits: Arc<Semaphore>,
     is_stopped: watch::Sender<bool>,
+    /// The push server resends a write after a conflict only while this is `Open`.
+    state: watch::Sender<ConnectionState>,
     /// No request is read before this time (KIP-219).
     throttled_until: Mutex<Instant>,
 }
@@ -105,6 +107,7 @@ pub(crate) async fn serve(
         connection,
         permits: Arc::new(Semaphore::new(IN_FLIGHT_MAX.into())),
         is_stopped: watch::Sender::new(false),
+        state: watch::Sender::new(ConnectionState::Unknown),
         throttled_until: Mutex::new(Instant::now()),
     });
     let (input, output) = tokio::io::split(socket);
@@ -135,9 +138,16 @@ pub(crate) async fn serve(
 impl Session {
     /// Stops reading requests. The first reason is logged.
     fn stop(&self, reason: &Status) {
+        self.set_state(ConnectionState::Closed);
         if !self.is_stopped.send_replace(true) {
             self.service.metrics.log_close(self.connection.peer().address(), reason);
         }
+    }
+
+    fn set_state(&self, new: ConnectionState) {
+        self.state.send_if_modified(|state| {
+            *state != ConnectionState::Closed && std::mem::replace(state, new) != new
+        });
     }
 
     async fn stopped(&self) {

@@ -111,6 +111,10 @@ mod tests {
             (status::overloaded("", second), ErrorCode::NOT_ENOUGH_REPLICAS),
             (status::throttled("", second), ErrorCode::NOT_ENOUGH_REPLICAS),
             (status::unavailable(reason::CUT_OFF, ""), ErrorCode::NOT_LEADER_OR_FOLLOWER),
+            (
+                status::not_stored(&status::unavailable(reason::WRITE_CONFLICT, "")),
+                ErrorCode::NOT_ENOUGH_REPLICAS,
+            ),
             (status::quota_exceeded("", second), ErrorCode::POLICY_VIOLATION),
             (status::producer_limit(""), ErrorCode::POLICY_VIOLATION),
             (status::permission_denied(""), ErrorCode::TOPIC_AUTHORIZATION_FAILED),

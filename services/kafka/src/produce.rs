@@ -110,6 +110,7 @@ impl Producer {
                 partitions: known.partitions,
                 local_acks,
                 everywhere: known.everywhere,
+                fenced: known.fenced,
                 bytes_max,
                 rules,
             })

@@ -9,13 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use trunkline_api::convert::duration::to_std;
-use trunkline_api::v1::{BatchRules, Compression, TopicOptions};
+use trunkline_api::v1::{BatchRules, CleanupPolicy, Compression, TopicOptions};
 use trunkline_types::limits::{
     PAYLOAD_BYTES_MAX, RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
 };
 
 use self::table::{
-    CLEANUP_POLICY, COMPRESSION_TYPE, RECORD_BYTES_MAX, RETENTION_BYTES, RETENTION_MS, items, lookup,
+    CLEANUP_POLICY, COMPRESSION_TYPE, LAG_MAX_MS, LAG_MIN_MS, RECORD_BYTES_MAX, RETENTION_BYTES,
+    RETENTION_MS, TOMBSTONE_MS, items, lookup,
 };
 pub(crate) use self::table::{Kind, LOCAL_ACKS, SETTINGS};
 
@@ -52,8 +53,15 @@ impl Settings {
             // The other APIs can store any text, which is then ignored.
             let _ = settings.change(name, Change::Set(value));
         }
-        if !settings.deletes() && (!options.retain_forever || options.retention_bytes > 0) {
-            let policy = if settings.has_policy("compact") { "compact,delete" } else { "delete" };
+        let expires = !options.retain_forever || options.retention_bytes > 0;
+        let (policy, agrees) = match options.cleanup_policy() {
+            CleanupPolicy::Compact => ("compact", settings.is_only_compacted()),
+            CleanupPolicy::CompactAndDelete => ("compact,delete", settings.compacts() && settings.deletes()),
+            CleanupPolicy::Unspecified | CleanupPolicy::Delete => {
+                ("delete", !settings.compacts() && (settings.deletes() || !expires))
+            }
+        };
+        if !agrees {
             settings.put(CLEANUP_POLICY, Some(policy.to_owned()));
         }
         let implied = settings.options();
@@ -68,6 +76,15 @@ impl Settings {
         ] {
             if implied_bytes != bytes {
                 settings.put(name, (bytes > 0).then(|| bytes.to_string()));
+            }
+        }
+        for (name, implied_time, time) in [
+            (TOMBSTONE_MS, implied.tombstone_retention, options.tombstone_retention),
+            (LAG_MIN_MS, implied.compaction_lag_min, options.compaction_lag_min),
+            (LAG_MAX_MS, implied.compaction_lag_max, options.compaction_lag_max),
+        ] {
+            if implied_time != time {
+                settings.put(name, time.and_then(to_std).map(|time| time.as_millis().to_string()));
             }
         }
         if implied.compression != options.compression {
@@ -104,7 +121,7 @@ impl Settings {
 
     /// Checks the rules that involve several settings, and the limits of the native options.
     pub(crate) fn check(&self) -> Result<(), String> {
-        if self.number("min.compaction.lag.ms") > self.number("max.compaction.lag.ms") {
+        if self.number(LAG_MIN_MS) > self.number(LAG_MAX_MS) {
             return Err("min.compaction.lag.ms must not be above max.compaction.lag.ms".to_owned());
         }
         trunkline_api::check::topic_options(&self.options()).map_err(|error| error.message().to_owned())
@@ -123,7 +140,20 @@ impl Settings {
         let bytes = own_number(RETENTION_BYTES).filter(|_| self.deletes());
         let mut kafka_settings = self.0.clone();
         let kafka_local_acks = kafka_settings.remove(LOCAL_ACKS).is_some_and(|value| value == "true");
+        let cleanup_policy = match (self.compacts(), self.deletes()) {
+            (false, _) => CleanupPolicy::Unspecified,
+            (true, false) => CleanupPolicy::Compact,
+            (true, true) => CleanupPolicy::CompactAndDelete,
+        };
+        let clamped =
+            |ms: u64| prost_types::Duration::try_from(Duration::from_millis(ms).min(RETENTION_AGE_MAX)).ok();
         TopicOptions {
+            cleanup_policy: cleanup_policy.into(),
+            tombstone_retention: own_number(TOMBSTONE_MS).and_then(clamped),
+            compaction_lag_min: own_number(LAG_MIN_MS).and_then(clamped),
+            compaction_lag_max: own_number(LAG_MAX_MS)
+                .filter(|ms| *ms < i64::MAX.unsigned_abs())
+                .and_then(clamped),
             retain_forever,
             retention_age: age
                 .and_then(|age| age.clamp(RETENTION_AGE_MIN, RETENTION_AGE_MAX).try_into().ok()),
@@ -162,7 +192,7 @@ impl Settings {
             timestamp_before_ms_max: limit("message.timestamp.before.max.ms"),
             timestamp_after_ms_max: limit("message.timestamp.after.max.ms"),
             use_push_time: self.value("message.timestamp.type") == "LogAppendTime",
-            requires_key: self.has_policy("compact"),
+            requires_key: self.compacts(),
             compression: self.compression().map(i32::from),
             compression_level: match self.compression() {
                 // -1 selects gzip's default.
@@ -177,7 +207,11 @@ impl Settings {
 
     /// Returns whether the policy is `compact` alone, which forbids DeleteRecords.
     pub(crate) fn is_only_compacted(&self) -> bool {
-        self.has_policy("compact") && !self.deletes()
+        self.compacts() && !self.deletes()
+    }
+
+    fn compacts(&self) -> bool {
+        self.has_policy("compact")
     }
 
     fn deletes(&self) -> bool {
@@ -213,6 +247,10 @@ impl Settings {
 /// Returns the native option that a setting determines, as a path of an update mask.
 fn option_of(setting: &str) -> Option<&'static str> {
     match setting {
+        CLEANUP_POLICY => Some("cleanup_policy"),
+        TOMBSTONE_MS => Some("tombstone_retention"),
+        LAG_MIN_MS => Some("compaction_lag_min"),
+        LAG_MAX_MS => Some("compaction_lag_max"),
         RETENTION_MS => Some("retention_age"),
         RETENTION_BYTES => Some("retention_bytes"),
         RECORD_BYTES_MAX => Some("message_bytes_max"),

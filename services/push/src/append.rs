@@ -38,7 +38,7 @@ impl AppendStreamId {
 }
 
 /// The content of an [`Append`].
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum AppendContent {
     /// Batches of one topic and of its delay log, in order.
     Batches {
@@ -55,7 +55,7 @@ pub(crate) enum AppendContent {
 }
 
 /// The batches that one caller appends together.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Append {
     pub(crate) content: AppendContent,
     /// The caller's number of the first batch. The others follow consecutively.
@@ -74,6 +74,8 @@ pub(crate) struct Append {
     pub(crate) push_stream: u64,
     /// The value of `TaggedBatch.rejects_following`.
     pub(crate) rejects_following: bool,
+    /// The value of `TaggedBatch.fenced`.
+    pub(crate) fenced: bool,
     /// The span of the append, if the trace is sampled.
     pub(crate) span: Option<Span>,
 }

@@ -20,7 +20,7 @@ use trunkline_wire::internal::{ChunkedPayload, ProducerRun, RecordProperties, Re
 use crate::error::PushError;
 use crate::members::Members;
 use crate::producers::ProducerScope;
-use crate::validate::LargestPayload;
+use crate::validate::ContentSummary;
 
 /// A larger push is encoded and compressed in its own task, so that it does not delay a link.
 const SMALL_PUSH_BYTES_MAX: usize = 16 << 10;
@@ -109,7 +109,7 @@ pub(crate) struct CheckedBatch {
     /// Whether it has arrived compressed.
     was_compressed: bool,
     uncompressed_bytes: usize,
-    largest: LargestPayload,
+    summary: ContentSummary,
     /// The TTL, the partition and the producer fields.
     fields: Message,
 }
@@ -181,10 +181,10 @@ impl CheckedBatch {
             partition: batch.partition,
             ..Message::default()
         };
-        let (uncompressed_bytes, largest) =
-            (opened.uncompressed_bytes(), LargestPayload::of_records(&opened));
+        let (uncompressed_bytes, summary) =
+            (opened.uncompressed_bytes(), ContentSummary::of_records(&opened));
         let was_compressed = is_compressed(&records);
-        let checked = Self { records, was_compressed, uncompressed_bytes, largest, fields };
+        let checked = Self { records, was_compressed, uncompressed_bytes, summary, fields };
         quotas.charge(caller, std::iter::repeat_n(checked.bytes_per_message(), checked.count()));
         Ok((checked, opened))
     }
@@ -202,8 +202,8 @@ impl CheckedBatch {
         self.uncompressed_bytes
     }
 
-    pub(crate) fn largest_payload(&self) -> LargestPayload {
-        self.largest
+    pub(crate) fn summary(&self) -> ContentSummary {
+        self.summary
     }
 
     /// Returns one message without content, which has the TTL and the partition of all messages.

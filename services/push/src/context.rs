@@ -20,6 +20,7 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::replicas::Replicas;
 use crate::stream::Gaps;
+use crate::writers::Writers;
 
 /// The time after its start in which a server normally learns the commit time.
 const FIRST_TIME_REPORT: Duration = Duration::from_secs(2);
@@ -38,6 +39,7 @@ pub(crate) struct PushContext {
     pub(crate) storage: StorageQuotas,
     pub(crate) topics: Arc<TopicResolver>,
     pub(crate) coordinators: Coordinators,
+    pub(crate) writers: Writers,
     pub(crate) lanes: LaneBarriers,
     pub(crate) gaps: Gaps,
     pub(crate) replicas: Replicas,
@@ -80,6 +82,8 @@ impl PushContext {
             PushError::NotSent
             | PushError::CoordinatorLost
             | PushError::Rejected(Rejection::Draining | Rejection::Unreachable, _) => Recovery::Retry,
+            // `Writers` has the store that has won.
+            PushError::Rejected(Rejection::Conflict(_), _) => Recovery::Retry,
             // A retry does not share its batch.
             PushError::Rejected(Rejection::SharedBatch, _) => Recovery::Retry,
             PushError::Rejected(Rejection::TopicDeleted, _) => {

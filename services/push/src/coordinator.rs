@@ -99,6 +99,11 @@ impl Coordinators {
         self.links.borrow().values().any(|link| link.stream().is_some())
     }
 
+    /// Returns the link to `store`, if that is in this datacenter.
+    pub(crate) fn link(&self, store: NodeId) -> Option<Arc<Link>> {
+        self.links.borrow().get(&store).cloned()
+    }
+
     /// Returns the coordinator of `bucket`, waiting up to [`WAIT_MAX`] for a replica to become reachable.
     pub(crate) async fn for_bucket(
         &self,

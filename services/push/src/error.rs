@@ -8,9 +8,10 @@ use trunkline_api::status::{self, reason};
 use trunkline_api::v1::AckLevel;
 use trunkline_api::{Code, Status};
 use trunkline_cluster::access::{PermissionDenied, QuotaExceeded, topic_denial};
+use trunkline_cluster::append::conflicting_writer;
 use trunkline_cluster::storage_quotas::StorageFull;
 use trunkline_cluster::topics::LookupError;
-use trunkline_types::Bucket;
+use trunkline_types::{Bucket, NodeId};
 
 /// Retry delay suggested to a client that admission control has rejected.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -91,6 +92,8 @@ pub(crate) enum Rejection {
     ProducerLimit,
     /// Like `ProducerLimit`, but the cause may be another push in the same batch.
     SharedBatch,
+    /// The fence has discarded the batch (I13). Holds the store that has won, if it is known.
+    Conflict(Option<NodeId>),
     Other,
 }
 
@@ -102,6 +105,7 @@ impl PushError {
             (Code::FailedPrecondition, Some(reason::STALE)) => Rejection::NotReplica,
             (_, Some(reason::DISK_FULL | reason::STALE)) => Rejection::Unwritable,
             (_, Some(reason::PRODUCER_LIMIT)) => Rejection::ProducerLimit,
+            (_, Some(reason::WRITE_CONFLICT)) => Rejection::Conflict(conflicting_writer(&status)),
             (Code::Unavailable, Some(reason::DRAINING)) => Rejection::Draining,
             (Code::Unavailable, _) => Rejection::Unreachable,
             _ => Rejection::Other,
@@ -135,6 +139,21 @@ impl PushError {
             | Self::StreamDrained { .. }
             | Self::ClientStream(_) => false,
         }
+    }
+
+    /// Returns whether the fence has discarded the message.
+    pub(crate) fn is_conflict(&self) -> bool {
+        matches!(self, Self::Rejected(Rejection::Conflict(_), _))
+    }
+
+    /// Returns whether an append may have had another result at another store.
+    pub(crate) fn depends_on_store(&self) -> bool {
+        !matches!(
+            self,
+            Self::Rejected(Rejection::TopicDeleted | Rejection::ProducerLimit | Rejection::SharedBatch, _)
+                | Self::TopicDeleted
+                | Self::LevelNotReached { reached: AckLevel::Ordered, .. }
+        )
     }
 
     /// Returns whether a missing permission, a quota or a wrong partition has caused the error. The client will send the

@@ -1,7 +1,7 @@
 //! The push service accepts messages and topic calls from clients, and sends them to their coordinators in batches.
 //!
-//! It is stateless and has no disk. It never crosses the WAN to store a message. It contacts voters in other
-//! datacenters only about topics, such as one that is neither cached nor known locally.
+//! It is stateless and has no disk. It crosses the WAN to store a message only after a write conflict. It contacts voters
+//! in other datacenters only about topics, such as one that is neither cached nor known locally.
 //!
 //! `push_service` and `topic_service` implement the two public services. The modules on the path of a push are:
 //! - `unary` and `stream` handle Push and PushStream, with the components in `context`.
@@ -11,6 +11,7 @@
 //!   back to the request's messages.
 //! - `coordinator` selects the store that takes a bucket's records. `link` maintains the Append stream to it, and merges
 //!   small pushes into shared batches.
+//! - `writers` replaces that choice for a compacted partition to which another store is writing.
 //! - `upload` sends a large payload in chunks before its record, and `lanes` keeps large and small messages in order.
 //! - `progress` decides when messages have reached their ack level, without I/O.
 //! - `spans` traces the messages, and gives them their trace context.
@@ -44,6 +45,7 @@ mod topic_service;
 mod unary;
 mod upload;
 mod validate;
+mod writers;
 
 use std::sync::Arc;
 
@@ -74,6 +76,7 @@ use metrics::Metrics;
 use push_service::PushHandlers;
 use replicas::Replicas;
 use topic_service::TopicHandlers;
+use writers::Writers;
 
 /// The reason why the push service failed to start.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -102,11 +105,13 @@ pub async fn start(
     let topics = TopicResolver::new(client, options.topics_cached_max, options.auto_create_topics);
     let quotas = QuotaTracker::new(ctx.map.clone());
     let storage = StorageQuotas::start(&ctx);
+    let metrics = Metrics::new(metrics, storage.clone());
     let context = Arc::new(PushContext {
+        writers: Writers::new(ctx.clone(), coordinators.clone(), metrics.clone()),
         lanes: LaneBarriers::new(coordinators.clone()),
         gaps: stream::Gaps::new(),
         replicas: Replicas::new(&ctx),
-        metrics: Metrics::new(metrics, storage.clone()),
+        metrics,
         authorizer: Authorizer::new(ctx.map.clone()),
         stream_quotas: quotas.for_streams(),
         quotas,

@@ -39,6 +39,8 @@ pub(crate) struct Metrics {
     streams: Gauge,
     quota_rejections: Counter,
     quota_pauses: Counter,
+    write_conflicts: Counter,
+    remote_appends: Counter,
 }
 
 impl Metrics {
@@ -50,6 +52,8 @@ impl Metrics {
             streams: Gauge::default(),
             quota_rejections: Counter::default(),
             quota_pauses: Counter::default(),
+            write_conflicts: Counter::default(),
+            remote_appends: Counter::default(),
         };
         // Create the series, so that Prometheus can detect their first event.
         for level in [AckLevel::None, AckLevel::Local, AckLevel::Ordered, AckLevel::Everywhere] {
@@ -84,6 +88,16 @@ impl Metrics {
             "push_quota_pauses",
             "Times that a PushStream has paused because of the rate quota of its principal",
             metrics.quota_pauses.clone(),
+        );
+        registry.register(
+            "push_write_conflicts",
+            "Batches for compacted topics that were discarded because a push through another store came first",
+            metrics.write_conflicts.clone(),
+        );
+        registry.register(
+            "push_remote_appends",
+            "Batches for compacted topics that were sent to a store in another datacenter",
+            metrics.remote_appends.clone(),
         );
         registry.register_collector(collector(move |out| {
             let usage = storage.usage();
@@ -134,6 +148,16 @@ impl Metrics {
     /// Counts a pause of a stream that has exceeded a rate quota.
     pub(crate) fn record_quota_pause(&self) {
         self.quota_pauses.inc();
+    }
+
+    /// Counts a batch that the fence has discarded.
+    pub(crate) fn record_write_conflict(&self) {
+        self.write_conflicts.inc();
+    }
+
+    /// Counts a batch that is sent to another datacenter.
+    pub(crate) fn record_remote_append(&self) {
+        self.remote_appends.inc();
     }
 
     /// Counts the bytes of admitted messages.

@@ -202,7 +202,11 @@ impl MessageProgress {
                 so_far.datacenters = datacenters;
                 self.reach(AckLevel::Everywhere)
             }
-            AppendOutcome::Rejected(error) => Step::Done(self.failed(error)),
+            AppendOutcome::Rejected(error) => Step::Done(MessageResult::failed(error)),
+            AppendOutcome::Resent => {
+                *so_far = MessageResult::default();
+                Step::Wait
+            }
             AppendOutcome::Lost => match so_far.receipt {
                 Some(receipt) => Step::PollReplicas(receipt),
                 None => Step::Done(self.failed(PushError::CoordinatorLost)),

@@ -1,10 +1,11 @@
 //! The PushStream call, which appends messages in order and returns each result as soon as it is final.
 //!
-//! Three parts run in one task:
+//! Four parts run in one task:
 //! - The [`reader`] validates requests and turns them into batches for each partition, while the stream's [`window`] has
 //!   capacity. A request is admitted as a whole, so that its messages get consecutive IDs (I11).
 //! - The [`submitter`] sends the batches to their coordinators. If the coordinator of a bucket in use changes, because it
 //!   was lost or rejected a record, the stream ends with `ORDER_NOT_KEPT` instead of moving silently.
+//! - [`fenced`] sends the batches for compacted topics in its place, and sends them again after a write conflict.
 //! - The [`writer`] waits for the outcomes and responds.
 //!
 //! A missing permission (see [`access`]), the quota of a prefix, a wrong partition or the loss of all stores ends the stream
@@ -14,6 +15,7 @@
 //! With `whole_batches`, most errors stop only their partition; see [`whole`].
 
 mod access;
+mod fenced;
 mod reader;
 mod sequences;
 mod submitter;
@@ -36,12 +38,14 @@ use crate::spans::SendSpans;
 use access::StreamAccess;
 use reader::Reader;
 pub(crate) use sequences::Gaps;
-use submitter::Submitter;
+use submitter::{Outputs, Submitter};
 use window::StreamWindow;
 use writer::Writer;
 
 /// Maximum number of events queued for the writer.
 const EVENTS_MAX: usize = 1_024;
+/// Maximum number of queued fenced batches. The stream's window bounds their bytes.
+const FENCED_QUEUED_MAX: usize = 1_024;
 
 /// Serves a stream until the client has closed its side and every message has a result, or until order can no longer be
 /// guaranteed.
@@ -62,7 +66,10 @@ pub(crate) async fn serve(
     let in_flight_max = ctx.options.stream_messages_max.max(ENCODED_BATCH_RECORDS_MAX as usize);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
     let (updates_tx, updates) = mpsc::channel(in_flight_max * OUTCOMES_MAX * 2);
-    let submitter = Submitter::new(ctx, &access, &window, spans, events_tx, updates_tx, &broken);
+    let (fenced_tx, fenced_batches) = mpsc::channel(FENCED_QUEUED_MAX);
+    let outputs = Outputs { events: events_tx, updates: updates_tx, fenced: fenced_tx };
+    let submitter = Submitter::new(ctx, &access, &window, spans, outputs, &broken);
+    let mut sending = pin!(fenced::run(ctx, &call.caller, responses.clone(), &broken, fenced_batches));
     let mut reading =
         pin!(Reader::new(ctx, &access, call.deadline, &window, spans, submitter, &broken).run(requests));
     let mut writing = pin!(Writer::new(ctx, &call.caller, spans, events, updates, &broken).run(responses));
@@ -70,6 +77,11 @@ pub(crate) async fn serve(
         biased;
         ended = &mut writing => return ended,
         () = &mut reading => {}
+        never = &mut sending => match never {},
     }
-    writing.await
+    tokio::select! {
+        biased;
+        ended = writing => ended,
+        never = sending => match never {},
+    }
 }

@@ -2,6 +2,7 @@
 
 mod backlogs;
 mod batches;
+mod compacted;
 mod large;
 mod metadata_quotas;
 mod partitions;

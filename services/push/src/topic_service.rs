@@ -183,7 +183,9 @@ impl TopicService for TopicHandlers {
         let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
         let mask = request.update_mask.map(|mask| mask.paths).unwrap_or_default();
         let client = self.0.topics.client();
-        let updated = client.update(&name, request.options.unwrap_or_default(), mask, until).await;
+        let updated = client
+            .update(&name, request.options.unwrap_or_default(), mask, request.confirm_moved_keys, until)
+            .await;
         let updated = updated.inspect_err(|error| self.0.metrics.record_error(error))?;
         let topic = updated.topic.ok_or_else(missing_topic)?;
         self.0.topics.remember(&name, &topic, updated.index);
@@ -239,7 +241,8 @@ fn target_with_partitions(topic: &str, options: Option<&TopicOptions>) -> String
 fn update_target(request: &UpdateTopicRequest) -> String {
     let mask = request.update_mask.as_ref().map_or(&[][..], |mask| &mask.paths[..]);
     let sets_partitions = mask.is_empty() || mask.iter().any(|path| path == "partitions");
-    target_with_partitions(&request.topic, request.options.as_ref().filter(|_| sets_partitions))
+    let target = target_with_partitions(&request.topic, request.options.as_ref().filter(|_| sets_partitions));
+    if request.confirm_moved_keys { format!("{target} confirm_moved_keys=true") } else { target }
 }
 
 fn missing_topic() -> Status {

@@ -25,10 +25,11 @@ use crate::partitions::{self, Chooser, Part, Target, partition_id};
 use crate::producers::ProducerScope;
 use crate::progress::{BatchProgress, MessageResult, Step};
 use crate::spans::SendSpans;
-use crate::validate::{self, LargestPayload};
+use crate::validate::{self, ContentSummary};
+use crate::writers::resend_deadline;
 
-/// Maximum number of attempts to append a request's messages. An attempt does not count if its store is not a replica, or
-/// if it may have failed because of another push.
+/// Maximum number of attempts to append a request's messages. An attempt does not count if its store is not a replica, if it
+/// may have failed because of another push, or if it has followed a write conflict to another store.
 const ATTEMPTS_MAX: usize = 3;
 
 /// The results of all messages of one batch, by their offsets.
@@ -140,13 +141,14 @@ async fn push_request(
     request: Request,
     deadline: Instant,
 ) -> Result<Completed, PushError> {
-    let Request { target, level, content } = request;
+    let (Request { target, level, content }, resend_until) =
+        (request, resend_deadline(Instant::now(), deadline));
     let topic = target.find(ctx, caller, deadline).await?;
     let (level, owner) = (topic.effective_level(level), Owner::new(caller, topic.id));
     ctx.await_commit_time(&topic, content.fields(), deadline).await;
     let (now, mut producers) = (ctx.push_time(topic.id), ProducerScope::new(caller));
     let (chooser, encoder) = (Chooser::new(ctx, &topic), Encoder::new(&topic, now, &mut producers));
-    let (permit, largest, mut parts) = match content {
+    let (permit, summary, mut parts) = match content {
         Content::Messages(messages) => {
             for (index, message) in messages.iter().enumerate() {
                 validate::delay_of_topic(format_args!("messages[{index}]"), message, now.commit_ms, &topic)
@@ -162,8 +164,8 @@ async fn push_request(
                 messages.iter().map(|message| validate::to_store(message, 0)),
             )?;
             ctx.metrics.record_bytes(bytes);
-            let largest = LargestPayload::of_messages(&messages);
-            (permit, largest, partitions::split(encoder, (0..).zip(messages), &chosen))
+            let summary = ContentSummary::of_messages(&messages);
+            (permit, summary, partitions::split(encoder, (0..).zip(messages), &chosen))
         }
         Content::Encoded(batch) => {
             let mut part =
@@ -171,12 +173,12 @@ async fn push_request(
             let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
             ctx.storage.admit(&target.name, topic.id, [batch.to_store()])?;
             ctx.metrics.record_bytes(batch.uncompressed_bytes());
-            let largest = batch.largest_payload();
+            let summary = batch.summary();
             part.batches.push(encoder.wrap(*batch));
-            (permit, largest, vec![part])
+            (permit, summary, vec![part])
         }
     };
-    let push = UnaryPush { ctx, caller, target, level, largest, permit, deadline };
+    let push = UnaryPush { ctx, caller, target, level, summary, permit, deadline, resend_until };
     let mut runs = Vec::with_capacity(parts.len());
     for part in &mut parts {
         runs.push(push.run(topic, part.partition, std::mem::take(&mut part.batches)));
@@ -227,9 +229,11 @@ struct UnaryPush<'a> {
     caller: &'a Caller,
     target: Target,
     level: AckLevel,
-    largest: LargestPayload,
+    summary: ContentSummary,
     permit: Arc<Permit>,
     deadline: Instant,
+    /// A fenced push is not retried after this time. Until then, cancelling the call drops this value.
+    resend_until: Instant,
 }
 
 impl UnaryPush<'_> {
@@ -262,23 +266,42 @@ impl UnaryPush<'_> {
         let (mut fallback, mut attempts_left) = (None, ATTEMPTS_MAX);
         let mut search = ReplicaSearch::new(&ctx.node, deadline);
         let mut id = partition_id(ctx, &topic, partition);
+        let mut last_cause = None;
         loop {
-            self.largest.check(&topic).map_err(PushError::Invalid)?;
-            let coordinator = match fallback.take() {
+            self.summary.check(&topic).map_err(PushError::Invalid)?;
+            validate::level_of_topic(self.level, &topic).map_err(PushError::Invalid)?;
+            let fenced = topic.fences_pushes;
+            let writer = if fenced { ctx.writers.find(id, deadline).await } else { None };
+            let is_redirected = writer.is_some();
+            let coordinator = match writer.or(fallback.take()) {
                 Some(coordinator) => coordinator,
                 None => ctx.coordinators.for_bucket(id.bucket(), deadline).await?,
             };
-            let remaining = &batches[attempts.done.len()..];
-            let results = self.attempt(&coordinator, id, remaining).await?;
+            if let Some(cause) = last_cause.take().filter(|_| fenced && Instant::now() >= self.resend_until) {
+                return Err(cause);
+            }
+            let (remaining, store) = (&batches[attempts.done.len()..], coordinator.stream.node);
+            if is_redirected {
+                ctx.writers.record_append(id, store);
+            }
+            let results = self.attempt(&coordinator, id, remaining, fenced).await?;
+            if fenced
+                && let Some(error) = results.iter().flatten().find_map(|(_, result)| result.error.as_ref())
+            {
+                ctx.writers.record_failure(id, store, error);
+            }
             let is_deduplicated = remaining.iter().all(Batch::is_deduplicated);
             let Some(cause) = attempts.record(results, is_deduplicated) else { return Ok(()) };
+            last_cause = Some(cause.clone());
+            if cause.is_conflict() || (is_redirected && cause.depends_on_store()) {
+                continue;
+            }
             let is_free =
                 matches!(cause, PushError::Rejected(Rejection::NotReplica | Rejection::SharedBatch, _));
             attempts_left -= usize::from(!is_free);
             if attempts_left == 0 {
                 return Err(cause);
             }
-            let store = coordinator.stream.node;
             match ctx.recover(&cause, &self.target.name, id, store) {
                 Recovery::None => return Err(cause),
                 Recovery::Retry => {}
@@ -304,6 +327,7 @@ impl UnaryPush<'_> {
         coordinator: &Coordinator,
         topic: TopicId,
         batches: &[Batch],
+        fenced: bool,
     ) -> Result<Vec<BatchResults>, PushError> {
         let (ctx, caller, level, deadline) = (self.ctx, self.caller, self.level, self.deadline);
         ctx.lanes.await_producers(Lane::SMALL, coordinator, topic, batches, &self.permit, deadline).await?;
@@ -321,6 +345,7 @@ impl UnaryPush<'_> {
             stream: coordinator.stream,
             push_stream: 0,
             rejects_following: false,
+            fenced,
             span: span.clone(),
         };
         coordinator.link.append(append).await;

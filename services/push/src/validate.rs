@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trunkline_api::batch::Records;
 pub(crate) use trunkline_api::check::{batch, large, message, messages, size, topic_options};
-use trunkline_api::status::invalid;
+use trunkline_api::status::{failed_precondition, invalid, reason};
 use trunkline_api::v1::{AckLevel, EncodedBatch, Message};
 use trunkline_api::{Status, check};
 use trunkline_cluster::storage_quotas::NewMessage;
@@ -14,10 +14,18 @@ use trunkline_types::TopicName;
 use trunkline_types::limits::{ATTRIBUTES_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_wire::convert::duration;
 
+use crate::error::level_name;
+
 /// The end of an error about the topic's size limit.
 const IN_THIS_TOPIC: &str = "are allowed in this topic";
 /// The most that a `Message` can have besides its payload. In an encoded record, any excess counts as payload.
 const KEY_AND_HEADERS_BYTES: usize = KEY_BYTES_MAX + ATTRIBUTES_BYTES_MAX;
+
+/// A field of a message, and its problem.
+type Violation = (&'static str, &'static str);
+
+const NO_KEY: Violation = ("key", "must be set, because the topic is compacted");
+const NOT_DELAYABLE: &str = "must not be set, because the topic is compacted";
 
 /// Parses the field `topic` as a topic name.
 pub(crate) fn topic(name: String) -> Result<TopicName, Status> {
@@ -38,43 +46,58 @@ pub(crate) fn one_form(messages: &[Message], batch: Option<&EncodedBatch>) -> Re
     Ok(())
 }
 
-/// The largest payload of a request, which is the only one that must be checked against a topic's size limit.
+/// The facts about a request's messages that must be checked against a topic's options.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LargestPayload {
-    /// The fields of the request and of the message that hold it.
+pub(crate) struct ContentSummary {
+    /// The fields of the request and of the message that hold a payload.
     fields: [&'static str; 2],
+    /// The index of the largest payload.
     index: usize,
     bytes: usize,
     /// Whether `bytes` includes an excess of the key and the headers.
     has_excess: bool,
+    /// The first message that a compacted topic rejects, with its index.
+    uncompactable: Option<(usize, Violation)>,
 }
 
-impl LargestPayload {
+impl ContentSummary {
     pub(crate) fn of_messages(messages: &[Message]) -> Self {
-        Self::find(["messages", "payload"], messages.iter().map(|message| (message.payload.len(), false)))
+        let uncompactable =
+            messages.iter().enumerate().find_map(|(index, message)| Some((index, uncompactable(message)?)));
+        let sizes = messages.iter().map(|message| (message.payload.len(), false));
+        Self::find(["messages", "payload"], sizes, uncompactable)
     }
 
     pub(crate) fn of_records(records: &Records) -> Self {
         let fields = ["batch.records", "value"];
         if !records.has_keys() && !records.has_headers() {
-            return Self::find(fields, records.sizes().map(|size| (size, false)));
+            return Self::find(fields, records.sizes().map(|size| (size, false)), Some((0, NO_KEY)));
         }
+        let keyless = records.iter().position(|record| record.key.is_none());
         let sizes = records.iter().map(|record| {
             let value = record.value.map_or(0, <[u8]>::len);
             let excess = (record.size() - value).saturating_sub(KEY_AND_HEADERS_BYTES);
             (value + excess, excess > 0)
         });
-        Self::find(fields, sizes)
+        Self::find(fields, sizes, keyless.map(|index| (index, NO_KEY)))
     }
 
-    fn find(fields: [&'static str; 2], sizes: impl Iterator<Item = (usize, bool)>) -> Self {
+    fn find(
+        fields: [&'static str; 2],
+        sizes: impl Iterator<Item = (usize, bool)>,
+        uncompactable: Option<(usize, Violation)>,
+    ) -> Self {
         let (index, (bytes, has_excess)) =
             sizes.enumerate().max_by_key(|(_, size)| *size).unwrap_or_default();
-        Self { fields, index, bytes, has_excess }
+        Self { fields, index, bytes, has_excess, uncompactable }
     }
 
     pub(crate) fn check(self, topic: &TopicInfo) -> Result<(), Status> {
-        let (Self { fields: [list, field], index, bytes, has_excess }, max) = (self, topic.message_bytes_max);
+        let Self { fields: [list, field], index, bytes, has_excess, uncompactable } = self;
+        if let Some((index, (field, problem))) = uncompactable.filter(|_| topic.is_compacted) {
+            return Err(invalid(format!("{list}[{index}].{field}"), problem));
+        }
+        let max = topic.message_bytes_max;
         if bytes as u64 > max {
             let excess =
                 has_excess.then(|| format!(" with the key and headers beyond {KEY_AND_HEADERS_BYTES}"));
@@ -84,6 +107,46 @@ impl LargestPayload {
         }
         Ok(())
     }
+}
+
+/// Returns the reason why a compacted topic rejects `message`, apart from its size.
+fn uncompactable(message: &Message) -> Option<Violation> {
+    if message.is_delayed() {
+        return Some((if message.delay.is_some() { "delay" } else { "deliver_at" }, NOT_DELAYABLE));
+    }
+    message.key_bytes().is_none().then_some(NO_KEY)
+}
+
+/// Checks that a message for a compacted topic has a key, and is not delayed.
+pub(crate) fn compactable(index: usize, message: &Message, topic: &TopicInfo) -> Result<(), Status> {
+    match uncompactable(message).filter(|_| topic.is_compacted) {
+        Some((field, problem)) => Err(invalid(format!("messages[{index}].{field}"), problem)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the topic accepts a payload in chunks. `field` names that payload in the error.
+pub(crate) fn chunks_of_topic(field: &str, topic: &TopicInfo, inline_max: u64) -> Result<(), Status> {
+    if topic.is_compacted {
+        return Err(invalid(
+            field,
+            format!("must be at most {inline_max} bytes, because the topic is compacted"),
+        ));
+    }
+    Ok(())
+}
+
+/// Checks an effective ack level. The fence can discard a message until it has an ID, so it must not be acknowledged earlier.
+pub(crate) fn level_of_topic(level: AckLevel, topic: &TopicInfo) -> Result<(), Status> {
+    if topic.fences_pushes && level < AckLevel::Ordered {
+        let message = format!(
+            "ack_level is {}, but this compacted topic needs ORDERED or EVERYWHERE; omit it, or lower the topic's \
+             default_ack_level",
+            level_name(level)
+        );
+        return Err(failed_precondition(reason::REFUSED, message));
+    }
+    Ok(())
 }
 
 /// Checks a message's payload against the topic's size limit.

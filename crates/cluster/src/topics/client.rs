@@ -8,7 +8,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{AckLevel, SavedProducer, Topic, TopicOptions};
+use trunkline_api::v1::{AckLevel, CleanupPolicy, SavedProducer, Topic, TopicOptions};
 use trunkline_api::{Code, Message, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
@@ -34,6 +34,15 @@ use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
 
+/// Returns the ack level of the pushes that specify none.
+pub(super) fn default_level(options: &TopicOptions) -> AckLevel {
+    match options.default_ack_level() {
+        AckLevel::Unspecified if options.is_compacted() => AckLevel::Ordered,
+        AckLevel::Unspecified => AckLevel::Local,
+        level => level,
+    }
+}
+
 /// Returns the first option that is set in `requested`, and has another value in `stored`.
 fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&'static str> {
     // The default value of a field means that it is not set.
@@ -58,8 +67,13 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         retain_forever,
         kafka_local_acks,
         kafka_settings,
+        cleanup_policy,
+        tombstone_retention,
+        compaction_lag_min,
+        compaction_lag_max,
     } = requested;
-    let stored_level = i32::from(stored.default_ack_level().max(AckLevel::Local));
+    let stored_level = i32::from(default_level(stored));
+    let stored_policy = i32::from(stored.cleanup_policy().max(CleanupPolicy::Delete));
     let options = [
         ("default_ack_level", conflicts(default_ack_level, &stored_level)),
         ("message_bytes_max", conflicts(message_bytes_max, &stored.message_bytes_max)),
@@ -74,6 +88,10 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         ("partitions", conflicts(partitions, &stored.partition_count().get())),
         ("partitions_lost_below", conflicts(partitions_lost_below, &stored.partitions_lost_below)),
         ("retain_forever", conflicts(retain_forever, &stored.retain_forever)),
+        ("cleanup_policy", conflicts(cleanup_policy, &stored_policy)),
+        ("tombstone_retention", conflicts(tombstone_retention, &stored.tombstone_retention)),
+        ("compaction_lag_min", conflicts(compaction_lag_min, &stored.compaction_lag_min)),
+        ("compaction_lag_max", conflicts(compaction_lag_max, &stored.compaction_lag_max)),
         ("kafka_local_acks", conflicts(kafka_local_acks, &stored.kafka_local_acks)),
         (
             "kafka_settings",
@@ -618,17 +636,24 @@ impl TopicClient {
     ///
     /// # Errors
     /// - `NOT_FOUND` if the topic does not exist, or `INVALID_ARGUMENT`.
+    /// - `FAILED_PRECONDITION` if it adds partitions to a compacted topic without `confirm_moved_keys`.
     /// - `RESOURCE_EXHAUSTED` with reason `QUOTA_EXCEEDED` if a prefix quota does not allow the new retention or partitions.
     pub async fn update(
         &self,
         name: &TopicName,
         options: TopicOptions,
         update_mask: Vec<String>,
+        confirm_moved_keys: bool,
         deadline: Instant,
     ) -> Result<OrderUpdateTopicResponse, Status> {
         let (envelope, options) = (Some(self.ctx().envelope()), Some(options));
-        let mut request =
-            OrderUpdateTopicRequest { envelope, name: name.as_str().to_owned(), options, update_mask };
+        let mut request = OrderUpdateTopicRequest {
+            envelope,
+            name: name.as_str().to_owned(),
+            options,
+            update_mask,
+            confirm_moved_keys,
+        };
         let limits = TopicLimits::new(&self.ctx().map().policy, name);
         if !limits.is_empty() {
             let topic = self.find_confirmed(name, deadline).await?.topic;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
-use trunkline_api::v1::TopicOptions;
+use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 use trunkline_api::{Status, status};
 use trunkline_types::TopicName;
 use trunkline_types::access::{AccessPolicy, PrefixQuota, TopicPrefix};
@@ -33,6 +33,11 @@ pub(super) enum PrefixQuotaError {
     Age { field: &'static str, value: Duration, prefix: TopicPrefix, limit: Duration },
     #[error("options.retain_forever is set, but the quota of prefix \"{prefix}\" allows a retention of at most {}", duration::format(*.limit))]
     Forever { prefix: TopicPrefix, limit: Duration },
+    #[error(
+        "options.cleanup_policy is COMPACT, which keeps each key forever, but the quota of prefix \"{prefix}\" limits the \
+         retention; use COMPACT_AND_DELETE, or a quota on the stored bytes, which deletes nothing"
+    )]
+    Compact { prefix: TopicPrefix },
     #[error(
         "options.retention_bytes is {value}, but the quota of prefix \"{prefix}\" allows at most {limit}"
     )]
@@ -130,6 +135,13 @@ impl TopicLimits {
         partitions: u32,
         is_changed: impl Fn(&str) -> bool,
     ) -> Result<(), PrefixQuotaError> {
+        let limiting = self.age.as_ref().map(|age| &age.1).or(self.bytes.as_ref().map(|bytes| &bytes.1));
+        if let Some(prefix) = limiting
+            && is_changed("cleanup_policy")
+            && options.cleanup_policy() == CleanupPolicy::Compact
+        {
+            return Err(PrefixQuotaError::Compact { prefix: prefix.clone() });
+        }
         if let Some((limit, prefix)) = self.age.clone() {
             if is_changed("retention_age") && options.retain_forever {
                 return Err(PrefixQuotaError::Forever { prefix, limit });
@@ -197,6 +209,7 @@ fn limits<'a, T: 'a>(
 fn differs(field: &str, old: &TopicOptions, new: &TopicOptions) -> bool {
     match field {
         "retention_age" => old.retention_age != new.retention_age || old.retain_forever != new.retain_forever,
+        "cleanup_policy" => old.cleanup_policy != new.cleanup_policy,
         "retention_bytes" => old.retention_bytes != new.retention_bytes,
         _ => {
             old.retain_until_acknowledged != new.retain_until_acknowledged

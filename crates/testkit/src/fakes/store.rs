@@ -39,6 +39,8 @@ pub enum AppendBehavior {
     Hang,
     /// Stores every record and reports it as a duplicate.
     Duplicates,
+    /// Stores every record, and then reports a write conflict that this store has won.
+    Conflict(trunkline_types::NodeId),
     /// Rejects every record.
     Reject(Status),
     /// Rejects the records of this topic and stores the others.
@@ -325,6 +327,10 @@ impl FakeStore {
             }
             AppendBehavior::Silent => return Vec::new(),
             AppendBehavior::Duplicates => return vec![stored, whole(Kind::Duplicate(Duplicate {}))],
+            AppendBehavior::Conflict(writer) => {
+                let conflict = trunkline_wire::internal::Conflict { writer: writer.0 };
+                return vec![stored, whole(Kind::Conflict(conflict))];
+            }
             AppendBehavior::Reach(reach) => *reach,
             _ => AckLevel::Everywhere,
         };

@@ -311,6 +311,7 @@ impl FakeTopics {
             commit_time_ms: state.commit_time_ms,
             delayed_messages: 0,
             partitions,
+            compaction: None,
         }
     }
 
@@ -455,6 +456,7 @@ impl FakeTopics {
             lost: lost == Some(from),
             unknown_topic: false,
             topic_deleted: messages.is_deleted,
+            ..ReadResponse::default()
         }
     }
 
@@ -526,6 +528,7 @@ impl FakeTopics {
                 earliest: read.earliest,
                 stats: (!read.unknown_topic).then(|| TopicStats { retained_messages, ..Default::default() }),
                 commit_time_ms: time.commit_time_ms,
+                ..TopicDescription::default()
             }
         };
         DescribeTopicsResponse { topics: queries.iter().map(describe).collect() }

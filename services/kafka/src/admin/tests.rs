@@ -205,6 +205,17 @@ async fn deleting_all_other_settings_updates_the_topic_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compacted_topic_gets_no_partitions() {
+    let (call, topics, cluster) = start();
+    create(&call, &topics, vec![new_topic(&[("cleanup.policy", "compact")])], false).await;
+    let new = NewPartitions { name: "t".to_owned(), count: 100, assignments: None };
+    let request = CreatePartitionsRequest { topics: vec![new], timeout_ms: 0, validate_only: false };
+    let response = create_partitions(&call, &topics, request).await;
+    assert_eq!(response.results[0].error_code, ErrorCode::POLICY_VIOLATION);
+    assert!(cluster.lock().unwrap().masks.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
 async fn records_are_deleted_below_an_offset() {
     let refused = (-1, ErrorCode::POLICY_VIOLATION);
     let trimmed = [(0, ErrorCode::NONE), (100, ErrorCode::NONE), (-1, ErrorCode::OFFSET_OUT_OF_RANGE)];

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
+use futures::future::poll_immediate;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -12,8 +13,8 @@ use trunkline_api::{Status, status};
 use trunkline_kafka_wire::frame::{Decoded, RequestHead};
 use trunkline_kafka_wire::messages::ApiVersionsResponse;
 use trunkline_kafka_wire::{AnyRequest, AnyResponse, ApiKey, ENTRY_BYTES_MAX, ErrorCode};
-use trunkline_rpc::Reservation;
 use trunkline_rpc::budget::counted;
+use trunkline_rpc::{ConnectionState, Reservation};
 use trunkline_transport::admission::Call;
 use trunkline_types::limits::{DEADLINE_MAX, REQUEST_ENTRIES_MAX};
 
@@ -95,6 +96,9 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     /// Waits for the first byte of a request, and then for the end of the throttle time.
     async fn wait_for_request(&mut self) -> Result<(), Status> {
+        if poll_immediate(self.input.fill_buf()).await.is_none() {
+            self.session.set_state(ConnectionState::Open);
+        }
         loop {
             match timeout(IDLE_TIMEOUT, self.input.fill_buf()).await {
                 Ok(Ok([_, ..])) => break,
@@ -102,6 +106,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 _ => return Err(status::cancelled()),
             }
         }
+        self.session.set_state(ConnectionState::Unknown);
         let until = *self.session.throttled_until();
         if until > Instant::now() {
             sleep_until(until).await;

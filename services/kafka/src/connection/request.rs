@@ -47,7 +47,8 @@ impl AdmittedRequest {
         let Self { api, head, decoded, in_flight, memory, permit } = self;
         let (service, started) = (&session.service, Instant::now());
         let view = service.view.borrow().clone();
-        let context = in_flight.context(started + CALL_TIMEOUT, None);
+        let mut context = in_flight.context(started + CALL_TIMEOUT, None);
+        context.caller.connection = (api == ApiKey::Produce).then(|| session.state.subscribe());
         let call = Call::new(service.backend.clone(), view, context, head.version, decoded.client_id);
         let is_silent = matches!(&decoded.request, AnyRequest::Produce(request) if request.acks == 0);
 

@@ -19,6 +19,7 @@ pub(super) struct Destination {
     pub(super) partitions: u32,
     pub(super) local_acks: bool,
     pub(super) everywhere: bool,
+    pub(super) fenced: bool,
     /// `max.message.bytes`, which limits the compressed batch.
     pub(super) bytes_max: usize,
     pub(super) rules: BatchRules,
@@ -76,7 +77,7 @@ impl Destination {
             batch.producer_sequence = u64::try_from(summary.sequence).map_or(0, |sequence| sequence + 1);
             batch.sequence_wraps = true;
         }
-        let level = if acks == 0 || self.local_acks {
+        let level = if (acks == 0 && !self.fenced) || self.local_acks {
             AckLevel::Local
         } else if acks == -1 && self.everywhere {
             AckLevel::Everywhere
@@ -84,7 +85,7 @@ impl Destination {
             AckLevel::Ordered
         };
         if level != AckLevel::Local && !call.view.is_leader {
-            let message = "this datacenter is cut off, and accepts only writes with local acks or acks=0";
+            let message = "this datacenter is cut off, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
         Ok(PushStreamRequest {

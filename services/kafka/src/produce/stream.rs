@@ -49,6 +49,7 @@ impl BatchStream {
         let caller = Caller {
             address: client.address,
             is_connection: true,
+            connection: client.connection.clone(),
             ..Caller::new(client.authentication.clone())
         };
         let task = StreamTask {

@@ -76,6 +76,7 @@ impl Fixture {
                 partitions: 1,
                 local_acks: name == "local",
                 everywhere: name == "everywhere",
+                fenced: name == "compacted",
                 bytes_max: 500,
                 rules: BatchRules::default(),
             };
@@ -167,6 +168,13 @@ async fn only_acks_all_waits_for_every_datacenter() {
             .map(PushStreamRequest::ack_level)
             .eq([AckLevel::Everywhere, AckLevel::Ordered])
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn fenced_topic_takes_acks_0_at_ordered() {
+    let fixture = Fixture::new();
+    fixture.produce(ProduceRequest { acks: 0, ..request("compacted") }).await;
+    assert_eq!(fixture.received()[0].ack_level(), AckLevel::Ordered);
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,6 +8,9 @@ use self::Kind::{Boolean, Choice, GzipLevel, Int, Long, Policies, Ratio, Replica
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const RETENTION_BYTES: &str = "retention.bytes";
 pub(super) const RETENTION_MS: &str = "retention.ms";
+pub(super) const TOMBSTONE_MS: &str = "delete.retention.ms";
+pub(super) const LAG_MIN_MS: &str = "min.compaction.lag.ms";
+pub(super) const LAG_MAX_MS: &str = "max.compaction.lag.ms";
 pub(super) const COMPRESSION_TYPE: &str = "compression.type";
 pub(super) const RECORD_BYTES_MAX: &str = "max.decompressed.message.bytes";
 /// Our own setting, for `TopicOptions.kafka_local_acks`.
@@ -23,7 +26,7 @@ pub(crate) const SETTINGS: [(&str, Kind, &str); 38] = [
     ("compression.lz4.level", Int(1, 17), "9"),
     (COMPRESSION_TYPE, Choice(&["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"]), "producer"),
     ("compression.zstd.level", Int(-131_072, 22), "3"),
-    ("delete.retention.ms", Long(0), "86400000"),
+    (TOMBSTONE_MS, Long(0), "86400000"),
     ("errors.deadletterqueue.group.enable", Boolean, "false"),
     ("file.delete.delay.ms", Long(0), "60000"),
     ("flush.messages", Long(1), LONG_MAX),
@@ -33,14 +36,14 @@ pub(crate) const SETTINGS: [(&str, Kind, &str); 38] = [
     ("leader.replication.throttled.replicas", Replicas, ""),
     ("local.retention.bytes", Long(-2), "-2"),
     ("local.retention.ms", Long(-2), "-2"),
-    ("max.compaction.lag.ms", Long(1), LONG_MAX),
+    (LAG_MAX_MS, Long(1), LONG_MAX),
     (RECORD_BYTES_MAX, Int(1, 2_147_483_639), "100000000"),
     ("max.message.bytes", Int(0, i32::MAX), "1048588"),
     ("message.timestamp.after.max.ms", Long(0), "3600000"),
     ("message.timestamp.before.max.ms", Long(0), LONG_MAX),
     ("message.timestamp.type", Choice(&["CreateTime", "LogAppendTime"]), "CreateTime"),
     ("min.cleanable.dirty.ratio", Ratio, "0.5"),
-    ("min.compaction.lag.ms", Long(0), "0"),
+    (LAG_MIN_MS, Long(0), "0"),
     ("min.insync.replicas", Int(1, i32::MAX), "1"),
     ("preallocate", Boolean, "false"),
     ("remote.copy.lag.bytes", Long(-1), "-1"),

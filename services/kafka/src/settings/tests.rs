@@ -71,9 +71,41 @@ fn retention_is_applied_and_reported_as_it_was_set() {
 }
 
 #[test]
+fn compaction_settings_are_clamped_and_reported_as_they_were_set() {
+    let max = i64::MAX.to_string();
+    let set = settings(&[
+        (CLEANUP_POLICY, "delete,compact"),
+        (TOMBSTONE_MS, max.as_str()),
+        (LAG_MIN_MS, "5000"),
+        (LAG_MAX_MS, max.as_str()),
+    ]);
+    let options = set.options();
+    assert_eq!((set.check(), options.cleanup_policy()), (Ok(()), CleanupPolicy::CompactAndDelete));
+    let times = [options.tombstone_retention, options.compaction_lag_min, options.compaction_lag_max];
+    let expected = [Some(RETENTION_AGE_MAX), Some(Duration::from_secs(5)), None];
+    assert_eq!(times.map(|time| time.and_then(to_std)), expected);
+    assert_eq!(Settings::of(&options), set);
+}
+
+#[test]
+fn native_compaction_is_reported() {
+    let native = TopicOptions {
+        cleanup_policy: CleanupPolicy::Compact.into(),
+        retain_forever: true,
+        compaction_lag_max: Duration::from_secs(2).try_into().ok(),
+        ..TopicOptions::default()
+    };
+    assert_eq!(Settings::of(&native), settings(&[(CLEANUP_POLICY, "compact"), (LAG_MAX_MS, "2000")]));
+    let stored = settings(&[(CLEANUP_POLICY, "compact")]).options();
+    let reverted = TopicOptions { cleanup_policy: CleanupPolicy::Delete.into(), ..stored };
+    assert_eq!(Settings::of(&reverted), settings(&[(CLEANUP_POLICY, "delete"), (RETENTION_MS, "-1")]));
+}
+
+#[test]
 fn native_options_override_stored_settings() {
     let stored = settings(&[(CLEANUP_POLICY, "compact"), (COMPRESSION_TYPE, "gzip")]).options();
     let changed = TopicOptions {
+        cleanup_policy: CleanupPolicy::CompactAndDelete.into(),
         retain_forever: false,
         retention_age: Duration::from_secs(2).try_into().ok(),
         compression: Compression::Unspecified.into(),
@@ -92,5 +124,6 @@ fn mask_names_only_the_affected_options() {
     let other = settings(&[(RETENTION_MS, "5000"), ("segment.ms", "1")]);
     assert_eq!(other.update_mask(&old), ["kafka_settings.segment.ms"]);
     let compacted = settings(&[(RETENTION_MS, "5000"), (CLEANUP_POLICY, "compact")]).update_mask(&old);
-    assert_eq!(compacted[3..], ["retention_age", "retention_bytes"]);
+    assert_eq!(compacted[0], "cleanup_policy");
+    assert_eq!(compacted[4..], ["retention_age", "retention_bytes"]);
 }

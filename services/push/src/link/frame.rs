@@ -54,6 +54,7 @@ impl Entry {
         // Kafka's clients show the push time only for a batch without timestamps.
         self.pushes.first().is_some_and(|first| first.has_timestamps == push.has_timestamps)
             && self.tagged.level == tagged.level
+            && self.tagged.fenced == tagged.fenced
             && (self.tagged.traceparent.is_empty() || tagged.traceparent.is_empty())
             && self.count + push.messages.len() <= BATCH_MESSAGES_MAX
             && self.bytes + push.bytes <= SHARED_BATCH_BYTES_MAX
@@ -95,6 +96,7 @@ impl Frame {
             permit,
             push_stream,
             rejects_following,
+            fenced,
             span,
             ..
         } = append;
@@ -111,6 +113,7 @@ impl Frame {
             timeout_ms: timeout_ms(deadline),
             push_stream,
             rejects_following,
+            fenced,
             ..TaggedBatch::default()
         };
         match content {
@@ -215,6 +218,7 @@ mod tests {
             stream: AppendStreamId { node: NodeId(1), incarnation: Incarnation::default(), number: 1 },
             push_stream: 0,
             rejects_following: false,
+            fenced: false,
             span: None,
         }
     }
@@ -243,6 +247,7 @@ mod tests {
             ("another principal", append_to(TOPIC, 7, two()), unrelated),
             ("a stream", Append { push_stream: 1, ..append(two()) }, unrelated),
             ("another level", Append { level: AckLevel::Ordered, ..append(two()) }, kept_in_order),
+            ("a fence", Append { fenced: true, ..append(two()) }, kept_in_order),
             ("timestamps", append(small(2, 0, true)), kept_in_order),
             ("an encoded batch", append(encoded), kept_in_order),
         ] {

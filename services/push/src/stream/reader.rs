@@ -389,7 +389,7 @@ impl<'a> Reader<'a> {
         submission.indexes.end += checked.count() as u64;
         submission.parts.push(Part::of_one_batch(partition, checked.members(self.next)));
         self.next = submission.indexes.end;
-        if let Err(status) = checked.largest_payload().check(&submission.topic) {
+        if let Err(status) = checked.summary().check(&submission.topic) {
             self.submitter.reject(&submission, &PushError::Invalid(status)).await;
             return Ok(());
         }
@@ -438,6 +438,8 @@ impl<'a> Reader<'a> {
     ) -> Result<(), PushError> {
         let (options, topic) = (&self.ctx.options, submission.topic);
         validate::large(&large, options.inline_bytes_max.as_u64()).map_err(PushError::Invalid)?;
+        validate::chunks_of_topic("large.payload_bytes", &topic, options.inline_bytes_max.as_u64())
+            .map_err(PushError::Invalid)?;
         validate::large_of_topic(large.payload_bytes, topic.message_bytes_max).map_err(PushError::Invalid)?;
         let (quotas, caller) = (&self.ctx.stream_quotas, self.access.caller());
         let message = large.message.unwrap_or_default();
@@ -557,6 +559,7 @@ fn valid<M>(
 
 fn check(index: usize, message: &Message, topic: &TopicInfo, commit_ms: u64) -> Result<(), Status> {
     validate::message(index, message)?;
+    validate::compactable(index, message, topic)?;
     validate::delay_of_topic(format_args!("messages[{index}]"), message, commit_ms, topic)?;
     validate::payload_of_topic(index, message, topic.message_bytes_max)
 }

@@ -1,9 +1,11 @@
 //! Sends the batches of a PushStream to their coordinators, and keeps them in order (I8).
 
 use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::sync::Arc;
 
+use lru::LruCache;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -12,6 +14,7 @@ use trunkline_cluster::topics::TopicInfo;
 use trunkline_types::{Bucket, Lane, TopicId, TopicName};
 
 use super::access::StreamAccess;
+use super::fenced::FencedBatch;
 use super::whole::WholeBatch;
 use super::window::{StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
@@ -27,9 +30,12 @@ use crate::partitions::{Part, partition_id};
 use crate::progress::BatchProgress;
 use crate::spans::SendSpans;
 use crate::upload::ClientUpload;
+use crate::validate;
 
 /// Maximum number of coordinators that are tried for one upload, not counting stores that are not replicas.
 const UPLOAD_ATTEMPTS_MAX: usize = 3;
+/// Maximum number of topics for which a stream remembers whether they are fenced.
+const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(1_024).expect("not zero");
 
 /// The small messages of one request, or one large message. Either all of them are sent, or none.
 #[derive(Debug)]
@@ -79,6 +85,13 @@ struct LastSent {
     push_stream: u64,
 }
 
+/// The queues into which a [`Submitter`] writes.
+pub(super) struct Outputs<'a> {
+    pub(super) events: mpsc::Sender<StreamEvent<'a>>,
+    pub(super) updates: mpsc::Sender<AppendUpdate>,
+    pub(super) fenced: mpsc::Sender<Box<FencedBatch>>,
+}
+
 /// Passes every message of a stream to the writer exactly once, either as sent or as rejected.
 pub(super) struct Submitter<'a> {
     ctx: &'a PushContext,
@@ -87,7 +100,10 @@ pub(super) struct Submitter<'a> {
     spans: &'a SendSpans<'a>,
     events: mpsc::Sender<StreamEvent<'a>>,
     updates: mpsc::Sender<AppendUpdate>,
+    fenced: mpsc::Sender<Box<FencedBatch>>,
     broken: &'a CancellationToken,
+    /// Whether the last messages to each topic were fenced.
+    was_fenced: LruCache<TopicId, bool>,
     /// Has an entry for each bucket used so far.
     last_sent: BTreeMap<Bucket, LastSent>,
     /// The number of messages passed to the writer. They are always a prefix of the stream.
@@ -102,12 +118,24 @@ impl<'a> Submitter<'a> {
         access: &'a StreamAccess<'a>,
         window: &'a StreamWindow,
         spans: &'a SendSpans<'a>,
-        events: mpsc::Sender<StreamEvent<'a>>,
-        updates: mpsc::Sender<AppendUpdate>,
+        Outputs { events, updates, fenced }: Outputs<'a>,
         broken: &'a CancellationToken,
     ) -> Self {
-        let last_sent = BTreeMap::new();
-        Self { ctx, access, window, spans, events, updates, broken, last_sent, submitted: 0, next_batch: 0 }
+        let (was_fenced, last_sent) = (LruCache::sparse(TOPICS_MAX), BTreeMap::new());
+        Self {
+            ctx,
+            access,
+            window,
+            spans,
+            events,
+            updates,
+            fenced,
+            broken,
+            was_fenced,
+            last_sent,
+            submitted: 0,
+            next_batch: 0,
+        }
     }
 
     /// Returns the number of messages that have a result or will get one. No later message has been sent to a store.
@@ -219,6 +247,10 @@ impl<'a> Submitter<'a> {
     ) -> Result<(), PushError> {
         let count = submission.count();
         let level = submission.topic.effective_level(submission.requested_level);
+        if let Err(status) = validate::level_of_topic(level, &submission.topic) {
+            self.reject(&submission, &PushError::Invalid(status)).await;
+            return Ok(());
+        }
         let lane = if upload.is_some() { Lane::LARGE } else { Lane::SMALL };
         let owner = Owner::new(self.access.caller(), submission.topic.id);
         let (bytes, deadline) = (submission.bytes, submission.deadline);
@@ -229,7 +261,13 @@ impl<'a> Submitter<'a> {
                 return Ok(());
             }
         };
-        if route.iter().any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, count))
+        // Fenced batches take another path, so those on one path could overtake those on the other.
+        let fenced = submission.topic.fences_pushes;
+        let changes_path = self.was_fenced.put(submission.topic.id, fenced) == Some(!fenced);
+        if (changes_path && !self.window.is_idle(count))
+            || route
+                .iter()
+                .any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, count))
             || self.broken.is_cancelled()
         {
             self.reject(&submission, &PushError::RejectedToKeepOrder).await;
@@ -297,7 +335,8 @@ impl<'a> Submitter<'a> {
         }
     }
 
-    /// Registers each part with the writer, and then queues it on its coordinator's link.
+    /// Registers each part with the writer, and then queues it on its coordinator's link, or for the sender of
+    /// fenced batches.
     async fn append(
         &mut self,
         submission: Submission<'a>,
@@ -363,9 +402,15 @@ impl<'a> Submitter<'a> {
                 stream: coordinator.stream,
                 push_stream: self.last_sent[&id.bucket()].push_stream,
                 rejects_following: whole.is_some(),
+                fenced: topic.fences_pushes,
                 span,
             };
-            coordinator.link.append(append).await;
+            if append.fenced {
+                // This cannot fail, because the receiver lives as long as the stream.
+                let _ = self.fenced.send(Box::new(FencedBatch::new(append, id, count, since))).await;
+            } else {
+                coordinator.link.append(append).await;
+            }
         }
         // The link may have rejected the batch, and the writer would learn that only after the next one is sent.
         if let Some(whole) = whole.filter(|_| Instant::now() >= deadline) {

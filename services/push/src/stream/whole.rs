@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use trunkline_api::Code;
 use trunkline_api::status::metadata_of;
 use trunkline_api::v1::EncodedBatch;
 use trunkline_cluster::topics::LookupError;
@@ -58,6 +59,8 @@ impl WholeBatch {
             PushError::Denied(_)
             | PushError::StorageFull(_)
             | PushError::Rejected(Rejection::ProducerLimit, _) => false,
+            // The ack level is too low, because the gateway had not learned that the topic is compacted.
+            PushError::Invalid(status) if status.code() == Code::FailedPrecondition => true,
             // Kafka's clients also retry these, or split the batch. Only an idempotent producer expects order then.
             PushError::Invalid(status) => {
                 self.has_producer

@@ -42,6 +42,7 @@ async fn set_large_label(session: &Session) -> Result<(), Status> {
         topic: "a".to_owned(),
         options: Some(TopicOptions { labels, ..TopicOptions::default() }),
         update_mask: Some(FieldMask { paths: vec!["labels".to_owned()] }),
+        confirm_moved_keys: false,
     };
     session.call(topic_service::UPDATE_TOPIC, request).await.map(drop)
 }

@@ -6,7 +6,8 @@ use futures::future::join_all;
 use prost_types::FieldMask;
 use trunkline_api::status::{is_not_stored, metadata_of, reason, reason_of, retry_after};
 use trunkline_api::v1::{
-    AckLevel, CreateTopicRequest, DeleteTopicRequest, TopicOptions, UpdateTopicRequest, topic_service,
+    AckLevel, CleanupPolicy, CreateTopicRequest, DeleteTopicRequest, TopicOptions, UpdateTopicRequest,
+    topic_service,
 };
 use trunkline_api::{Code, Status};
 use trunkline_types::access::{AccessPolicy, PrefixQuota};
@@ -55,7 +56,12 @@ async fn create(session: &Session, topic: &str, options: TopicOptions) -> Result
 
 async fn update(session: &Session, options: TopicOptions, mask: &[&str]) -> Result<TopicOptions, Status> {
     let update_mask = Some(FieldMask { paths: mask.iter().map(|&path| path.to_owned()).collect() });
-    let request = UpdateTopicRequest { topic: "a.1".to_owned(), options: Some(options), update_mask };
+    let request = UpdateTopicRequest {
+        topic: "a.1".to_owned(),
+        options: Some(options),
+        update_mask,
+        confirm_moved_keys: false,
+    };
     let response = session.call(topic_service::UPDATE_TOPIC, request).await?;
     Ok(response.topic.and_then(|topic| topic.options).expect("options"))
 }
@@ -101,6 +107,21 @@ async fn concurrent_creations_stay_within_the_count() {
     assert_eq!(cluster.topics.created(), 3);
     let repeated = join_all((0..3).map(|_| create(&session, "b.1", retention(0, 0)))).await;
     assert!(repeated.iter().all(Result::is_ok), "{repeated:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retention_quota_rejects_a_topic_that_is_only_compacted() {
+    let (cluster, session) = start().await;
+    set_quotas(&cluster, &[("a.", retention_quota(60, 8 * MIB))]);
+    let with =
+        |policy: CleanupPolicy| TopicOptions { cleanup_policy: policy.into(), ..TopicOptions::default() };
+    let expected = "options.cleanup_policy is COMPACT";
+    assert_exceeded(create(&session, "a.1", with(CleanupPolicy::Compact)).await.err(), expected);
+    create(&session, "a.1", with(CleanupPolicy::CompactAndDelete)).await.expect("its messages expire");
+    assert_exceeded(
+        update(&session, with(CleanupPolicy::Compact), &["cleanup_policy"]).await.err(),
+        expected,
+    );
 }
 
 #[tokio::test(start_paused = true)]

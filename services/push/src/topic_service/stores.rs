@@ -1,7 +1,6 @@
 //! The parts of the topic calls that involve the topic's stores.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -61,12 +60,16 @@ async fn partition_info(
     deadline: Instant,
 ) -> Result<PartitionInfo, Status> {
     let ids = match found {
-        Some(found) => MessageId(found.earliest).max(MessageId::FIRST)..=MessageId(found.watermark),
+        Some(found) => id_range(found.earliest, found.watermark, found.compacted_below),
         None => readable_ids(ctx, id, MessageId(range.next_id), deadline).await?,
     };
     // The stores learn of a cancellation only after a few seconds.
     let stats = stats_of(found).map(|stats| TopicStats { delayed_messages: range.delayed_messages, ..stats });
-    Ok(PartitionInfo { watermark: ids.end().0, earliest: ids.start().0, stats })
+    Ok(PartitionInfo { stats, ..ids })
+}
+
+fn id_range(earliest: u64, watermark: u64, compacted_below: u64) -> PartitionInfo {
+    PartitionInfo { watermark, earliest: earliest.max(MessageId::FIRST.0), stats: None, compacted_below }
 }
 
 /// Returns the IDs from the earliest retained message to the watermark, as reported by the nearest replica that responds.
@@ -75,7 +78,7 @@ async fn readable_ids(
     topic: TopicId,
     next_id: MessageId,
     deadline: Instant,
-) -> Result<RangeInclusive<MessageId>, Status> {
+) -> Result<PartitionInfo, Status> {
     let map = ctx.map();
     let mut stores: Vec<_> = holders(&map, topic.bucket()).into_iter().map(|(store, _)| store).collect();
     stores.sort_by_key(|store| map.round_trip(&ctx.identity.datacenter, &store.datacenter));
@@ -85,10 +88,10 @@ async fn readable_ids(
         let options = trace::call_options(deadline.min(Instant::now() + STORE_TIMEOUT + round_trip));
         let peer = Peer::new(store.address.as_str(), TrafficClass::Calls);
         match ctx.network.call(&peer, store_service::READ, &request, options).await {
-            Ok(response) => return Ok(MessageId(response.earliest)..=MessageId(response.watermark)),
+            Ok(read) => return Ok(id_range(read.earliest, read.watermark, read.compacted_below)),
             Err(status) if is_retryable_elsewhere(&status) => {}
             // The replica does not have the topic yet, so there is nothing to read.
-            Err(status) if status.code() == Code::NotFound => return Ok(MessageId::FIRST..=MessageId(0)),
+            Err(status) if status.code() == Code::NotFound => return Ok(id_range(0, 0, 0)),
             Err(status) => return Err(status),
         }
     }
@@ -251,8 +254,10 @@ pub(super) async fn await_trim(
         if found.deleted {
             return Err(not_found("the topic has been deleted"));
         }
-        if found.earliest_id >= below.0 {
-            break MessageId(found.earliest_id);
+        let earliest =
+            MessageId(found.compaction.map_or(found.earliest_id, |compaction| compaction.earliest));
+        if earliest >= below {
+            break earliest;
         }
         if Instant::now() + 2 * TRIM_POLL_INTERVAL >= deadline {
             let message = "the trim is committed, and takes effect when every datacenter has the messages";

@@ -125,10 +125,15 @@ async fn submit<'a>(reader: &mut Reader<'a>, admitted: Admitted<'a>) -> Result<(
     let (ctx, topic) = (reader.ctx, submission.topic);
     let to_store =
         large.as_ref().map_or_else(|| checked.to_store(), |message| validate::to_store(message, 0));
-    let allowed =
-        checked.largest_payload().check(&topic).map_err(PushError::Invalid).and_then(|()| {
-            ctx.storage.admit(&submission.name, topic.id, [to_store]).map_err(PushError::from)
-        });
+    let valid = checked.summary().check(&topic).and_then(|()| match large {
+        Some(_) => {
+            validate::chunks_of_topic("batch.records[0].value", &topic, ctx.options.inline_bytes_max.as_u64())
+        }
+        None => Ok(()),
+    });
+    let allowed = valid
+        .map_err(PushError::Invalid)
+        .and_then(|()| ctx.storage.admit(&submission.name, topic.id, [to_store]).map_err(PushError::from));
     if let Err(error) = allowed {
         ctx.metrics.record_error(&error.clone().into());
         reader.submitter.reject(&submission, &error).await;

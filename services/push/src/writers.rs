@@ -1,0 +1,112 @@
+//! Remembers which store has won the last write conflict in each fenced partition, so that concurrent producers in all
+//! datacenters converge on one coordinator (ADR 41). Safety does not depend on this choice.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use lru::LruCache;
+use tokio::time::{Instant, timeout_at};
+use trunkline_ports::NodeContext;
+use trunkline_types::{NodeId, Role, TopicId};
+
+use crate::coordinator::{Coordinator, Coordinators};
+use crate::error::{PushError, Rejection};
+use crate::link::{Link, LinkState};
+use crate::metrics::Metrics;
+
+/// Maximum age of a fenced push that is sent again. A lost connection can look open, and its client may have written a
+/// newer value elsewhere.
+const RESEND_AGE_MAX: Duration = Duration::from_secs(3);
+/// A partition returns to its local coordinator after this time without a push.
+const IDLE_MAX: Duration = Duration::from_secs(10);
+/// Maximum time that a push waits for a new link to a writer.
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
+const PARTITIONS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
+
+/// Returns the time from which a fenced push that `arrived` then is not sent again.
+pub(crate) fn resend_deadline(arrived: Instant, deadline: Instant) -> Instant {
+    deadline.min(arrived + RESEND_AGE_MAX)
+}
+
+/// The writer of each partition that has had a recent conflict, and the links to those in other datacenters.
+#[derive(Debug)]
+pub(crate) struct Writers {
+    ctx: NodeContext,
+    coordinators: Coordinators,
+    metrics: Metrics,
+    /// Each writer with the time of its last use.
+    by_partition: Mutex<LruCache<TopicId, (NodeId, Instant)>>,
+    remote_links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+}
+
+impl Writers {
+    pub(crate) fn new(ctx: NodeContext, coordinators: Coordinators, metrics: Metrics) -> Self {
+        let by_partition = Mutex::new(LruCache::sparse(PARTITIONS_MAX));
+        Self { ctx, coordinators, metrics, by_partition, remote_links: Mutex::default() }
+    }
+
+    /// Returns the writer of `partition`, or `None` if the bucket's local coordinator should take the push.
+    pub(crate) async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Coordinator> {
+        let (store, used_at) = *self.by_partition().get(&partition)?;
+        let found = if used_at.elapsed() < IDLE_MAX { self.connect(store, deadline).await } else { None };
+        if found.is_none() {
+            self.forget(partition, store);
+        }
+        found
+    }
+
+    /// Records that a batch is sent to a `store` that [`Self::find`] has returned.
+    pub(crate) fn record_append(&self, partition: TopicId, store: NodeId) {
+        if let Some((_, used_at)) = self.by_partition().get_mut(&partition) {
+            *used_at = Instant::now();
+        }
+        if self.coordinators.link(store).is_none() {
+            self.metrics.record_remote_append();
+        }
+    }
+
+    /// Records that a fenced batch has failed at `store`.
+    pub(crate) fn record_failure(&self, partition: TopicId, store: NodeId, error: &PushError) {
+        if let PushError::Rejected(Rejection::Conflict(writer), _) = error {
+            self.metrics.record_write_conflict();
+            if let Some(writer) = writer.filter(|writer| *writer != store) {
+                self.by_partition().put(partition, (writer, Instant::now()));
+            }
+        } else if error.depends_on_store() {
+            self.forget(partition, store);
+        }
+    }
+
+    /// Returns `partition` to its local coordinator, if `store` is its writer.
+    pub(crate) fn forget(&self, partition: TopicId, store: NodeId) {
+        let mut writers = self.by_partition();
+        if writers.peek(&partition).is_some_and(|(writer, _)| *writer == store) {
+            writers.pop(&partition);
+        }
+    }
+
+    async fn connect(&self, store: NodeId, deadline: Instant) -> Option<Coordinator> {
+        let link = self.coordinators.link(store).or_else(|| self.remote_link(store))?;
+        let (mut state, now) = (link.watch(), Instant::now());
+        // Leave time for the local coordinator.
+        let until = now + CONNECT_WAIT_MAX.min(deadline.saturating_duration_since(now) / 2);
+        let _ = timeout_at(until, state.wait_for(|state| *state != LinkState::Connecting)).await;
+        Some(Coordinator { stream: link.stream()?, link })
+    }
+
+    /// Returns the link to a store of another datacenter, and closes those to stores that have left the cluster map.
+    fn remote_link(&self, store: NodeId) -> Option<Arc<Link>> {
+        let map = self.ctx.map();
+        let find = |id: NodeId| map.members_of(Role::MessageStore).find(|node| node.id == id);
+        let mut links = self.remote_links.lock().unwrap_or_else(PoisonError::into_inner);
+        links.retain(|id, link| find(*id).is_some_and(|node| node.address == link.address()));
+        let node = find(store)?;
+        Some(links.entry(store).or_insert_with(|| Arc::new(Link::start(&self.ctx, node))).clone())
+    }
+
+    fn by_partition(&self) -> MutexGuard<'_, LruCache<TopicId, (NodeId, Instant)>> {
+        self.by_partition.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
