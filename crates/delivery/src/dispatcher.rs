@@ -13,6 +13,7 @@
 //! - The message has expired, and a client has acknowledged the expired range.
 //! - The subscription skips the message, because it was redriven to another one, is a copy of a message that the
 //!   subscription has finished, does not match the filter, or is past its TTL. The module `skips` decides that.
+//! - Compaction has removed the message.
 //!
 //! An unacknowledged message is redelivered at its client's next Pop, after a nack, at its ack deadline, or
 //! when its Consume stream ends. A new dispatcher starts from the committed acknowledgements only. Ack mode
@@ -86,7 +87,7 @@ pub use effect::{
 };
 pub use locality::Locality;
 pub use packed::{pack, unpack};
-pub use payload::{BatchSize, Payload, Redrive};
+pub use payload::{BatchSize, Payload, Redrive, with_ids};
 pub use policy::{AckMode, KeyDelivery, Policy, Retry};
 
 use crate::position::{AckSummary, StoredErrors};
@@ -398,7 +399,7 @@ impl<M: Payload> Dispatcher<M> {
             }
             Event::Read { number, first_id, messages, has_more, earliest } => {
                 prefetcher.on_trimmed(earliest, ledger);
-                let messages = first_id.up_to(MessageId::MAX).zip(messages);
+                let messages = with_ids(first_id, messages);
                 // The end of one partition is not the end of the others.
                 let has_more = has_more || !ledger.merge().is_identity();
                 prefetcher.on_read(now_ms, number, messages, has_more, ledger, skips);

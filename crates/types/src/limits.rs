@@ -69,6 +69,8 @@ pub const POP_MESSAGES_MAX: usize = 1_000;
 pub const POP_BYTES_MAX: usize = 4 * MIB;
 /// Maximum number of messages that one Read may request.
 pub const READ_MESSAGES_MAX: usize = 1_000;
+/// The same limit for a Read with `accept_gaps`.
+pub const READ_WITH_GAPS_MESSAGES_MAX: usize = 10_000;
 /// Maximum number of bytes that one Read may request.
 pub const READ_BYTES_MAX: usize = 4 * MIB;
 /// Maximum number of partitions in one `ReadBatches` or `FindIds` call.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes};
-use trunkline_api::batch::{RecordBatch, empty_batch};
+use trunkline_api::batch::{Summary, empty_batch};
 use trunkline_api::v1::{self, log_service};
 use trunkline_api::{Status, status};
 use trunkline_kafka_wire::messages::{FetchPartition, FetchRequest, FetchResponse, FetchResult};
@@ -204,8 +204,8 @@ impl Reader<'_> {
     }
 }
 
-fn is_zstd(records: &Bytes) -> bool {
-    RecordBatch::parse(records.clone()).is_ok_and(|batch| batch.compression() == v1::Compression::Zstd)
+fn is_zstd(records: &[u8]) -> bool {
+    Summary::of(records).is_some_and(|header| header.compression == Some(v1::Compression::Zstd))
 }
 
 /// Returns the first [`PREFIX_BYTES`] of a batch whose first message is `id`.

@@ -44,6 +44,7 @@ use self::dedup_keys::{DedupKeyAllocator, with_origin};
 use self::spans::CopySpans;
 use crate::calls::access::{AccessControl, copied_bytes};
 use crate::error::PopError;
+use crate::reading::keys::reject_compacted;
 use crate::stores::append::{Push, PushOutcome, compression_of};
 use crate::stores::memory::{CachedMessage, MemoryBudget, MemoryReservation};
 
@@ -194,6 +195,7 @@ impl DeadLetterPublisher {
             Some(topic) => topic,
             None => self.topics.find_or_create(&batch.to, &batch.owner, deadline).await?.0,
         };
+        reject_compacted(&self.topics, &batch.to, &batch.owner, deadline).await?;
         let compression = compression_of(&self.topics, &batch.to, &batch.owner, deadline).await;
         let cluster = self.peers.ctx().map().cluster;
         // A redrive compares the push time with the commit time. If this is 0, the push uses this server's clock.

@@ -86,6 +86,10 @@ pub(crate) enum PopError {
         "topic {0} is not being restored: its restore is complete, or it was created without BeginRestore"
     )]
     NotRestoring(TopicName),
+    #[error("topic {0} is not compacted, so its keys have no index; set its cleanup_policy, or use Read")]
+    NotCompacted(TopicName),
+    #[error("topic {0} is compacted, and accepts neither dead letters nor redriven messages")]
+    Compacted(TopicName),
     /// A Subscribe has stated an option that the existing subscription does not have. Holds the message.
     #[error("{0}")]
     OptionsDiffer(String),
@@ -248,6 +252,8 @@ impl PopError {
             Self::OptionsDiffer(_) => status::failed_precondition(reason::OPTIONS_DIFFER, message),
             Self::HasWebhook => status::failed_precondition(reason::HAS_WEBHOOK, message),
             Self::NotRestoring(_)
+            | Self::NotCompacted(_)
+            | Self::Compacted(_)
             | Self::TooManyFilters(_)
             | Self::WebhooksOff
             | Self::DestinationNotAllowed(..) => status::failed_precondition(reason::REFUSED, message),

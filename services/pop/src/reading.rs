@@ -1,6 +1,7 @@
 //! The Read call: reads one partition of a topic from a message ID or a time, without a subscription.
 
 pub(crate) mod fetching;
+pub(crate) mod keys;
 pub(crate) mod partitions;
 pub(crate) mod starts;
 
@@ -8,13 +9,13 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
-use trunkline_api::v1;
+use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::dispatcher::{BatchSize, Payload};
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::Caller;
 use trunkline_runtime::respond_by;
-use trunkline_types::limits::ENCODED_BATCH_RECORDS_MAX;
+use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::{MessageId, Partition, TopicId, TopicName};
 
 use crate::calls::access::AccessControl;
@@ -39,6 +40,8 @@ pub(crate) struct ResponseLimits {
     pub(crate) bytes_max: u64,
     /// The most messages that one entry may stand for. Only the first entry may exceed `messages_max`.
     pub(crate) batch_messages_max: u64,
+    /// Whether an entry may stand for messages whose IDs have gaps.
+    pub(crate) accepts_gaps: bool,
 }
 
 /// Handler of the Read call.
@@ -180,7 +183,8 @@ impl ReadHandler {
             if !batch.is_empty(from) || Instant::now() >= until {
                 // A read from the earliest message (`from` = 0) reports no expired range.
                 let requested = if request.from == 0 { from.max(batch.earliest) } else { from };
-                let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max };
+                let accepts_gaps = request.accept_gaps;
+                let limits = ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps };
                 let response = response(topic, partition.partition(), &batch, requested, limits);
                 return Ok((response, batch.decompressed_bytes));
             }
@@ -194,18 +198,29 @@ pub(crate) fn entries(
     mut messages: &[CachedMessage],
     limits: ResponseLimits,
 ) -> (Vec<v1::ReceivedMessage>, u64) {
-    let ResponseLimits { messages_max, bytes_max, batch_messages_max } = limits;
-    let (mut entries, mut count, mut bytes) = (Vec::new(), 0_u64, 0_u64);
+    let ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps } = limits;
+    let (mut entries, mut count, mut bytes, mut encoded) = (Vec::new(), 0_u64, 0_u64, 0_u64);
     while let Some(first) = messages.first() {
         let batch = first
             .starts_batch()
+            .or_else(|| first.starts_batch_with_gaps().filter(|_| accepts_gaps))
             .filter(|batch| batch.messages <= batch_messages_max && batch.bytes <= bytes_max);
         let needed = batch.unwrap_or_else(|| BatchSize { messages: 1, bytes: first.bytes() });
         if count > 0 && (count + needed.messages > messages_max || bytes + needed.bytes > bytes_max) {
             break;
         }
-        let whole = batch.and_then(|_| CachedMessage::whole_batch(messages.iter()));
+        let whole = batch.and_then(|_| {
+            CachedMessage::whole_batch(messages.iter())
+                .or_else(|| CachedMessage::whole_batch_with_gaps(messages))
+        });
         let (entry, length) = whole.unwrap_or_else(|| (first.received(), 1));
+        // Such a response can have more messages than there is room for their framing.
+        if accepts_gaps {
+            encoded += entry.encoded_len() as u64;
+            if count > 0 && encoded > RESPONSE_CONTENT_BYTES_MAX {
+                break;
+            }
+        }
         entries.push(entry);
         count += length as u64;
         bytes += messages[..length].iter().map(Payload::bytes).sum::<u64>();
@@ -224,7 +239,8 @@ fn response(
 ) -> v1::ReadResponse {
     let first = if batch.messages.is_empty() { batch.first_retained(from) } else { batch.first_id };
     let (messages, count) = entries(&batch.messages, limits);
-    let next = first + count;
+    let first_left_out = usize::try_from(count).ok().and_then(|count| batch.messages.get(count));
+    let next = first_left_out.map_or(batch.next(from), CachedMessage::id);
     let expired = if from < first {
         vec![v1::ExpiredRange {
             from: from.0,
@@ -235,5 +251,13 @@ fn response(
     } else {
         Vec::new()
     };
-    v1::ReadResponse { messages, next: next.0, watermark: batch.watermark.0, expired, topic_id: topic.0 }
+    v1::ReadResponse {
+        messages,
+        next: next.0,
+        watermark: batch.watermark.0,
+        expired,
+        topic_id: topic.0,
+        compacted_below: batch.compacted_below().0,
+        tombstones_removed_below: batch.tombstones_removed_below().0,
+    }
 }

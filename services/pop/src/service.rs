@@ -100,6 +100,8 @@ impl PopService for PopServer {
         Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
     const READ: Declaration<v1::ReadRequest> =
         Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::CONSUME, Audit::Denials);
+    const GET_KEY: Declaration<v1::GetKeyRequest> =
+        Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::CONSUME, Audit::Denials);
     const ACK: Declaration<v1::AckRequest> = on_deliveries!();
     const NACK: Declaration<v1::NackRequest> = on_deliveries!();
     const RELEASE: Declaration<v1::ReleaseRequest> = on_deliveries!();
@@ -383,6 +385,17 @@ impl PopService for PopServer {
         let response =
             self.reader.read_as(&self.access, caller, request, validate::deadline(&context)).await?;
         record_reads(&self.ctx.traces, caller, &topic, response.messages.iter());
+        Ok(response)
+    }
+
+    async fn get_key(
+        &self,
+        context: CallContext,
+        request: v1::GetKeyRequest,
+    ) -> Result<v1::GetKeyResponse, PopError> {
+        let (caller, deadline) = (&context.caller, validate::deadline(&context));
+        let response = self.reader.get_key(&self.access, caller, &request, deadline).await?;
+        record_reads(&self.ctx.traces, caller, &request.topic, response.message.iter());
         Ok(response)
     }
 

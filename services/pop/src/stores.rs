@@ -7,11 +7,13 @@
 pub(crate) mod append;
 mod batches;
 mod filtering;
+mod keys;
 mod lag;
 pub(crate) mod memory;
 pub(crate) mod partitions;
 pub(crate) mod payloads;
 mod ranges;
+mod read_batch;
 mod read_link;
 pub(crate) mod sizes;
 pub(crate) mod unopened;
@@ -25,26 +27,25 @@ use tokio::time::Instant;
 use tracing::warn;
 use trunkline_api::{Code, Status, retry};
 use trunkline_cluster::peers::{Candidate, PeerSelector, local};
-use trunkline_delivery::dispatcher::{Payload as _, pack, unpack};
+use trunkline_delivery::dispatcher::{pack, unpack};
 use trunkline_delivery::position::Filters;
 use trunkline_delivery::token::PrincipalTag;
 use trunkline_rpc::trace;
 use trunkline_types::limits::READ_MESSAGES_MAX;
-use trunkline_types::{MessageId, Partition, PartitionedId, TopicId};
+use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::order_service::FIND_TOPIC;
 use trunkline_wire::internal::store_service::{FIND_TIME, READ};
 use trunkline_wire::internal::{
-    CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, SelectedBatch, StoreFindTimeRequest,
+    CommitTimeRow, OrderFindTopicRequest, ReadRequest, ReadResponse, StoreFindTimeRequest,
     StoreFindTimeResponse,
 };
 
 use crate::error::PopError;
 use crate::metrics::Metrics;
 use crate::stores::read_link::{ReadLinks, ReadParams, SharedReadResult};
-use batches::{BatchCache, SharedBatch, SharedResponse};
+use batches::{BatchCache, SharedResponse};
 use lag::LagTracker;
-use memory::CachedMessage;
-use unopened::UnopenedBatch;
+pub(crate) use read_batch::ReadBatch;
 
 /// A message ID above all real ones, and far from overflowing. A read from it returns only the topic's
 /// bounds.
@@ -80,100 +81,6 @@ enum Form {
     Opened,
     /// In [`ReadBatch::unopened`].
     Unopened,
-}
-
-/// The result of a read: zero or more consecutive messages, and the topic's bounds.
-#[derive(Debug, Default)]
-pub(crate) struct ReadBatch {
-    /// The partition to which all IDs refer. [`StoreClient::bounds`] does not set it.
-    pub(crate) partition: Partition,
-    /// The ID of the first message.
-    pub(crate) first_id: MessageId,
-    pub(crate) messages: Vec<CachedMessage>,
-    /// The result of [`StoreClient::read_unopened`].
-    pub(crate) unopened: Vec<UnopenedBatch>,
-    /// The number of IDs that `unopened` covers, including those of lost messages.
-    unopened_count: u64,
-    /// The number of messages that the read's filter has left out of `messages`.
-    pub(crate) filtered: u64,
-    /// The size of all messages that were read, including those.
-    bytes: u64,
-    /// The uncompressed size of the batches that were decompressed for this read.
-    pub(crate) decompressed_bytes: u64,
-    /// The highest ID up to which the store can serve every message.
-    pub(crate) watermark: MessageId,
-    /// The highest ID in the store's index. [`StoreClient::bounds`] does not set it.
-    pub(crate) indexed: MessageId,
-    /// The lowest ID that has not expired.
-    pub(crate) earliest: MessageId,
-    /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
-    pub(crate) lost: bool,
-    /// The record that a restore has appended in place of that lost message, if there is one.
-    pub(crate) placeholder: Option<CachedMessage>,
-    /// The further ranges of [`StoreClient::read_ranges`], in order.
-    pub(crate) further: Vec<Self>,
-    /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
-    pub(crate) has_relative_times: bool,
-}
-
-impl ReadBatch {
-    /// Returns the number of messages that were read, including those that the filter has left out.
-    pub(crate) fn read_count(&self) -> u64 {
-        self.messages.len() as u64 + self.filtered + self.unopened_count
-    }
-
-    /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
-    pub(crate) fn first_retained(&self, from: MessageId) -> MessageId {
-        if self.lost { self.first_id + 1 } else { from.max(self.earliest) }
-    }
-
-    /// Returns whether the batch has neither messages nor expired or lost IDs for a reader at `from`.
-    pub(crate) fn is_empty(&self, from: MessageId) -> bool {
-        self.read_count() == 0 && self.first_retained(from) == from
-    }
-
-    /// Adds the `selected` messages of `batch`, up to the limits of `range` or the first placeholder. Returns whether it has
-    /// added all.
-    fn add_selected(
-        &mut self,
-        batch: &Arc<SharedBatch>,
-        selected: &SelectedBatch,
-        range: ReadRange<'_>,
-    ) -> bool {
-        let (start, count) = (self.messages.len(), self.read_count() + selected.count());
-        let messages_max =
-            if count <= range.messages_max + range.overrun_max { count } else { range.messages_max };
-        let is_complete = selected.selected().flatten().all(|offset| {
-            let id = PartitionedId {
-                partition: self.partition,
-                id: self.first_id.saturating_add(self.read_count()),
-            };
-            let message = CachedMessage::new(batch.clone(), offset, id);
-            self.read_count() < messages_max && self.add_message(message, range)
-        });
-        CachedMessage::detach_if_few(&mut self.messages[start..]);
-        is_complete
-    }
-
-    /// Adds the next message, or counts it as filtered. Returns `false` if the read ends before it.
-    fn add_message(&mut self, message: CachedMessage, range: ReadRange<'_>) -> bool {
-        if self.bytes + message.bytes() > range.bytes_max && message.id() > self.first_id {
-            return false;
-        }
-        self.bytes += message.bytes();
-        if range.filter.is_some_and(|filter| filtering::excludes(filter, &message)) {
-            self.filtered += 1;
-        } else if message.is_lost() {
-            // After other messages or an expired range, the next read reports it.
-            self.lost = message.id() == range.from;
-            self.placeholder = self.lost.then_some(message);
-            return false;
-        } else {
-            self.has_relative_times |= message.properties().relative_times.is_some();
-            self.messages.push(message);
-        }
-        true
-    }
 }
 
 /// The reason that no store could serve a read.
@@ -297,7 +204,7 @@ impl StoreClient {
         None
     }
 
-    /// Returns a batch without messages that has the topic's watermark and earliest ID.
+    /// Returns a batch without messages that has the topic's watermark, earliest ID and compacted part.
     ///
     /// The values come from the nearest store that knows the topic and has all its ordered messages, or else
     /// from the least lagging local store. Both are 0 if no store knows the topic, or if it is still empty
@@ -316,7 +223,8 @@ impl StoreClient {
                 Ok(response) if response.unknown_topic => responded = true,
                 Ok(response) => {
                     let (watermark, earliest) = (MessageId(response.watermark), MessageId(response.earliest));
-                    let bounds = ReadBatch { watermark, earliest, ..ReadBatch::default() };
+                    let compacted_below = MessageId(response.compacted_below);
+                    let bounds = ReadBatch { watermark, earliest, compacted_below, ..ReadBatch::default() };
                     if watermark >= MessageId(response.indexed) {
                         return Ok(bounds);
                     }
@@ -589,29 +497,21 @@ impl StoreClient {
         if response.unknown_topic {
             return ReadOutcome::UnknownTopic;
         }
-        let mut read = ReadBatch {
-            partition: range.topic.partition(),
-            first_id: MessageId(response.first_id),
-            watermark: MessageId(response.watermark),
-            indexed: MessageId(response.indexed),
-            earliest: MessageId(response.earliest),
-            lost: response.lost,
-            ..ReadBatch::default()
-        };
+        let mut read = ReadBatch::new(range.topic.partition(), response);
         for (index, selected) in response.batches.iter().enumerate() {
             // A shared response may exceed this caller's limits.
             if read.read_count() >= range.messages_max {
                 break;
             }
             let added = match form {
-                Form::Opened => shared.open(index, &self.decompressed).map(|batch| {
+                Form::Opened => shared.open(index, &self.decompressed).and_then(|batch| {
                     read.decompressed_bytes += batch.take_decompressed_bytes();
                     read.add_selected(batch, selected, range)
                 }),
                 Form::Unopened => read.add_unopened(selected).map(|()| true),
             };
             let Some(is_complete) = added else {
-                let id = read.first_id.saturating_add(read.read_count());
+                let id = read.next_id();
                 self.metrics.corrupt_records.inc();
                 warn!(topic = %range.topic, %id, store = %from.node, "corrupt record, trying another replica");
                 if id == read.first_id {

@@ -34,11 +34,12 @@ use crate::positions::ownership::{dead_letter_topic, owner_name};
 use crate::positions::{
     ChangeOutcome, ListFilter, NewSubscription, Owners, PositionClient, SubscriptionKey, position,
 };
+use crate::reading::keys::reject_compacted;
 use crate::reading::partitions;
 use crate::reading::starts::{Start, StartResolver};
 use crate::routing::DispatchRouter;
 use crate::stores::StoreClient;
-use crate::subscriptions::backlog::{PartitionLag, TotalLag, age};
+use crate::subscriptions::backlog::{PartitionLag, TotalLag, age, subtract_compacted};
 use crate::subscriptions::lag_scan::{LagScans, SubscriptionLag};
 use crate::subscriptions::requested_options::RequestedOptions;
 use crate::worker::diagnosis::{DescribeQuery, Described};
@@ -189,6 +190,9 @@ impl SubscriptionHandler {
             let partitions = self.resolve_start(name, topic, is_new, &options, deadline).await?;
             if let Some(to) = topic_to_create {
                 self.topics.find_or_create(&to, caller, deadline).await?;
+            }
+            if let Some(to) = options.dead_letter_topic() {
+                reject_compacted(&self.topics, &to, caller, deadline).await?;
             }
             Ok::<_, PopError>((lock, topic, partitions))
         };
@@ -413,7 +417,9 @@ impl SubscriptionHandler {
             (outstanding, attempted) = (reported.outstanding, attempted_partition(reported));
         }
         lags.iter_mut().zip(bounds).for_each(|(lag, bounds)| lag.set_bounds(bounds));
+        subtract_compacted(self.topics.client(), Vec::from_iter(&mut lags), deadline).await;
         self.find_ages(key.topic, &mut lags, deadline).await;
+        let dead_letters_blocked = self.dead_letters_blocked(stored, deadline).await.unwrap_or_default();
         let total = TotalLag::new(&lags);
         // `oldest_attempts` must describe `oldest_unacknowledged`.
         let attempted = attempted.and_then(|index| lags.get(index)?.oldest());
@@ -431,18 +437,27 @@ impl SubscriptionHandler {
             partition_count: u32::try_from(lags.len()).unwrap_or(u32::MAX),
             partitions: listed.iter().map(partition_status).collect(),
             dispatching_datacenter: dispatcher.map(|to| to.datacenter.clone()).unwrap_or_default(),
-            dead_letters_blocked: self.dead_letters_blocked(stored).unwrap_or_default(),
+            dead_letters_blocked,
             ..described.into_status(total.age)
         };
         status.stall = self.dispatch.webhooks().correct_stall(stored, status.stall.take());
         Ok((subscription, status))
     }
 
-    /// Returns the cause and the next step, if the access policy forbids the subscription's dead letters.
-    fn dead_letters_blocked(&self, stored: &StoredSubscription) -> Option<String> {
+    /// Returns the cause and the next step, if the access policy or their topic forbids the subscription's dead letters.
+    async fn dead_letters_blocked(&self, stored: &StoredSubscription, deadline: Instant) -> Option<String> {
         let (from, to) = (TopicName::new(stored.topic.as_str()).ok()?, dead_letter_topic(stored)?);
         let owner = self.access.owner(&stored.dead_letter_owner);
-        let denied = self.access.check_copy(&owner, &from, &to).err()?;
+        let Err(denied) = self.access.check_copy(&owner, &from, &to) else {
+            let until = deadline.min(Instant::now() + DESCRIBE_TIMEOUT);
+            let checked = reject_compacted(&self.topics, &to, &owner, until).await;
+            return matches!(checked, Err(PopError::Compacted(_))).then(|| {
+                format!(
+                    "Messages cannot move to topic {to}, because it is compacted. Choose another dead-letter topic with \
+                     `trunkline subscriptions update`."
+                )
+            });
+        };
         Some(format!(
             "Messages cannot move to topic {to} on behalf of the principal that set the dead-letter policy: {denied}. \
              To use another principal, set the policy again with `trunkline subscriptions update`."

@@ -4,6 +4,7 @@ mod access;
 mod batches;
 mod cluster;
 mod commits;
+mod compaction;
 mod consume;
 mod consumer_groups;
 mod coordinators;

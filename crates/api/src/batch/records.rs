@@ -140,13 +140,20 @@ impl Records {
         Reader(&self.data[start..]).record(self.base_timestamp).expect("`new` has checked the records")
     }
 
-    /// Appends the record at `offset` to `buffer`, with `new_offset` as its offset.
-    pub(super) fn copy_record(&self, offset: u32, new_offset: u32, buffer: &mut Vec<u8>) {
+    /// Appends the record at `offset` to `buffer`, with `new_offset` as its offset. `new_delta` replaces its distance from the
+    /// base timestamp.
+    pub(super) fn copy_record(
+        &self,
+        offset: u32,
+        new_offset: u32,
+        new_delta: Option<i64>,
+        buffer: &mut Vec<u8>,
+    ) {
         let split = || {
             let mut record = Reader(&self.data[self.entries[offset as usize].start as usize..]);
             let mut fields = Reader(record.bytes()??.get(1..)?);
             let (delta, _) = (fields.long()?, fields.int()?);
-            Some((delta, fields.0))
+            Some((new_delta.unwrap_or(delta), fields.0))
         };
         let (delta, rest) = split().expect("`new` has checked the records");
         put_number(signed(1 + number_bytes(delta) + number_bytes(new_offset.into()) + rest.len()), buffer);

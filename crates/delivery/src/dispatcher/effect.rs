@@ -148,7 +148,7 @@ impl Nack {
 pub struct NewMessages<M> {
     /// The ID of the first message or, if there is none, the ID at which the next read starts.
     pub first_id: MessageId,
-    /// Messages with consecutive IDs.
+    /// Messages and [gaps](super::Payload::removed) with consecutive IDs.
     pub messages: Vec<M>,
     /// Whether message `first_id` was declared lost. `messages` is then empty, and the next read starts after it.
     pub is_lost: bool,
@@ -258,7 +258,7 @@ pub enum Event<M> {
         number: u64,
         /// The ID of the first message.
         first_id: MessageId,
-        /// Messages with consecutive IDs. There may be none, or more than the read has requested.
+        /// Messages and [gaps](super::Payload::removed) with consecutive IDs. There may be none, or more than the read has requested.
         messages: Vec<M>,
         /// Whether the store has further messages after these.
         has_more: bool,

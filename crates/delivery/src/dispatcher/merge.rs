@@ -57,7 +57,7 @@ struct Source {
     ids: Range<MessageId>,
     /// All lower IDs are known to be removed by retention.
     earliest: MessageId,
-    /// The ID after the highest one that this dispatcher has acknowledged as expired or lost, or 0.
+    /// The ID after the highest one that this dispatcher has acknowledged as expired, lost or compacted, or 0.
     expired_end: MessageId,
 }
 
@@ -189,6 +189,14 @@ impl Merge {
         self.merged_run(packed..packed.saturating_add(1)).start
     }
 
+    /// Returns the merged IDs of those in `packed` that have a segment, in ascending order.
+    pub(crate) fn merged_ranges(
+        &self,
+        packed: Range<MessageId>,
+    ) -> impl Iterator<Item = Range<MessageId>> + '_ {
+        self.is_identity().then(|| packed.clone()).into_iter().chain(translate(&self.by_packed, packed))
+    }
+
     /// Returns the packed ID of a merged one, or `None` if it has no segment. Every unfinished message has one.
     pub(crate) fn packed(&self, merged: MessageId) -> Option<MessageId> {
         if self.is_identity() {
@@ -260,7 +268,7 @@ impl Merge {
         self.sources.iter().map(|source| source.expired_end).filter(|end| *end > MessageId(0))
     }
 
-    /// Records the acknowledgement of an expired range that ends before `packed_end`.
+    /// Records the acknowledgement of an expired range or a gap that ends before `packed_end`.
     pub(super) fn record_expired_end(&mut self, packed_end: MessageId) {
         if let Some(source) = self.source_of_mut(packed_end) {
             source.expired_end = source.expired_end.max(packed_end);

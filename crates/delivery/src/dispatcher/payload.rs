@@ -50,6 +50,12 @@ pub trait Payload: Clone {
         false
     }
 
+    /// Returns the number of consecutive IDs that compaction has removed, if this entry of a read stands for such a gap. For a
+    /// message, it is 0.
+    fn removed(&self) -> u64 {
+        0
+    }
+
     /// Returns the commit time at which the message's TTL ends, in Unix milliseconds, or `None` if it has no TTL.
     fn expire_time_ms(&self) -> Option<u64> {
         None
@@ -85,6 +91,21 @@ pub struct Redrive<'a> {
     pub previous_id: MessageId,
     /// The end of that message's TTL, in Unix milliseconds.
     pub previous_expire_time_ms: Option<u64>,
+}
+
+/// Pairs the entries of a read with their IDs, which start at `first_id`. A [gap](Payload::removed) gets its first ID.
+pub fn with_ids<M: Payload>(first_id: MessageId, entries: Vec<M>) -> impl Iterator<Item = (MessageId, M)> {
+    let mut next = first_id;
+    entries.into_iter().map(move |entry| {
+        let id = next;
+        next += entry.removed().max(1);
+        (id, entry)
+    })
+}
+
+/// Returns the number of IDs that the entries of a read cover.
+pub(super) fn id_count(entries: &[impl Payload]) -> u64 {
+    entries.iter().map(|entry| entry.removed().max(1)).sum()
 }
 
 /// Returns the memory in bytes that `message` uses.

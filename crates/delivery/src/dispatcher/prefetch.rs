@@ -14,10 +14,13 @@ pub(super) use reads::{ReadNeed, ReadScheduler};
 
 use super::effect::{Effect, NewMessages, StoreRead};
 use super::ledger::Ledger;
-use super::payload::Payload;
-use super::skips::Skips;
+use super::payload::{Payload, id_count, with_ids};
+use super::skips::{Skips, skip_removed};
 use buffer::PrefetchBuffer;
 use reads::{InFlightRead, plan_ranges};
+
+/// The maximum number of outstanding messages that one gap marks as removed. A later read finds the others.
+const MARKED_MAX: usize = 1_000;
 
 /// Decides which messages to read, and caches them.
 #[derive(Debug)]
@@ -128,7 +131,7 @@ impl<M: Payload> Prefetcher<M> {
     ) {
         for &NewMessages { first_id, ref messages, is_lost, earliest } in &batches {
             self.on_trimmed(earliest, ledger);
-            ledger.merge_mut().extend(first_id + messages.len() as u64 + u64::from(is_lost));
+            ledger.merge_mut().extend(first_id + id_count(messages) + u64::from(is_lost));
             let id = ledger.merge().merged(first_id);
             if is_lost
                 && (self.buffer.next()..ledger.merge().end()).contains(&id)
@@ -138,8 +141,7 @@ impl<M: Payload> Prefetcher<M> {
             }
         }
         let ends_long_poll = self.polls_new && !batches.is_empty();
-        let messages =
-            batches.into_iter().flat_map(|new| new.first_id.up_to(MessageId::MAX).zip(new.messages));
+        let messages = batches.into_iter().flat_map(|new| with_ids(new.first_id, new.messages));
         self.on_read(now_ms, number, messages, has_more, ledger, skips);
         if ends_long_poll {
             self.reads.cancel_long_poll();
@@ -161,11 +163,18 @@ impl<M: Payload> Prefetcher<M> {
         if is_refetch {
             return self.on_refetch(now_ms, request.from, messages, ledger);
         }
-        let (mut count, mut skipped) = (0_u64, IntervalSet::new());
-        let window_end = ledger.window_end();
+        let (mut count, mut gap_count, mut skipped) = (0_u64, 0_u64, IntervalSet::new());
+        let mut window_end = ledger.window_end();
         for (packed, message) in messages {
-            let id = ledger.merge().merged(packed);
             count += 1;
+            if message.removed() > 0 {
+                self.skip_gap(now_ms, packed..packed + message.removed(), ledger);
+                self.reads.skipped(number);
+                gap_count += 1;
+                window_end = ledger.window_end();
+                continue;
+            }
+            let id = ledger.merge().merged(packed);
             // A read can exceed its request, because it ends with a whole batch.
             if id >= window_end {
                 has_more = true;
@@ -190,7 +199,8 @@ impl<M: Payload> Prefetcher<M> {
                 self.reads.retry_later(now_ms);
             }
         }
-        let is_empty = (skipped.len() == count && !has_more) || (count == 0 && merge.is_identity());
+        let is_empty =
+            (skipped.len() + gap_count == count && !has_more) || (count == 0 && merge.is_identity());
         self.reads.prefetched(number, is_empty, has_more);
         if !skipped.is_empty() {
             self.reads.skipped(number);
@@ -198,6 +208,22 @@ impl<M: Payload> Prefetcher<M> {
         }
     }
 
+    /// Acknowledges the packed IDs of a gap, as far as they are the next ones to prefetch. A gap may end beyond the delivery
+    /// window, because it moves that window by its length.
+    fn skip_gap(&mut self, now_ms: u64, packed: Range<MessageId>, ledger: &mut Ledger) {
+        for ids in Vec::from_iter(ledger.merge().merged_ranges(packed)) {
+            let expected = ledger.first_wanted(self.buffer.ahead());
+            if ids.contains(&expected) && expected < ledger.window_end() {
+                for wanted in Vec::from_iter(ledger.wanted(expected..ids.end)) {
+                    skip_removed(wanted, now_ms, ledger);
+                }
+                self.buffer.skip_ahead(ids.end);
+            }
+        }
+    }
+
+    /// Caches messages that were evicted. A gap is cached in place of each outstanding message in it, which is skipped only
+    /// when it would be delivered again. A client that holds such a message therefore keeps its key.
     fn on_refetch(
         &mut self,
         now_ms: u64,
@@ -205,9 +231,14 @@ impl<M: Payload> Prefetcher<M> {
         messages: impl Iterator<Item = (MessageId, M)>,
         ledger: &Ledger,
     ) {
-        let messages = messages.map(|(packed, message)| (ledger.merge().merged(packed), message));
-        for (id, message) in messages.filter(|(id, _)| ledger.outstanding().contains(*id)) {
-            self.buffer.add_refetched(from, id, message);
+        let (merge, outstanding) = (ledger.merge(), ledger.outstanding());
+        for (packed, message) in messages {
+            for ids in merge.merged_ranges(packed..packed + message.removed().max(1)) {
+                let needed = outstanding.needed_from(ids.start).take_while(|id| *id < ids.end);
+                for id in needed.filter(|id| outstanding.contains(*id)).take(MARKED_MAX) {
+                    self.buffer.add_refetched(from, id, message.clone());
+                }
+            }
         }
         let is_needed = ledger.outstanding().contains(from) && !ledger.merge().is_trimmed(from);
         if is_needed && self.buffer.get(from).is_none() {

@@ -11,6 +11,7 @@ use super::ledger::{Attempt, KeyOwner};
 use super::merge::Merge;
 use super::messages::MessageState;
 use super::payload::{BatchSize, Payload};
+use super::skips::skip_removed;
 use super::waiting::Blocked;
 use crate::token::{DeliveryToken, TokenKey};
 
@@ -18,6 +19,8 @@ use crate::token::{DeliveryToken, TokenKey};
 enum Obstacle<M> {
     /// Retention has removed it.
     Expired,
+    /// Compaction has removed it.
+    Removed,
     /// It is not in memory.
     Evicted,
     OutOfAttempts(M),
@@ -198,6 +201,9 @@ impl<'a, M: Payload> Response<'a, M> {
             return Err(Obstacle::Blocked(Blocked::Uncommitted));
         }
         let message = prefetcher.buffer().get(id).ok_or(Obstacle::Evicted)?;
+        if message.removed() > 0 {
+            return Err(Obstacle::Removed);
+        }
         if ledger.is_out_of_attempts(id) {
             return Err(Obstacle::OutOfAttempts(message.clone()));
         }
@@ -281,6 +287,11 @@ fn set_aside<M: Payload>(
     match obstacle {
         Obstacle::Blocked(blocked) => return Err(blocked),
         Obstacle::Expired => prefetcher.expire(id, ledger),
+        Obstacle::Removed => {
+            prefetcher.record_skip(prefetcher.reads().started());
+            skip_removed(id..id + 1, now_ms, ledger);
+            prefetcher.remove(id);
+        }
         Obstacle::OutOfAttempts(message) => dead_letters.add(id, message, now_ms, ledger),
         Obstacle::PastTtl(message) => {
             prefetcher.record_skip(prefetcher.reads().started());

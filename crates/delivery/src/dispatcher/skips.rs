@@ -1,7 +1,7 @@
 //! Decides which messages a subscription skips, which means that it acknowledges them without a delivery.
 //!
 //! A message is skipped if it was redriven to another subscription, does not match the filter, or is past its time to
-//! live (TTL).
+//! live (TTL). So are the IDs that compaction has removed.
 //!
 //! A subscription that starts before a message that was redriven to it reads both the original and the copy. The copy
 //! is skipped only when the original is finished, and waits unacknowledged until then. If the original is skipped or has
@@ -16,6 +16,7 @@
 //! before a seek has not failed, so it is skipped instead.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use trunkline_types::{MessageId, PartitionedId};
 
@@ -26,6 +27,17 @@ use super::payload::{Payload, Redrive};
 
 /// The minimum interval between two checks of the TTLs of all pending messages.
 const SWEEP_INTERVAL_MS: u64 = 1_000;
+
+/// Acknowledges IDs that compaction has removed, and that are not in an expired range. The time that this takes does not
+/// depend on their number.
+///
+/// As after an expired range, their redriven copies are delivered, because no client may have processed the originals.
+pub(super) fn skip_removed(ids: Range<MessageId>, now_ms: u64, ledger: &mut Ledger) {
+    if let Some(last) = ledger.merge().packed(ids.end - 1) {
+        ledger.merge_mut().record_expired_end(last + 1);
+    }
+    ledger.acknowledge_range(ids, now_ms);
+}
 
 /// The TTLs of a subscription's messages, and the counts of the skipped ones.
 #[derive(Debug, Default)]

@@ -3,6 +3,7 @@
 mod acks;
 mod batches;
 mod bounds;
+mod compaction;
 mod dead_letters;
 mod delays;
 mod delivery_options;

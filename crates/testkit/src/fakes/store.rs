@@ -1,5 +1,7 @@
 //! A fake message store with scripted behavior.
 
+mod compaction;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,6 +26,7 @@ use trunkline_wire::internal::{
 
 use super::topics::{CHUNK_BYTES, FakeTopics, chunked, dedup_keys};
 use crate::fixture::SimulatedNode;
+use compaction::Compacted;
 
 /// How a [`FakeStore`] responds to appends.
 #[derive(Clone, Debug, Default)]
@@ -69,6 +72,7 @@ struct State {
     /// The message IDs whose batch and payload are corrupt.
     corrupt: BTreeSet<u64>,
     chunks_before_failure: Option<u32>,
+    compacted: BTreeMap<TopicId, Compacted>,
     /// The traceparent of each read, or an empty string if it had none.
     read_traces: Vec<String>,
 }
@@ -194,7 +198,7 @@ impl FakeStore {
     }
 
     fn router(&self) -> Router {
-        let [append, upload, reads, payload, read, resolve, time, timestamp, find, describe, measure] =
+        let [append, upload, reads, payload, read, resolve, time, timestamp, find, describe, measure, key] =
             std::array::from_fn(|_| self.clone());
         Router::new()
             .streaming(store_service::APPEND, move |_, requests, responses| {
@@ -229,9 +233,18 @@ impl FakeStore {
             })
             .unary(store_service::FIND_TOPIC, move |_, request| ready(Ok(find.find_topic(&request))))
             .unary(store_service::DESCRIBE_TOPICS, move |_, request| {
-                let watermark_max = describe.state().watermark_max.unwrap_or(u64::MAX);
-                ready(Ok(describe.topics.describe_topics(&request.queries, watermark_max)))
+                let state = describe.state();
+                let mut response = describe
+                    .topics
+                    .describe_topics(&request.queries, state.watermark_max.unwrap_or(u64::MAX));
+                for (query, found) in request.queries.iter().zip(&mut response.topics) {
+                    if let Some(compacted) = state.compacted.get(&TopicId(query.topic_id)) {
+                        compacted.describe(query, found);
+                    }
+                }
+                ready(Ok(response))
             })
+            .unary(store_service::FIND_KEY, move |_, request| ready(key.find_key(&request)))
             .unary(store_service::MEASURE_STORAGE, move |_, request| {
                 ready(Ok(measure.topics.measure_storage(&request.buckets)))
             })
@@ -382,6 +395,9 @@ impl FakeStore {
         let state = self.state();
         let mut response = self.topics.read(request, state.watermark_max.unwrap_or(u64::MAX));
         response.indexed = response.indexed.min(state.indexed_max.unwrap_or(u64::MAX));
+        if let Some(compacted) = state.compacted.get(&TopicId(request.topic_id)) {
+            compacted.apply(request, &mut response);
+        }
         let mut first_id = response.first_id;
         for selected in &mut response.batches {
             let ids = first_id..first_id + selected.count();

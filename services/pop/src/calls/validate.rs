@@ -15,7 +15,8 @@ use trunkline_types::limits::{
     ACK_DEADLINE_MAX, ACK_DEADLINE_MIN, CLIENT_ID_BYTES_MAX, DEADLINE_MAX, KEY_SHARDS_MAX,
     NACK_ERROR_BYTES_MAX, NAME_BYTES_MAX, PAGE_SIZE_MAX, PAGE_SIZE_WITH_STATUS_MAX, PEER_NUMBER_MAX,
     POP_ACK_TOKENS_MAX, POP_BYTES_MAX, POP_MESSAGES_MAX, READ_BYTES_MAX, READ_MESSAGES_MAX,
-    RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX, UNACKNOWLEDGED_MAX,
+    READ_WITH_GAPS_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX, RETRY_DELAY_MAX, SEEK_ID_BYTES_MAX, TOKENS_MAX,
+    UNACKNOWLEDGED_MAX,
 };
 use trunkline_types::{ConsumerGroupName, ConsumerName, MessageId, TopicId, TopicName};
 use trunkline_wire::convert::{duration, timestamp};
@@ -264,10 +265,14 @@ pub(crate) fn read(
     request: &v1::ReadRequest,
 ) -> Result<(TopicName, ReadStart, u64, u64, Duration), PopError> {
     let topic = topic(&request.topic)?;
-    at_most("max_messages", request.max_messages as usize, READ_MESSAGES_MAX, "messages")?;
+    let limit = if request.accept_batches && request.accept_gaps {
+        READ_WITH_GAPS_MESSAGES_MAX
+    } else {
+        READ_MESSAGES_MAX
+    };
+    at_most("max_messages", request.max_messages as usize, limit, "messages")?;
     at_most("max_bytes", usize::try_from(request.max_bytes).unwrap_or(usize::MAX), READ_BYTES_MAX, "bytes")?;
-    let messages_max =
-        if request.max_messages == 0 { READ_MESSAGES_MAX as u64 } else { request.max_messages.into() };
+    let messages_max = if request.max_messages == 0 { limit as u64 } else { request.max_messages.into() };
     let bytes_max = content_bytes_max(request.max_bytes);
     let begin = match &request.from_time {
         None => ReadStart::Id(message_id("from", request.from)?.max(MessageId::FIRST)),

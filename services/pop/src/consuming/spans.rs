@@ -47,7 +47,8 @@ fn start(
     let Some(records) = open_records(received) else {
         return Vec::from_iter(tracer.start(operation, Some(received.message_id), received.message.as_ref()));
     };
-    let ids = (0..records.count()).zip(received.message_id..);
+    let ids = received.message_ids.iter().copied().chain(received.message_id..);
+    let ids = (0..records.count()).zip(ids);
     ids.filter_map(|(offset, id)| tracer.start(operation, Some(id), Some(&records.message(offset)))).collect()
 }
 

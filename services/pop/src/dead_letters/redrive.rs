@@ -52,6 +52,7 @@ use crate::metrics::Metrics;
 use crate::positions::ownership::{dead_letter_topic, history};
 use crate::positions::{PositionClient, SubscriptionKey};
 use crate::reading::ReadHandler;
+use crate::reading::keys::reject_compacted;
 use crate::reading::partitions::try_all;
 use crate::stores::append::{Push, PushOutcome, compression_of};
 
@@ -229,6 +230,7 @@ impl RedriveHandler {
         // An outdated state of the subscription could show a copy as skipped that it is about to deliver.
         let target = self.find(names, true, deadline).await?;
         caller.add_to_record(|| dead_letter_target(target.source.as_str()));
+        reject_compacted(&self.topics, &target.subscription.topic, caller, deadline).await?;
 
         let last = *ids.range(..first + READ_MESSAGES_MAX as u64).next_back().unwrap_or(&first);
         let max_messages = u32::try_from(last - first + 1).unwrap_or(u32::MAX);

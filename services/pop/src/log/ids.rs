@@ -147,7 +147,7 @@ impl IdFinder<'_> {
         let mut timestamps = batch.timestamps()?;
         timestamps.retain(|(id, _)| ids.contains(id));
         let highest_ms = timestamps.iter().map(|(_, ms)| *ms).max();
-        let include_highest = batch.ids.start == from && highest_ms == batch.header_timestamp_ms();
+        let include_highest = batch.from == from && highest_ms >= batch.header_timestamp_ms();
         Ok(Some(Candidates { ids: from..batch.ids.end, timestamps, include_highest }))
     }
 }

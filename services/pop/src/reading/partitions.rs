@@ -16,17 +16,23 @@ pub(crate) const CONCURRENCY_MAX: usize = 16;
 /// Timeout for a batched query of the stores, before the remaining partitions are queried separately.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The IDs that a store can serve in one partition. Both are 0 if no store knows the partition yet.
+/// The IDs that a store can serve in one partition. All are 0 if no store knows the partition yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     /// The lowest ID that has not expired.
     pub(crate) earliest: MessageId,
     pub(crate) watermark: MessageId,
+    /// The ID below which the partition has been compacted, or 0.
+    pub(crate) compacted_below: MessageId,
 }
 
 impl From<TopicDescription> for Bounds {
     fn from(found: TopicDescription) -> Self {
-        Self { earliest: MessageId(found.earliest), watermark: MessageId(found.watermark) }
+        Self {
+            earliest: MessageId(found.earliest),
+            watermark: MessageId(found.watermark),
+            compacted_below: MessageId(found.compacted_below),
+        }
     }
 }
 
@@ -71,7 +77,11 @@ pub(crate) async fn bounds(
             return Ok(Bounds::from(found));
         }
         let read = stores.bounds(partition, deadline).await?;
-        Ok::<_, PopError>(Bounds { earliest: read.earliest, watermark: read.watermark })
+        Ok::<_, PopError>(Bounds {
+            earliest: read.earliest,
+            watermark: read.watermark,
+            compacted_below: read.compacted_below(),
+        })
     };
     let calls = Vec::from_iter(partitions.iter().copied().zip(described).map(complete));
     try_all(calls).await

@@ -10,7 +10,7 @@ use trunkline_api::{Message as _, v1};
 use trunkline_delivery::dispatcher::BatchSize;
 use trunkline_types::TopicId;
 use trunkline_types::limits::{DECOMPRESSED_CACHE_BYTES_MAX, RESPONSE_CONTENT_BYTES_MAX};
-use trunkline_wire::convert::{OpenedBatch, StoredMessage};
+use trunkline_wire::convert::{KeptId, KeptIds, OpenedBatch, StoredMessage};
 use trunkline_wire::internal::{ReadResponse, RecordProperties, StoredBatch};
 
 use super::sizes::RecordSize;
@@ -25,6 +25,8 @@ const RECORD_OVERHEAD_BYTES: usize = Records::ENTRY_BYTES + size_of::<u32>();
 pub(super) struct SharedBatch {
     stored: StoredBatch,
     opened: OpenedBatch,
+    /// See [`Self::kept_ids`].
+    kept_ids: Option<Box<KeptIds>>,
     /// See [`Self::response_bytes`].
     sizes: Vec<u32>,
     /// See [`Self::whole`].
@@ -40,6 +42,8 @@ impl SharedBatch {
     /// Returns `None` if the batch is corrupt.
     fn open(stored: StoredBatch) -> Option<Self> {
         let opened = stored.open().ok()?;
+        let is_compacted = TopicId(stored.topic_id).is_compacted_log();
+        let kept_ids = if is_compacted { Some(Box::new(stored.kept_ids().ok()?)) } else { None };
         let size_of_record = |offset: u32| {
             let RecordSize { content, framing } = RecordSize::of(opened.records(), offset);
             let provenance = opened.properties(offset).provenance.as_ref();
@@ -50,9 +54,16 @@ impl SharedBatch {
         let sizes: Vec<u32> = (0..stored.count).map(size_of_record).collect();
         let (encoded, uncompressed) = (stored.records.len(), opened.records().uncompressed_bytes());
         let shared = opened.shared_properties();
+        let is_plain = |one: &RecordProperties| one.provenance.is_none() && one.large.is_none();
+        let fits_one_entry = if is_compacted {
+            let mut all = (0..stored.count).map(|offset| opened.properties(offset));
+            all.all(|one| is_plain(one) && one.expire_time_ms == 0 && one.due_ms == 0)
+        } else {
+            shared.is_some_and(is_plain)
+        };
         // A producer can pad compressed data, which would break the size limit of a response.
         let can_be_whole = stored.count > 1
-            && shared.is_some_and(|shared| shared.provenance.is_none() && shared.large.is_none())
+            && fits_one_entry
             && encoded <= uncompressed
             && encoded as u64 <= RESPONSE_CONTENT_BYTES_MAX;
         let whole = can_be_whole.then(|| BatchSize {
@@ -61,12 +72,13 @@ impl SharedBatch {
         });
         // An uncompressed batch is opened without a copy.
         let data = if encoded == uncompressed { encoded } else { encoded + uncompressed };
-        let per_record =
-            RECORD_OVERHEAD_BYTES + if shared.is_some() { 0 } else { size_of::<RecordProperties>() };
+        let per_record = RECORD_OVERHEAD_BYTES
+            + usize::from(shared.is_none()) * size_of::<RecordProperties>()
+            + usize::from(is_compacted) * size_of::<KeptId>();
         let memory = BATCH_OVERHEAD_BYTES + data + stored.properties.len() + sizes.len() * per_record;
         let decompressed_bytes = AtomicU64::new((data - encoded) as u64);
         let (memory_bytes, share_bytes) = (memory as u64, (memory / sizes.len()) as u64);
-        Some(Self { stored, opened, sizes, whole, memory_bytes, share_bytes, decompressed_bytes })
+        Some(Self { stored, opened, kept_ids, sizes, whole, memory_bytes, share_bytes, decompressed_bytes })
     }
 
     /// Returns a batch with its own copy of `messages`, which must come from valid batches. There must be at least one.
@@ -77,6 +89,11 @@ impl SharedBatch {
 
     pub(super) fn opened(&self) -> &OpenedBatch {
         &self.opened
+    }
+
+    /// Returns the IDs of the records, if the batch is from a compacted log.
+    pub(super) fn kept_ids(&self) -> Option<&KeptIds> {
+        self.kept_ids.as_deref()
     }
 
     /// Returns the records as they are stored, which may be compressed.
@@ -90,7 +107,8 @@ impl SharedBatch {
         self.sizes[offset as usize].into()
     }
 
-    /// Returns the size of the batch, if one entry of a response can stand for all its messages.
+    /// Returns the size of the batch, if one entry of a response can stand for all its messages. With
+    /// [`Self::kept_ids`], that entry must list their IDs and push times.
     pub(super) fn whole(&self) -> Option<BatchSize> {
         self.whole
     }

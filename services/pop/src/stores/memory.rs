@@ -26,6 +26,8 @@ pub(crate) struct CachedMessage {
     id: MessageId,
     /// Whether this stands for a message that the filter excludes. It then has an empty record, and no ID.
     is_filtered: bool,
+    /// The length of the gap for which this stands, or 0. It then has an empty record, and no ID.
+    removed: u64,
 }
 
 impl Payload for CachedMessage {
@@ -72,16 +74,22 @@ impl Payload for CachedMessage {
         self.is_filtered
     }
 
+    fn removed(&self) -> u64 {
+        self.removed
+    }
+
     fn expire_time_ms(&self) -> Option<u64> {
         Some(self.properties().expire_time_ms).filter(|end_ms| *end_ms > 0)
     }
 
     fn starts_batch(&self) -> Option<BatchSize> {
-        self.batch.whole().filter(|_| self.offset == 0)
+        self.batch.whole().filter(|_| self.offset == 0 && self.batch.kept_ids().is_none())
     }
 
     fn detach(&mut self) {
-        Self::detach_together(std::slice::from_mut(self));
+        if self.removed == 0 {
+            Self::detach_together(std::slice::from_mut(self));
+        }
     }
 }
 
@@ -91,20 +99,18 @@ impl CachedMessage {
         offset: u32,
         PartitionedId { partition, id }: PartitionedId,
     ) -> Self {
-        Self { batch, offset, partition, id, is_filtered: false }
+        Self { batch, offset, partition, id, is_filtered: false, removed: 0 }
     }
 
-    /// Returns an entry for each message of a read that starts at `first_id`: `messages`, and a placeholder for each of
-    /// the `filtered` messages between them.
-    pub(crate) fn of_read(first_id: MessageId, messages: Vec<Self>, filtered: u64) -> Vec<Self> {
-        if filtered == 0 {
-            return messages;
-        }
-        let ids = first_id.up_to(first_id + messages.len() as u64 + filtered);
+    /// Returns a placeholder for the messages that a filter excludes.
+    pub(super) fn filtered() -> Self {
         let batch = SharedBatch::copy_of(&[StoredMessage::default()]);
-        let placeholder = Self { is_filtered: true, ..Self::new(batch, 0, PartitionedId::default()) };
-        let mut messages = messages.into_iter().peekable();
-        ids.map(|id| messages.next_if(|next| next.id == id).unwrap_or_else(|| placeholder.clone())).collect()
+        Self { is_filtered: true, ..Self::new(batch, 0, PartitionedId::default()) }
+    }
+
+    /// Returns a placeholder for a gap of `removed` IDs. It shares the empty record of `self`, which must be a placeholder.
+    pub(super) fn to_gap(&self, removed: u64) -> Self {
+        Self { is_filtered: false, removed, ..self.clone() }
     }
 
     /// Detaches `messages`, which must share one batch, if they count much less memory than it uses.
@@ -161,6 +167,27 @@ impl CachedMessage {
 
     fn without_content(&self) -> v1::ReceivedMessage {
         v1::ReceivedMessage { partition: self.partition.get(), ..without_content(self.id, self.properties()) }
+    }
+
+    /// Like [`Payload::starts_batch`], for a batch of a compacted log.
+    pub(crate) fn starts_batch_with_gaps(&self) -> Option<BatchSize> {
+        self.batch.whole().filter(|_| self.offset == 0 && self.batch.kept_ids().is_some())
+    }
+
+    /// Like [`Self::whole_batch`], if [`Self::starts_batch_with_gaps`] allows that. `messages` must come from one read.
+    pub(crate) fn whole_batch_with_gaps(messages: &[Self]) -> Option<(v1::ReceivedMessage, usize)> {
+        let first = messages.first().filter(|first| first.starts_batch_with_gaps().is_some())?;
+        let whole = messages.get(..first.batch.opened().records().count() as usize)?;
+        whole.iter().all(|message| Arc::ptr_eq(&message.batch, &first.batch)).then(|| {
+            let entry = v1::ReceivedMessage {
+                records: first.batch.encoded().clone(),
+                message_ids: whole.iter().map(|message| message.id.0).collect(),
+                push_times_ms: whole.iter().map(|message| message.properties().push_time_ms).collect(),
+                push_time: None,
+                ..first.without_content()
+            };
+            (entry, whole.len())
+        })
     }
 
     /// Returns one entry for the batch with which `messages` start, and its number of messages. Returns `None` unless they

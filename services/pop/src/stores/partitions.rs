@@ -73,7 +73,7 @@ struct Cursor {
     backoff: Backoff,
 }
 
-/// The result of a read that has found messages, or expired or lost IDs.
+/// The result of a read that has found messages, or expired, removed or lost IDs.
 pub(crate) struct Queued {
     /// The ID at which the read has started.
     pub(crate) from: MessageId,
@@ -85,10 +85,7 @@ pub(crate) struct Queued {
 impl Queued {
     /// Returns the ID at which the next read starts.
     pub(crate) fn end(&self) -> MessageId {
-        match self.batch.read_count() {
-            0 => self.batch.first_retained(self.from),
-            count => self.batch.first_id + count,
-        }
+        self.batch.next(self.from)
     }
 }
 
@@ -264,8 +261,7 @@ impl PartitionReader {
             return;
         };
         let bytes = memory_bytes(&first.batch.messages[..count]);
-        first.batch.messages.drain(..count);
-        first.batch.first_id += count as u64;
+        first.batch.drop_first(count);
         (first.from, first.bytes) = (first.batch.first_id, first.bytes - bytes);
         self.cursors[first.batch.partition.index()].next = first.from;
         self.queued_bytes -= bytes;

@@ -16,6 +16,13 @@ use super::{ReadBatch, ReadError, ReadRange, StoreClient};
 /// The maximum number of ranges that are read at the same time.
 const CONCURRENCY_MAX: usize = 64;
 
+impl ReadBatch {
+    /// Returns whether the read starts with `ids`, and has a message or a gap for each of them.
+    fn covers(&self, ids: Range<MessageId>) -> bool {
+        !self.lost && self.first_id == ids.start && self.next_id() >= ids.end
+    }
+}
+
 impl StoreClient {
     /// Reads `first`, and then the ranges in `further`, which it returns in [`ReadBatch::further`]. `first.from` and
     /// `further` are packed IDs, which select partitions of `first.topic`. `filters` has an entry for each partition, and
@@ -34,14 +41,14 @@ impl StoreClient {
             ReadRange { overrun_max: if further.is_empty() { first.overrun_max } else { 0 }, ..first };
         let first = self.in_partition(first, filters);
         let mut batch = self.read(first).await?;
-        if further.is_empty() || batch.first_id != first.from || batch.read_count() != first.messages_max {
+        if further.is_empty() || !batch.covers(first.from..first.from + first.messages_max) {
             return Ok(batch);
         }
         let (mut bytes, mut count) = (batch.bytes, batch.read_count());
         loop {
             // Start only as many reads as fit in the limit if their messages have the average size so far.
             let bytes_max = first.bytes_max.saturating_sub(bytes);
-            let average = bytes / count + 1;
+            let average = bytes / count.max(1) + 1;
             let totals = further.iter().take(CONCURRENCY_MAX).scan(0, |total, ids| {
                 Some(std::mem::replace(total, *total + (ids.end - ids.start) * average))
             });
@@ -59,7 +66,7 @@ impl StoreClient {
                 else {
                     return Ok(batch);
                 };
-                let is_complete = read.read_count() == ids.end - ids.start;
+                let is_complete = read.covers(read.first_id..read.first_id + (ids.end - ids.start));
                 bytes += read.bytes;
                 count += read.read_count();
                 batch.further.push(read);

@@ -7,17 +7,23 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::batch::{RecordBatch, Records, header_timestamp_ms};
 use trunkline_api::{Code, v1};
 use trunkline_delivery::dispatcher::pack;
+use trunkline_types::limits::COMPACTED_BATCH_SPAN_MAX;
 use trunkline_types::{MessageId, Partition, TopicId};
 use trunkline_wire::internal::store_service::FIND_TIMESTAMP;
-use trunkline_wire::internal::{ChunkedPayload, FindTimestampRequest, SelectedBatch};
+use trunkline_wire::internal::{
+    ChunkedPayload, FindTimestampRequest, RecordProperties, SelectedBatch, StoredBatch,
+};
 
 use super::{Form, PAUSE, ReadBatch, ReadError, ReadRange, StoreClient};
 use crate::error::PopError;
 
-/// Messages with consecutive IDs in a batch that is verified, but not decompressed.
+/// Messages in a batch that is verified, but not decompressed.
 #[derive(Debug)]
 pub(crate) struct UnopenedBatch {
+    /// From the first message to the last. Only a batch of a compacted log has gaps between them.
     pub(crate) ids: Range<MessageId>,
+    /// The first ID of the gap before the first message, or that message's ID.
+    pub(crate) from: MessageId,
     /// The size of the whole batch without compression.
     pub(crate) uncompressed_bytes: u64,
     pub(crate) large: Option<v1::LargePayload>,
@@ -25,16 +31,22 @@ pub(crate) struct UnopenedBatch {
     records: RecordBatch,
     /// The positions of the messages in `records`.
     offsets: Vec<Range<u32>>,
+    /// In a batch of a compacted log, replaces `offsets`. See [`RecordBatch::with_gaps`].
+    kept: Vec<(u32, u32, u64)>,
 }
 
 impl UnopenedBatch {
     /// Returns the number of messages.
     pub(crate) fn count(&self) -> u64 {
-        self.ids.end - self.ids.start
+        if self.kept.is_empty() { self.ids.end - self.ids.start } else { self.kept.len() as u64 }
     }
 
-    /// Returns a record batch with exactly these messages. These are the stored bytes, unless those have others too.
+    /// Returns a record batch with exactly these messages. These are the stored bytes, unless those have others too,
+    /// or are from a compacted log.
     pub(crate) fn encoded(&self) -> Result<Bytes, PopError> {
+        if !self.kept.is_empty() {
+            return Ok(self.records.with_gaps(&self.open()?, self.kept.iter().copied()));
+        }
         if self.count() == u64::from(self.records.count()) {
             return Ok(self.records.as_bytes().clone());
         }
@@ -49,6 +61,12 @@ impl UnopenedBatch {
     /// Returns the ID and the timestamp of each message that has one.
     pub(crate) fn timestamps(&self) -> Result<Vec<(MessageId, u64)>, PopError> {
         let records = self.open()?;
+        if !self.kept.is_empty() {
+            let timestamp = |&(offset, delta, push_time_ms): &(u32, u32, u64)| {
+                (self.ids.start + u64::from(delta), records.get(offset).timestamp_ms.unwrap_or(push_time_ms))
+            };
+            return Ok(self.kept.iter().map(timestamp).collect());
+        }
         let timestamp = |(offset, id): (u32, u64)| {
             Some((MessageId(id), self.records.shown_timestamp_ms(&records, offset)?))
         };
@@ -65,16 +83,19 @@ impl ReadBatch {
     /// if the batch is corrupt.
     pub(super) fn add_unopened(&mut self, selected: &SelectedBatch) -> Option<()> {
         let stored = selected.batch.as_ref()?;
+        if self.is_compacted || TopicId(stored.topic_id).is_compacted_log() {
+            return self.add_compacted(stored, selected);
+        }
         let (records, runs) = (stored.verify().ok()?, stored.property_runs().ok()?);
         let earlier = self.unopened.len();
         for offsets in selected.selected().filter(|offsets| !offsets.is_empty()) {
             let rest = &runs[runs.partition_point(|(run, _)| run.end <= offsets.start)..];
             for (run, properties) in rest.iter().take_while(|(run, _)| run.start < offsets.end) {
                 let part = run.start.max(offsets.start)..run.end.min(offsets.end);
-                let first = self.first_id.saturating_add(self.unopened_count);
+                let first = self.next_id();
                 let end = first.saturating_add(part.len() as u64);
-                self.unopened_count += part.len() as u64;
-                if properties.restored.as_ref().is_some_and(|restored| restored.lost) {
+                (self.end, self.unopened_count) = (end, self.unopened_count + part.len() as u64);
+                if is_placeholder(properties) {
                     continue;
                 }
                 match self.unopened[earlier..].last_mut().filter(|last| last.ids.end == first) {
@@ -84,11 +105,13 @@ impl ReadBatch {
                     }
                     None => self.unopened.push(UnopenedBatch {
                         ids: first..end,
+                        from: first,
                         uncompressed_bytes: stored.uncompressed_bytes.into(),
                         large: properties.large.as_ref().map(ChunkedPayload::to_public),
                         partition: self.partition,
                         records: records.clone(),
                         offsets: vec![part],
+                        kept: Vec::new(),
                     }),
                 }
             }
@@ -96,10 +119,47 @@ impl ReadBatch {
         Some(())
     }
 
-    /// Returns the first ID that this result of a read at `from` does not cover.
-    pub(crate) fn next(&self, from: MessageId) -> MessageId {
-        self.first_retained(from).saturating_add(self.read_count())
+    /// Like [`Self::add_unopened`], for a batch of a compacted log. A placeholder becomes part of a gap.
+    fn add_compacted(&mut self, stored: &StoredBatch, selected: &SelectedBatch) -> Option<()> {
+        let (records, runs) = (stored.verify().ok()?, stored.property_runs().ok()?);
+        let ids = stored.kept_ids().ok().filter(|ids| self.continues_with(ids, selected))?;
+        let (from, mut end) = (self.next_id(), self.next_id());
+        let (mut span, mut large, mut kept) = (None::<Range<MessageId>>, None, Vec::new());
+        for offset in selected.selected().flatten() {
+            let id = ids.kept[offset as usize].id;
+            let properties = &runs[runs.partition_point(|(run, _)| run.end <= offset)].1;
+            end = id + 1;
+            if is_placeholder(properties) {
+                continue;
+            }
+            let first = span.map_or(id, |span| span.start);
+            let delta = u32::try_from(id - first)
+                .ok()
+                .filter(|delta| u64::from(*delta) <= COMPACTED_BATCH_SPAN_MAX)?;
+            kept.push((offset, delta, properties.push_time_ms));
+            (span, large) = (Some(first..end), properties.large.as_ref().map(ChunkedPayload::to_public));
+        }
+        (self.end, self.unopened_count) = (end, self.unopened_count + selected.count());
+        if let Some(ids) = span {
+            let (uncompressed_bytes, partition) = (stored.uncompressed_bytes.into(), self.partition);
+            let offsets = Vec::new();
+            self.unopened.push(UnopenedBatch {
+                ids,
+                from,
+                uncompressed_bytes,
+                large,
+                partition,
+                records,
+                offsets,
+                kept,
+            });
+        }
+        Some(())
     }
+}
+
+fn is_placeholder(properties: &RecordProperties) -> bool {
+    properties.restored.as_ref().is_some_and(|restored| restored.lost)
 }
 
 impl StoreClient {

@@ -23,6 +23,7 @@ use crate::error::PopError;
 use crate::positions::change::SubscriptionChange;
 use crate::positions::ownership::{history, owner_name};
 use crate::positions::{ChangeOutcome, Owners, PositionClient, SubscriptionKey, position};
+use crate::reading::keys::reject_compacted;
 use crate::reading::starts::StartResolver;
 use crate::routing::DispatchRouter;
 use crate::subscriptions::options_update::OptionsUpdate;
@@ -121,7 +122,8 @@ impl SubscriptionAdmin {
                 self.topics.find_or_create(&to, caller, deadline).await?;
             }
             let mut owners = Owners::of(&seen);
-            if new_target.is_some() {
+            if let Some(to) = &new_target {
+                reject_compacted(&self.topics, to, caller, deadline).await?;
                 owners.dead_letter = owner_name(caller).to_owned();
             }
             if changes.webhook().is_some() {

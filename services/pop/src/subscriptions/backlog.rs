@@ -1,10 +1,13 @@
 //! The definition of the lag of subscriptions and consumer groups, which the API and the metrics share.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use trunkline_api::v1;
+use trunkline_cluster::topics::TopicClient;
 use trunkline_types::{MessageId, Partition, PartitionLayout, TopicId};
-use trunkline_wire::internal::{AckSummary, StoredSubscription};
+use trunkline_wire::internal::{AckSummary, StoredSubscription, TopicQuery};
 
 use crate::positions::position;
 use crate::reading::partitions::Bounds;
@@ -46,6 +49,8 @@ pub(crate) struct PartitionLag {
     pub(crate) position: MessageId,
     pub(crate) summary: AckSummary,
     pub(crate) backlog: Backlog,
+    /// The ID below which the partition has been compacted, or 0.
+    pub(crate) compacted_below: MessageId,
     /// The age of the oldest unacknowledged message, or zero if there is none. `None` if it is unknown.
     pub(crate) age: Option<Duration>,
 }
@@ -59,6 +64,7 @@ impl PartitionLag {
             position: MessageId(progress.map_or(0, position)),
             summary: progress.and_then(|progress| progress.ack_summary).unwrap_or_default(),
             backlog: Backlog::default(),
+            compacted_below: MessageId(0),
             age: Some(Duration::ZERO),
         }
     }
@@ -82,11 +88,42 @@ impl PartitionLag {
     pub(crate) fn set_bounds(&mut self, bounds: Bounds) {
         self.backlog = Backlog::new(self.position, self.summary, bounds.earliest, bounds.watermark);
         self.age = self.backlog.oldest.is_none().then_some(Duration::ZERO);
+        self.compacted_below = bounds.compacted_below;
+    }
+
+    /// Returns the partition's topic ID and the ID after its last acknowledged one, if the backlog may have gaps from there on.
+    fn first_compacted(&self) -> Option<(TopicId, MessageId)> {
+        let first = self.backlog.oldest?.max(MessageId(self.summary.end));
+        (first < self.compacted_below).then_some((self.id, first))
     }
 
     /// Returns the partition's topic ID and its oldest unacknowledged message.
     pub(crate) fn oldest(&self) -> Option<(TopicId, MessageId)> {
         Some((self.id, self.backlog.oldest?))
+    }
+}
+
+/// Subtracts the IDs that compaction has removed from the backlogs of `lags`. Makes no call if none has a compacted part.
+///
+/// A backlog stays too high if no store responds, and by the removed IDs that precede an acknowledged one. The message
+/// before `compacted_below` is always kept, so it never becomes empty.
+pub(crate) async fn subtract_compacted(
+    client: &TopicClient,
+    lags: Vec<&mut PartitionLag>,
+    deadline: Instant,
+) {
+    let starts = BTreeSet::from_iter(lags.iter().filter_map(|lag| lag.first_compacted()));
+    if starts.is_empty() {
+        return;
+    }
+    let queries =
+        Vec::from_iter(starts.iter().map(|(topic, id)| TopicQuery { topic_id: topic.0, message_id: id.0 }));
+    let described = client.describe(&queries, deadline).await;
+    let described = BTreeMap::from_iter(starts.into_iter().zip(described));
+    for lag in lags {
+        if let Some(found) = lag.first_compacted().and_then(|start| described[&start]) {
+            lag.backlog.messages = lag.backlog.messages.saturating_sub(found.compacted_after).max(1);
+        }
     }
 }
 

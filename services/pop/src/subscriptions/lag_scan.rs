@@ -5,7 +5,8 @@
 //! within its datacenter:
 //!
 //! 1. It lists each ordering group for the numbers of partitions, and each position group, up to 1,000 entries per call.
-//! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call.
+//! 2. It asks the stores for the range of IDs of each partition, 256 partitions per call. If a backlog is compacted, it
+//!    also asks for the number of removed IDs.
 //! 3. It asks the stores for the commit times of the oldest unacknowledged messages, also 256 per call. Times that the
 //!    previous scan found are reused, so a stuck subscription causes no further disk reads.
 //! 4. It asks each ordering group for the current commit time.

@@ -176,6 +176,12 @@ impl TestCluster {
         &self.stores[name]
     }
 
+    /// Compacts a partition of the topic "t" at all stores, up to the last of the IDs that are `kept`.
+    pub(super) fn compact(&self, partition: u32, kept: &[u64]) {
+        let (topic, below) = (self.topics.partition(partition).partition_id("t"), kept[kept.len() - 1] + 1);
+        self.stores.values().for_each(|store| store.compact(topic, below, kept));
+    }
+
     /// Sets how all stores respond to appends.
     pub(super) fn set_append_behavior(&self, behavior: &AppendBehavior) {
         self.stores.values().for_each(|store| store.set_behavior(behavior.clone()));

@@ -25,13 +25,14 @@ use trunkline_wire::internal::StoredSubscription;
 use super::context::Dispatched;
 use super::in_flight::RetryDelay;
 use crate::dead_letters::{DeadLetterBatch, DeadLetterMessage, FailedSubscription, subscription_bytes_max};
+use crate::error::PopError;
 use crate::positions::ownership::dead_letter_topic;
 use crate::stores::append::PushOutcome;
 use crate::stores::memory::{CachedMessage, MemoryReservation};
 
 /// Timeout of one push of dead letters without a large payload. After it, the push is retried.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(10);
-/// Minimum interval between two warnings that the access policy blocks the dead letters of one subscription.
+/// Minimum interval between two warnings that the dead letters of one subscription are blocked.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The dead letters of one subscription.
@@ -167,13 +168,14 @@ impl DeadLetters {
         let mut retry_ms = 0;
         if let Some(id) = failed.first().copied().map(unpack) {
             self.last_error = error.to_status().message().to_owned();
-            let is_blocked =
-                error.code() == Code::PermissionDenied || error.is_rpc_with(reason::QUOTA_EXCEEDED);
+            let is_blocked = error.code() == Code::PermissionDenied
+                || error.is_rpc_with(reason::QUOTA_EXCEEDED)
+                || matches!(error, PopError::Compacted(_));
             if is_blocked && self.warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 self.warned_at = Some(Instant::now());
                 warn!(
                     %topic, consumer = %key.consumer, %id, %error,
-                    "the access policy blocks a dead letter; the message is kept"
+                    "a dead letter is blocked; the message is kept"
                 );
             } else {
                 debug!(%topic, %id, count = failed.len(), %error, "dead letter push failed, retrying");

@@ -146,12 +146,13 @@ impl NewReads {
 }
 
 fn to_new_messages(queued: Queued) -> NewMessages<CachedMessage> {
-    let first_id = queued.end() - queued.batch.read_count() - u64::from(queued.batch.lost);
+    // Of several lost IDs, the dispatcher reads all but the last one again.
+    let first_id = if queued.batch.lost { queued.end() - 1 } else { queued.batch.first_id };
     let batch = queued.batch;
     NewMessages {
         first_id: pack(batch.partition, first_id),
         is_lost: batch.lost,
         earliest: pack(batch.partition, batch.earliest),
-        messages: CachedMessage::of_read(first_id, batch.messages, batch.filtered),
+        messages: batch.into_entries(),
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::debug;
-use trunkline_delivery::dispatcher::{Dispatcher, Event, StoreRead, pack};
+use trunkline_delivery::dispatcher::{Dispatcher, Event, StoreRead, pack, with_ids};
 use trunkline_delivery::position::Filters;
 use trunkline_rpc::trace;
 use trunkline_types::limits::POP_MESSAGES_MAX;
@@ -221,19 +221,15 @@ fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {
     let further = std::mem::take(&mut batch.further);
     let (first_id, earliest) = (pack(batch.partition, batch.first_id), pack(batch.partition, batch.earliest));
     if !further.is_empty() {
-        let with_ids = |ReadBatch { partition, first_id, messages, filtered, .. }| {
-            pack(partition, first_id)
-                .up_to(MessageId::MAX)
-                .zip(CachedMessage::of_read(first_id, messages, filtered))
-        };
-        let messages = std::iter::once(batch).chain(further).flat_map(with_ids).collect();
+        let entries = |read: ReadBatch| with_ids(pack(read.partition, read.first_id), read.into_entries());
+        let messages = std::iter::once(batch).chain(further).flat_map(entries).collect();
         return vec![Event::ReadRanges { number, messages, earliest }];
     }
     if batch.lost {
         // The lost message may follow an expired range.
         return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id }];
     }
-    let has_more = batch.first_id + batch.read_count() <= batch.watermark;
-    let messages = CachedMessage::of_read(batch.first_id, batch.messages, batch.filtered);
+    let has_more = batch.next_id() <= batch.watermark;
+    let messages = batch.into_entries();
     vec![Event::Read { number, first_id, messages, has_more, earliest }]
 }

@@ -1,5 +1,5 @@
 //! Observes the events of a dispatcher, and keeps the history that a diagnosis needs. The cost is a few lookups per
-//! event, regardless of its number of messages.
+//! event, and one pass over the messages of a read.
 
 use trunkline_types::MessageId;
 
@@ -8,6 +8,7 @@ use crate::dispatcher::client::Client;
 use crate::dispatcher::effect::Event;
 use crate::dispatcher::ledger::Outstanding;
 use crate::dispatcher::merge::Merge;
+use crate::dispatcher::payload::{Payload, id_count};
 use crate::token::Token;
 
 /// The oldest message that is neither acknowledged nor expired. It may not exist yet.
@@ -66,7 +67,7 @@ impl Activity {
     }
 
     /// Records an event before the dispatcher handles it.
-    pub(crate) fn record_event<M>(
+    pub(crate) fn record_event<M: Payload>(
         &mut self,
         now_ms: u64,
         event: &Event<M>,
@@ -99,7 +100,7 @@ impl Activity {
             Event::Disconnected { client } | Event::Stopped { client } => self.clients.remove(client),
             Event::Read { first_id, messages, has_more, .. } => {
                 (self.failures.read, self.failures.corrupt_id) = (false, None);
-                let end = first_id.saturating_add(messages.len() as u64 + u64::from(*has_more));
+                let end = first_id.saturating_add(id_count(messages) + u64::from(*has_more));
                 self.watermark = self.watermark.max(end.saturating_sub(1));
             }
             Event::ReadRanges { messages, .. } => {

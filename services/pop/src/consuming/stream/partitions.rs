@@ -102,7 +102,8 @@ impl AllPartitions {
         }
         let batch_messages_max = if self.accept_batches { messages_max } else { 0 };
         let bytes_max = bytes_max.min(RESPONSE_CONTENT_BYTES_MAX);
-        let response = self.take(ResponseLimits { messages_max, bytes_max, batch_messages_max });
+        let response =
+            self.take(ResponseLimits { messages_max, bytes_max, batch_messages_max, accepts_gaps: false });
         self.update_reservation();
         Ok((topic, response))
     }

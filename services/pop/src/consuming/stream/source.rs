@@ -231,6 +231,7 @@ impl MessageSource {
                     from_time: None,
                     accept_batches: *accept_batches,
                     partition: *partition,
+                    accept_gaps: false,
                 };
                 let (reader, principal) = (reader.clone(), *principal);
                 Box::pin(async move { read(&reader, &request, principal, meter.as_deref()).await })

@@ -11,7 +11,7 @@ use trunkline_types::{GroupId, MessageId, TopicId};
 use trunkline_wire::internal::TopicQuery;
 
 use super::STEP_TIMEOUT;
-use crate::subscriptions::backlog::{PartitionLag, age};
+use crate::subscriptions::backlog::{PartitionLag, age, subtract_compacted};
 
 /// The positions of `subject` in partitions of one topic, and after a measurement their lags.
 pub(crate) struct Measured<T> {
@@ -34,9 +34,12 @@ impl LagMeter {
         Self { ctx, topics, commit_times: BTreeMap::new() }
     }
 
-    /// Sets the backlogs and their ages, and removes the entries of deleted topics. Takes three steps.
+    /// Sets the backlogs and their ages, and removes the entries of deleted topics. Takes three steps, and
+    /// one more if a backlog is compacted.
     pub(crate) async fn measure<T>(&mut self, entries: &mut Vec<Measured<T>>, deadline: Instant) {
         self.find_backlogs(entries, deadline).await;
+        let lags = Vec::from_iter(entries.iter_mut().flat_map(|one| &mut one.partitions));
+        subtract_compacted(self.topics.client(), lags, step_deadline(deadline)).await;
         self.find_ages(entries, deadline).await;
     }
 

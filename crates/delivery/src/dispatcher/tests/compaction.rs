@@ -1,0 +1,59 @@
+//! Gaps between the IDs of a compacted topic.
+
+use super::*;
+
+/// A message, or a gap of this many IDs.
+#[derive(Clone, Debug)]
+struct Entry(u64);
+
+impl Payload for Entry {
+    fn bytes(&self) -> u64 {
+        1
+    }
+
+    fn key(&self) -> Option<Key> {
+        None
+    }
+
+    fn removed(&self) -> u64 {
+        self.0
+    }
+}
+
+#[test]
+fn gap_beyond_the_window_is_acknowledged_as_one_range() {
+    const GAP: u64 = 1 << 40;
+    let (mut dispatcher, mut effects) = (Dispatcher::<Entry>::new(ownership(1, &[])), Vec::new());
+    let pop = Pop {
+        number: 1,
+        client: named("a"),
+        acked_tokens: Vec::new(),
+        shard: None,
+        round: 1,
+        messages_max: 10,
+        bytes_max: 10,
+        wait_until_ms: 1_000,
+        deadline_ms: 2_000,
+        requests_handover: false,
+        options: DeliveryOptions::default(),
+    };
+    dispatcher.step(0, Event::Pop(pop), &mut effects);
+    let Some(Effect::Read(StoreRead { number, .. })) = effects.pop() else { panic!("no read has started") };
+    let (first_id, messages) = (MessageId::FIRST, Vec::from([0, GAP, 0, 1, 0].map(Entry)));
+    let read = Event::Read { number, first_id, messages, has_more: false, earliest: first_id };
+    dispatcher.step(1, read, &mut effects);
+    dispatcher.step(500, Event::Time, &mut effects);
+
+    let (mut delivered, mut committed) = (Vec::new(), Vec::new());
+    for effect in effects {
+        match effect {
+            Effect::Deliver { deliveries, expired, .. } if expired.is_empty() => {
+                delivered.extend(deliveries.iter().map(|delivery| delivery.token.first_id().0));
+            }
+            Effect::Commit { acknowledged, .. } => committed.extend(acknowledged.iter()),
+            _ => {}
+        }
+    }
+    assert_eq!(delivered, [1, GAP + 2, GAP + 4]);
+    assert_eq!(committed, [2..GAP + 2, GAP + 3..GAP + 4]);
+}

@@ -1,0 +1,200 @@
+//! The result of a read from a store.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use trunkline_delivery::dispatcher::Payload as _;
+use trunkline_types::{MessageId, Partition, PartitionedId};
+use trunkline_wire::convert::KeptIds;
+use trunkline_wire::internal::{ReadResponse, SelectedBatch};
+
+use super::batches::SharedBatch;
+use super::memory::CachedMessage;
+use super::unopened::UnopenedBatch;
+use super::{ReadRange, filtering};
+
+/// The result of a read: zero or more messages, and the topic's bounds. It covers the IDs from `first_id` up to
+/// [`Self::next_id`]. Those that have no message were filtered, removed by compaction, or lost.
+#[derive(Debug, Default)]
+pub(crate) struct ReadBatch {
+    /// The partition to which all IDs refer. [`super::StoreClient::bounds`] does not set it.
+    pub(crate) partition: Partition,
+    /// The first ID that the read covers.
+    pub(crate) first_id: MessageId,
+    /// The ID after the last covered one, or 0 if there is none.
+    pub(super) end: MessageId,
+    pub(crate) messages: Vec<CachedMessage>,
+    /// The result of [`super::StoreClient::read_unopened`].
+    pub(crate) unopened: Vec<UnopenedBatch>,
+    /// The number of records that were selected for `unopened`, including the placeholders of lost messages.
+    pub(super) unopened_count: u64,
+    /// The number of messages that the read's filter has left out of `messages`.
+    pub(super) filtered: u64,
+    /// The IDs around `messages` that compaction has removed, in ascending order.
+    pub(super) gaps: Vec<Range<MessageId>>,
+    /// The size of all messages that were read, including the filtered ones.
+    pub(super) bytes: u64,
+    /// The uncompressed size of the batches that were decompressed for this read.
+    pub(crate) decompressed_bytes: u64,
+    /// The highest ID up to which the store can serve every message.
+    pub(crate) watermark: MessageId,
+    /// The highest ID in the store's index. [`super::StoreClient::bounds`] does not set it.
+    pub(crate) indexed: MessageId,
+    /// The lowest ID that has not expired.
+    pub(crate) earliest: MessageId,
+    /// Whether all batches must come from the compacted log.
+    pub(super) is_compacted: bool,
+    pub(super) compacted_below: MessageId,
+    pub(super) tombstones_removed_below: MessageId,
+    /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
+    pub(crate) lost: bool,
+    /// The record that a restore or a compaction has appended in place of that lost message, if there is one.
+    pub(crate) placeholder: Option<CachedMessage>,
+    /// The further ranges of [`super::StoreClient::read_ranges`], in order.
+    pub(crate) further: Vec<Self>,
+    /// Whether a message lacks its due time or the end of its TTL, because its record has `relative_times`.
+    pub(crate) has_relative_times: bool,
+}
+
+impl ReadBatch {
+    /// Returns the result without the batches of `response`.
+    pub(super) fn new(partition: Partition, response: &ReadResponse) -> Self {
+        Self {
+            partition,
+            first_id: MessageId(response.first_id),
+            end: MessageId(if response.lost { response.next_id } else { 0 }),
+            watermark: MessageId(response.watermark),
+            indexed: MessageId(response.indexed),
+            earliest: MessageId(response.earliest),
+            compacted_below: MessageId(response.compacted_below),
+            tombstones_removed_below: MessageId(response.tombstones_removed_below),
+            is_compacted: response.next_id > 0,
+            lost: response.lost,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the ID at which the next read starts.
+    pub(crate) fn next_id(&self) -> MessageId {
+        self.end.max(self.first_id.saturating_add(self.lost.into()))
+    }
+
+    /// Returns the ID below which the partition has been compacted, or 0.
+    pub(crate) fn compacted_below(&self) -> MessageId {
+        self.compacted_below
+    }
+
+    /// Returns the ID below which compaction may have removed tombstones.
+    pub(crate) fn tombstones_removed_below(&self) -> MessageId {
+        self.tombstones_removed_below
+    }
+
+    /// Returns the number of messages that were read, including those that the filter has left out.
+    pub(crate) fn read_count(&self) -> u64 {
+        self.messages.len() as u64 + self.filtered + self.unopened_count
+    }
+
+    /// Returns the first ID at or after `from` that this batch does not report as expired or lost.
+    pub(crate) fn first_retained(&self, from: MessageId) -> MessageId {
+        if self.lost { self.next_id() } else { from.max(self.earliest) }
+    }
+
+    /// Returns the ID at which a reader continues, if it has got this result for a read at `from`.
+    pub(crate) fn next(&self, from: MessageId) -> MessageId {
+        self.next_id().max(self.first_retained(from))
+    }
+
+    /// Returns whether the batch has neither messages nor expired, removed or lost IDs for a reader at `from`.
+    pub(crate) fn is_empty(&self, from: MessageId) -> bool {
+        self.end <= self.first_id && self.first_retained(from) == from
+    }
+
+    /// Drops the first `count` messages, and the gaps before them. The read must have had no filter.
+    pub(super) fn drop_first(&mut self, count: usize) {
+        if let Some(last) = self.messages.drain(..count).next_back() {
+            self.first_id = last.id() + 1;
+            self.gaps.retain(|gap| gap.start > last.id());
+        }
+    }
+
+    /// Returns the entries that a dispatcher needs: `messages`, and placeholders for the filtered messages and the gaps.
+    pub(crate) fn into_entries(self) -> Vec<CachedMessage> {
+        if self.filtered == 0 && self.gaps.is_empty() {
+            return self.messages;
+        }
+        let (mut id, filtered) = (self.first_id, CachedMessage::filtered());
+        let (mut messages, mut gaps) =
+            (self.messages.into_iter().peekable(), self.gaps.into_iter().peekable());
+        let mut entries = Vec::with_capacity(messages.len() + gaps.len());
+        while id < self.end {
+            let entry = match gaps.next_if(|gap| gap.start == id) {
+                Some(gap) => filtered.to_gap(gap.end - gap.start),
+                None => messages.next_if(|next| next.id() == id).unwrap_or_else(|| filtered.clone()),
+            };
+            id += entry.removed().max(1);
+            entries.push(entry);
+        }
+        entries
+    }
+
+    /// Returns whether the `selected` records of a compacted batch with these `ids` are the next ones of this read. Only then
+    /// does the batch prove that the IDs before and between them were removed.
+    pub(super) fn continues_with(&self, ids: &KeptIds, selected: &SelectedBatch) -> bool {
+        let mut next = self.next_id();
+        selected.selected().flatten().all(|offset| {
+            let (index, kept) = (offset as usize, &ids.kept);
+            let covered_from = index.checked_sub(1).map_or(ids.from, |before| kept[before].id + 1);
+            (covered_from..=kept[index].id).contains(&std::mem::replace(&mut next, kept[index].id + 1))
+        })
+    }
+
+    /// Adds the `selected` messages of `batch`, up to the limits of `range` or the first placeholder. Returns whether it has
+    /// added all, or `None` if they are not the next ones.
+    pub(super) fn add_selected(
+        &mut self,
+        batch: &Arc<SharedBatch>,
+        selected: &SelectedBatch,
+        range: ReadRange<'_>,
+    ) -> Option<bool> {
+        if !batch.kept_ids().map_or(!self.is_compacted, |ids| self.continues_with(ids, selected)) {
+            return None;
+        }
+        let (start, count) = (self.messages.len(), self.read_count() + selected.count());
+        let messages_max =
+            if count <= range.messages_max + range.overrun_max { count } else { range.messages_max };
+        let is_complete = selected.selected().flatten().all(|offset| {
+            let id = batch.kept_ids().map_or(self.next_id(), |ids| ids.kept[offset as usize].id);
+            let message =
+                CachedMessage::new(batch.clone(), offset, PartitionedId { partition: self.partition, id });
+            self.read_count() < messages_max && self.add_message(message, range)
+        });
+        CachedMessage::detach_if_few(&mut self.messages[start..]);
+        Some(is_complete)
+    }
+
+    /// Adds the next message and the gap before it, or counts it as filtered. Returns `false` if the read ends before it.
+    fn add_message(&mut self, message: CachedMessage, range: ReadRange<'_>) -> bool {
+        let (next, id) = (self.next_id(), message.id());
+        if self.bytes + message.bytes() > range.bytes_max && self.read_count() > 0 {
+            return false;
+        }
+        if next < id {
+            self.gaps.push(next..id);
+            self.end = id;
+        }
+        self.bytes += message.bytes();
+        if range.filter.is_some_and(|filter| filtering::excludes(filter, &message)) {
+            self.filtered += 1;
+        } else if message.is_lost() {
+            // After other messages, a gap or an expired range, the next read reports it.
+            self.lost = id == range.from;
+            self.placeholder = self.lost.then_some(message);
+            return false;
+        } else {
+            self.has_relative_times |= message.properties().relative_times.is_some();
+            self.messages.push(message);
+        }
+        self.end = id.saturating_add(1);
+        true
+    }
+}

@@ -1,0 +1,155 @@
+//! Compacted topics: gaps in reads and subscriptions, lag, and GetKey.
+
+use tokio::time::sleep;
+use trunkline_api::batch::Summary;
+use trunkline_api::v1::log_service;
+
+use super::dead_letters::with_dead_letters;
+use super::modes::{ack, options};
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The IDs that remain of the first 40. They form two batches.
+const KEPT: [u64; 6] = [3, 4, 9, 20, 31, 40];
+
+/// Starts a cluster in which all topics are compacted, and creates the topic "t".
+async fn cluster(partitions: u32) -> TestCluster {
+    let (cluster, cleanup_policy) = (TestCluster::new().await, v1::CleanupPolicy::Compact.into());
+    cluster.topics.set_options(v1::TopicOptions { cleanup_policy, ..Default::default() });
+    cluster.topics.create_partitioned("t", partitions);
+    cluster
+}
+
+/// Like [`cluster`]. Each partition has the IDs [`KEPT`] and 41.
+async fn with_gaps(partitions: u32) -> TestCluster {
+    let cluster = cluster(partitions).await;
+    for partition in 0..partitions {
+        cluster.topics.partition(partition).push("t", 41);
+        cluster.compact(partition, &KEPT);
+    }
+    cluster
+}
+
+/// Returns the partition and the ID of the key's current value.
+async fn get(
+    cluster: &TestCluster,
+    key: &'static str,
+    partition: Option<u32>,
+) -> Result<Option<(u32, u64)>, Code> {
+    let request = v1::GetKeyRequest { topic: "t".to_owned(), key: key.into(), partition, consistent: false };
+    let response =
+        cluster.call("nyc", pop_service::GET_KEY, &request, TIMEOUT).await.map_err(|error| error.code())?;
+    Ok(response.message.map(|found| (found.partition, found.message_id)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_skips_gaps_and_returns_their_batches_only_on_request() {
+    let cluster = with_gaps(1).await;
+    for (from, max_messages, accept_gaps, entries, next) in [
+        (1, 2, false, vec![vec![3], vec![4]], 9),
+        (10, 0, false, vec![vec![20], vec![31], vec![40]], 41),
+        (1, 0, true, vec![vec![3, 4, 9, 20], vec![31, 40]], 41),
+        (5, 0, true, vec![vec![9], vec![20], vec![31, 40]], 41),
+    ] {
+        let (topic, accept_batches) = ("t".to_owned(), true);
+        let request =
+            v1::ReadRequest { topic, from, max_messages, accept_batches, accept_gaps, ..Default::default() };
+        let response = cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await.unwrap();
+        let ids = |entry: v1::ReceivedMessage| {
+            if entry.records.is_empty() { vec![entry.message_id] } else { entry.message_ids }
+        };
+        assert_eq!(Vec::from_iter(response.messages.into_iter().map(ids)), entries);
+        assert_eq!((response.next, response.compacted_below, response.expired.len()), (next, 41, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_batches_start_at_the_next_message() {
+    let cluster = with_gaps(1).await;
+    let partitions =
+        vec![v1::PartitionRead { topic: "t".to_owned(), partition: 0, from: 6, max_bytes: 1 << 20 }];
+    let request = v1::ReadBatchesRequest { partitions, max_bytes: 1 << 20, min_bytes: 1, wait: None };
+    let result =
+        cluster.call("nyc", log_service::READ_BATCHES, &request, TIMEOUT).await.unwrap().results.remove(0);
+    // Bytes 23 to 26 have the last offset delta.
+    let extent = |batch: &v1::LogBatch| {
+        (batch.first_id, Summary::of(&batch.records).unwrap().count, batch.records[26])
+    };
+    assert_eq!(Vec::from_iter(result.batches.iter().map(extent)), [(9, 2, 11), (31, 2, 9), (41, 1, 0)]);
+    assert_eq!(result.next, 42);
+}
+
+#[tokio::test(start_paused = true)]
+async fn subscription_skips_gaps_and_does_not_count_them_as_lag() {
+    for partitions in [1, 3] {
+        let (cluster, mut delivered) = (with_gaps(partitions).await, Vec::new());
+        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+        let total = 7 * u64::from(partitions);
+        while (delivered.len() as u64) < total {
+            assert_eq!(cluster.describe("nyc").await.unwrap().1.lag_messages, total - delivered.len() as u64);
+            let deliveries = cluster.pop("nyc", "a", Vec::new(), 2, 1_000).await.unwrap();
+            assert!(!deliveries.is_empty(), "after {delivered:?}");
+            delivered.extend(ids(&deliveries));
+            ack(&cluster, "nyc", &tokens(&deliveries)).await.unwrap();
+        }
+        delivered.sort_unstable();
+        delivered.dedup();
+        assert_eq!(delivered, [3, 4, 9, 20, 31, 40, 41]);
+        let (subscription, status) = cluster.describe("nyc").await.unwrap();
+        assert_eq!((subscription.position, status.lag_messages), (41, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn removed_message_is_not_read_again_and_can_still_be_acknowledged() {
+    let cluster = cluster(1).await;
+    cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::Explicit)).await.unwrap();
+    cluster.topics.push("t", 3);
+    let first = cluster.pop("nyc", "a", Vec::new(), 3, 0).await.unwrap();
+    assert_eq!(ids(&first), [1, 2, 3]);
+    cluster.compact(0, &[3]);
+    // The ack deadlines pass, and the messages leave the memory.
+    sleep(Duration::from_secs(120)).await;
+    assert_eq!(ids(&cluster.pop("nyc", "b", Vec::new(), 3, 1_000).await.unwrap()), [3]);
+    ack(&cluster, "nyc", &tokens(&first[..1])).await.unwrap();
+    assert_eq!(cluster.describe("nyc").await.unwrap().0.position, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_key_returns_the_latest_value_of_all_partitions() {
+    let cluster = cluster(2).await;
+    cluster.topics.push_dated("t", &["a", "b", "a", "c"], 2_000);
+    cluster.topics.partition(1).push_dated("t", &["a", "b"], 1_000);
+    cluster.topics.partition(1).push_dated("t", &["b"], 3_000);
+    cluster.compact(0, &[2, 3, 4]);
+    let tombstone = v1::Message { key: "c".to_owned(), null_payload: true, ..Default::default() };
+    cluster.topics.push_bodies("t", &stored(tombstone), 1);
+    assert_eq!(get(&cluster, "a", None).await, Ok(Some((0, 3))));
+    assert_eq!(get(&cluster, "a", Some(1)).await, Ok(Some((1, 1))));
+    assert_eq!(get(&cluster, "b", None).await, Ok(Some((1, 3))));
+    assert_eq!(get(&cluster, "c", None).await, Ok(None));
+    assert_eq!(get(&cluster, "d", None).await, Ok(None));
+    assert_eq!(get(&cluster, "a", Some(2)).await, Err(Code::FailedPrecondition));
+}
+
+#[tokio::test(start_paused = true)]
+async fn get_key_never_returns_the_old_value_of_a_lagging_store() {
+    let cluster = cluster(1).await;
+    cluster.topics.push_keys("t", &["a", "a"]);
+    let lag = |at: &str| cluster.stores(at, "t").iter().for_each(|store| cluster.store(store).limit_index(1));
+    lag("nyc");
+    assert_eq!(get(&cluster, "a", None).await, Ok(Some((0, 2))));
+    ["mci", "sea"].into_iter().for_each(lag);
+    assert_eq!(get(&cluster, "a", None).await, Err(Code::Unavailable));
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_check_the_cleanup_policy() {
+    let compacted = cluster(1).await;
+    let error = compacted.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap_err();
+    assert!(error.message().contains("topic dead is compacted"), "{error:?}");
+
+    let ordinary = TestCluster::new().await;
+    ordinary.topics.push_keys("t", &["a"]);
+    assert_eq!(get(&ordinary, "a", None).await, Err(Code::FailedPrecondition));
+}
