@@ -12,6 +12,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 FILES = [
     "google/rpc/error_details.proto",
+    "trunkline/v1/log.proto",
     "trunkline/v1/pop.proto",
     "trunkline/v1/push.proto",
     "trunkline/v1/topic.proto",

@@ -17,6 +17,7 @@ from cluster import BINARY, ROOT, Dev
 
 PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
 PAGES += ["docs/guides/http.md", "docs/guides/finding-messages.md", "docs/guides/asyncio-job-queue.md"]
+PAGES += ["docs/concepts/compaction.md", "docs/guides/table-view.md"]
 
 
 def transcript(page):

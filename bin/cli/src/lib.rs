@@ -25,6 +25,7 @@ mod delayed;
 mod failure;
 mod fetch;
 mod files;
+mod get;
 mod input;
 mod lag;
 mod listing;
@@ -80,6 +81,9 @@ pub enum Command {
     /// Print or search a topic's messages, without a subscription
     #[command(after_help = tail::EXAMPLES)]
     Tail(tail::Args),
+    /// Print the current value of a key in a compacted topic
+    #[command(after_help = get::EXAMPLES)]
+    Get(get::Args),
     /// Write the payload of a message to a file
     #[command(after_help = fetch::EXAMPLES)]
     Fetch(fetch::Args),
@@ -170,6 +174,7 @@ pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -
         Command::Pop(args) => pop::run(args, &mut context).await,
         Command::Consume(args) => consume::run(args, &mut context).await,
         Command::Tail(args) => tail::run(args, &mut context).await,
+        Command::Get(args) => get::run(args, &mut context).await,
         Command::Fetch(args) => fetch::run(args, &mut context).await,
         Command::Subscribe(args) => subscribe::run(args, &mut context).await,
         Command::Topics(command) => topics::run(command, &mut context).await,

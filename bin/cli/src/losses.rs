@@ -12,7 +12,7 @@ use trunkline_client::api::{
     TopicOptions,
 };
 use trunkline_client::{Client, Code, StartAt};
-use trunkline_health::growth_warning;
+use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, growth_warning};
 use trunkline_types::{ByteSize, NodeId, Partition, Role};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus};
@@ -55,6 +55,10 @@ fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u64 {
 
 /// Formats the number of the retained messages of all partitions.
 fn all_messages(topic: &GetTopicResponse) -> String {
+    if let Some(stats) = topic.stats.filter(|_| topic.partitions.iter().any(|info| info.compacted_below > 0))
+    {
+        return count(stats.retained_messages, "message");
+    }
     let partitions = 0..topic.partitions.len().max(1);
     count(partitions.map(|partition| messages_below(topic, partition, u64::MAX)).sum(), "message")
 }
@@ -253,6 +257,7 @@ pub(crate) async fn of_update(
             )
         }));
     }
+    lines.extend(compaction_warnings(&old, new, paths).map(str::to_owned));
     let (from, to) = (old.partition_count(), new.partition_count());
     if paths.contains(&"partitions") && to > from {
         lines.push(format!("This raises the partitions of {topic} from {from} to {to}."));
@@ -261,6 +266,18 @@ pub(crate) async fn of_update(
         lines.extend(growth_warning(&client.list_subscriptions(&request).await));
     }
     Ok((!lines.is_empty()).then(|| lines.join("\n")))
+}
+
+/// Returns the warnings about an update that turns compaction on, or adds partitions to a compacted topic.
+fn compaction_warnings(
+    old: &TopicOptions,
+    new: &TopicOptions,
+    paths: &[&str],
+) -> impl Iterator<Item = &'static str> {
+    let starts = new.is_compacted() && !old.is_compacted();
+    let grows = paths.contains(&"partitions") && new.partition_count() > old.partition_count();
+    let moves_keys = grows && (old.is_compacted() || new.is_compacted());
+    starts.then_some(COMPACTION_WARNING).into_iter().chain(moves_keys.then_some(MOVED_KEYS_WARNING))
 }
 
 /// Formats the part of a topic's size by which its partitions exceed `limit` bytes each. Returns `None` if it is unknown.

@@ -236,7 +236,7 @@ fn due_time(text: &str) -> Result<SystemTime, String> {
     time(text).map_err(|problem| format!("{problem}; for a duration, use --delay"))
 }
 
-fn base64_bytes(text: &str) -> Result<Bytes, String> {
+pub(crate) fn base64_bytes(text: &str) -> Result<Bytes, String> {
     STANDARD.decode(text).map(Bytes::from).map_err(|problem| format!("expected base64: {problem}"))
 }
 

@@ -156,10 +156,16 @@ async fn ids(
     } else {
         client.message_ids_by_partition(topic, from, until).await?
     };
+    let has_gaps = args.last.is_some()
+        && client.topic(topic).await?.partitions.iter().any(|info| info.compacted_below > 0);
     for (range, partition) in all.iter_mut().zip(PartitionCount::MAX.partitions()) {
         if let Some(last) = args.last {
             let client = if is_single { client.clone() } else { client.in_partition(partition) };
-            range.start = start_of_last(&client, topic, filter, range.clone(), last).await?;
+            range.start = if filter.is_empty() && !has_gaps {
+                range.start.max(range.end.saturating_sub(last))
+            } else {
+                start_of_last(&client, topic, filter, range.clone(), last).await?
+            };
         }
         if args.follow {
             range.end = u64::MAX;
@@ -177,9 +183,6 @@ async fn start_of_last(
     ids: Range<u64>,
     count: u64,
 ) -> Result<u64, Status> {
-    if filter.is_empty() {
-        return Ok(ids.start.max(ids.end.saturating_sub(count)));
-    }
     let (mut start, mut missing) = (ids.end, count);
     let mut search = client.search(topic, filter.clone(), ids, SearchOrder::NewestFirst);
     while missing > 0

@@ -1,5 +1,7 @@
 //! `trunkline topics`: lists, creates, updates, describes, trims and deletes topics.
 
+mod compaction;
+
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::time::Duration;
@@ -9,8 +11,10 @@ use trunkline_client::Client;
 use trunkline_client::api::{
     AckLevel, Compression, GetTopicResponse, ListTopicsRequest, Topic, TopicOptions, TopicStats,
 };
+use trunkline_health::unfenced_warning;
 use trunkline_types::{ByteSize, Partition, PartitionCount, PartitionedId};
 
+use self::compaction::{Compaction, CompactionArgs};
 use crate::args::{AckArgs, CompressionArg, Connection, duration, pair, partition_count, size};
 use crate::confirm::Confirm;
 use crate::context::Context;
@@ -37,8 +41,8 @@ pub enum Command {
     },
     /// Create a topic. Succeeds if it already exists, unless a flag that you give has another value there
     #[command(
-        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing\n  trunkline topics create logs --compression zstd --partitions 16",
-        mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local]"))
+        after_help = "Examples:\n  trunkline topics create orders\n  trunkline topics create orders --ack ordered --label team=billing\n  trunkline topics create logs --compression zstd --partitions 16\n  trunkline topics create prices --cleanup-policy compact",
+        mut_arg("ack", |arg| arg.help("The ack level of pushes that do not specify one [default: local, or ordered if the topic is compacted]"))
     )]
     Create {
         /// The topic's name, [A-Za-z0-9._-]{1,255}
@@ -163,6 +167,8 @@ pub struct RetentionArgs {
     /// has passed. 0 turns this off
     #[arg(long, value_name = "TIME", value_parser = duration)]
     default_ttl: Option<Duration>,
+    #[command(flatten)]
+    compaction: CompactionArgs,
 }
 
 impl RetentionArgs {
@@ -186,6 +192,7 @@ impl RetentionArgs {
             options.default_ttl = proto(ttl).filter(|_| !ttl.is_zero());
             paths.push("default_ttl");
         }
+        self.compaction.apply(options, paths);
     }
 }
 
@@ -199,6 +206,8 @@ struct Line<'a> {
     retention_age_seconds: Option<u64>,
     retention_bytes: u64,
     retain_until_acknowledged_seconds: u64,
+    #[serde(flatten)]
+    compaction: Option<Compaction>,
     #[serde(skip_serializing_if = "Option::is_none")]
     default_ttl_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -214,6 +223,8 @@ struct Line<'a> {
     earliest: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     watermark: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compacted_below: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     restore: Option<Restore>,
     #[serde(flatten)]
@@ -232,6 +243,8 @@ struct Line<'a> {
 struct PartitionLine {
     earliest: u64,
     watermark: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    compacted_below: Option<u64>,
     #[serde(flatten)]
     stats: Option<Stats>,
 }
@@ -400,7 +413,7 @@ async fn update(
     {
         confirm.ask(context, &consequences)?;
     }
-    let topic = client.update_topic(topic, options, &paths).await?;
+    let topic = client.update_topic_moving_keys(topic, options, &paths).await?;
     describe(context, &topic, None)
 }
 
@@ -490,6 +503,9 @@ async fn list(
 
 fn describe(context: &mut Context, topic: &Topic, state: Option<&GetTopicResponse>) -> Result<(), Failure> {
     let options = topic.options.clone().unwrap_or_default();
+    if let Some(warning) = unfenced_warning(&options) {
+        context.note(&format!("warning: {warning}"));
+    }
     Ok(context.out.print(&line(topic, &options, state), write_text)?)
 }
 
@@ -512,6 +528,7 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     if line.retain_until_acknowledged_seconds > 0 {
         rows.push(("retention if unacknowledged", output::age(line.retain_until_acknowledged_seconds)));
     }
+    rows.extend(line.compaction.into_iter().flat_map(Compaction::rows));
     if let Some(seconds) = line.default_ttl_seconds {
         rows.push(("default TTL", output::age(seconds)));
     }
@@ -537,6 +554,7 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
     {
         rows.push(("readable from message", earliest.to_string()));
         rows.push(("readable up to message", watermark.to_string()));
+        rows.extend(line.compacted_below.map(|id| ("compacted below", id.to_string())));
     }
     if let Some([messages, size, message_rate, byte_rate]) = line.stats.map(Stats::cells) {
         rows.push(("messages", messages));
@@ -561,7 +579,7 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
 fn write_partitions(out: &mut dyn Write, partitions: &[PartitionLine]) -> io::Result<()> {
     let headings = ["partition", "readable from", "up to", "messages", "size", "messages/s", "bytes/s"];
     let mut table = output::table(&headings, &[0, 1, 2, 3, 4, 5, 6]);
-    for (number, PartitionLine { earliest, watermark, stats }) in partitions.iter().enumerate() {
+    for (number, PartitionLine { earliest, watermark, stats, .. }) in partitions.iter().enumerate() {
         let ids = [number.to_string(), earliest.to_string(), watermark.to_string()];
         table.add_row(Vec::from_iter(ids.into_iter().chain(stats_cells(*stats))));
     }
@@ -582,6 +600,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
     let partitions = partitions.map(|one| PartitionLine {
         earliest: one.earliest,
         watermark: one.watermark,
+        compacted_below: Some(one.compacted_below).filter(|&id| id > 0),
         stats: one.stats.as_ref().map(Stats::new),
     });
     Line {
@@ -595,6 +614,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         retention_age_seconds: options.expiry_age().map(|age| age.as_secs()),
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),
+        compaction: Compaction::of(options),
         default_ttl_seconds: options.default_ttl.map(|ttl| seconds(Some(ttl))),
         compression: match options.compression() {
             Compression::Unspecified => None,
@@ -609,6 +629,9 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         declared_lost_below: Some(options.declared_lost_below).filter(|&id| id > 0),
         earliest: state.map(|state| state.earliest),
         watermark: state.map(|state| state.watermark),
+        compacted_below: state
+            .and_then(|state| Some(state.partitions.first()?.compacted_below))
+            .filter(|&id| id > 0),
         restore: options.restore.as_ref().map(|restore| Restore {
             source_topic_id: restore.source_topic_id,
             last_id: restore.last_id,
@@ -624,6 +647,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
 fn level(options: &TopicOptions) -> &'static str {
     match options.default_ack_level() {
         AckLevel::None => "none",
+        AckLevel::Unspecified if options.is_compacted() => "ordered",
         AckLevel::Unspecified | AckLevel::Local => "local",
         AckLevel::Ordered => "ordered",
         AckLevel::Everywhere => "everywhere",

@@ -9,7 +9,7 @@ use clap::error::{ContextKind, ContextValue};
 
 /// The headings, each with its commands. Every command must be in exactly one group.
 const GROUPS: [(&str, &[&str]); 8] = [
-    ("Messages", &["push", "pop", "consume", "tail", "fetch", "oldest", "delayed"]),
+    ("Messages", &["push", "pop", "consume", "tail", "get", "fetch", "oldest", "delayed"]),
     (
         "Topics and subscriptions",
         &["topics", "subscribe", "subscriptions", "seek", "lag", "dead-letters", "consumer-groups"],

@@ -176,6 +176,7 @@ impl Backup {
             message: Some(message),
             chunk_checksums: payload.chunks(PAYLOAD_CHUNK_BYTES as usize).map(checksum).collect(),
             chunk: Bytes::new(),
+            gap_position: None,
         };
         self.client.inner.deposit();
         let (mut attempts, mut retry_until) = (self.client.new_attempt_counts(), None);

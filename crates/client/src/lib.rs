@@ -47,6 +47,7 @@
 //! - [`Consumer`] streams a subscription, extends ack deadlines, keeps keys in order across tasks and reconnects
 //!   automatically.
 //! - A subscription whose options have an [`api::Webhook`] needs no consumer: the server sends its messages to a URL.
+//! - [`Client::get_key`] returns a key's current value in a compacted topic, and a [`TableView`] has those of all keys.
 //! - [`Search`] finds messages by key, attribute and text, without a subscription.
 //! - [`Client::traced_by`] adds calls and messages to the application's traces, and [`api::Message::trace_context`]
 //!   continues them in a consumer.
@@ -75,6 +76,7 @@ mod search;
 mod seek;
 mod subscriber;
 mod subscriptions;
+mod table;
 #[cfg(test)]
 mod tests;
 mod tokio_process;
@@ -97,6 +99,7 @@ pub use push_stream::{PendingPush, PushStream};
 pub use search::{MessageFilter, Search, SearchOrder, SearchPage, TopicSearch};
 pub use seek::{InvalidStartAt, SeekPreview, StartAt, TopicSeekPreview};
 pub use subscriber::Subscriber;
+pub use table::TableView;
 pub use trunkline_api::trace::TraceContext;
 /// The protobuf messages of the public API.
 pub use trunkline_api::v1 as api;
@@ -114,3 +117,8 @@ pub mod status {
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guides/rust.md")]
 struct Guide;
+
+/// Compiles the example of the guide to table views.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guides/table-view.md")]
+struct TableGuide;

@@ -80,6 +80,8 @@ pub struct StreamOptions {
     /// again; those without a producer ID only if they were certainly not stored. A rate quota only
     /// pauses a stream, so it does not need this option.
     ///
+    /// With this option, messages that meet a write conflict in a compacted topic are sent again, in their order.
+    ///
     /// A stream also fails when its token expires. With this option, it continues if the token file has a newer token.
     ///
     /// Reopening can reorder messages: one that was acknowledged below ORDERED on the old stream may be

@@ -20,7 +20,7 @@ use crate::client::{CallParams, Client, IDEMPOTENT, is_connection_error};
 use crate::options::StreamOptions;
 use crate::payload::PayloadSource;
 use crate::producer::Outgoing;
-use crate::retry::{RetryDecision, RetrySafety, mark_maybe_stored, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, is_conflict, mark_maybe_stored, retry_decision};
 
 /// The maximum number of times that a push assigns partitions and deduplication keys to its messages.
 const ROUNDS_MAX: usize = 4;
@@ -238,7 +238,7 @@ impl Client {
                 deadline = self.deadline(Duration::ZERO);
                 continue;
             }
-            attempts[endpoint] += 1;
+            attempts[endpoint] += u32::from(!is_conflict(&error));
             let decision = retry_decision(kind, &error);
             if decision == RetryDecision::Final && is_connection_error(&error) {
                 // The outcome is unknown, so the caller must handle the error. The next call avoids this

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::cause::Cause;
 use trunkline_api::retry::{ErrorClass, classify};
-use trunkline_api::status::{is_not_stored, reason_of, unavailable};
+use trunkline_api::status::{is_not_stored, reason, reason_of, unavailable};
 use trunkline_api::v1::Message;
 use trunkline_api::{Code, Status};
 use trunkline_channel::{is_tls_failure, is_token_replaced};
@@ -54,6 +54,11 @@ pub(crate) fn mark_maybe_stored(error: &Status) -> Status {
         Some(reason) if error.code() == Code::Unavailable => unavailable(&reason, error.message()),
         _ => Status::new(error.code(), error.message()),
     }
+}
+
+/// Returns whether a fenced push was discarded. Its retry stays at the endpoint, which now knows the store that has won.
+pub(crate) fn is_conflict(error: &Status) -> bool {
+    reason_of(error).as_deref() == Some(reason::WRITE_CONFLICT)
 }
 
 /// Decides whether to retry after `error`, following the error rules of the API (docs/reference/errors.md).

@@ -91,6 +91,8 @@ pub struct Search {
     buffer: VecDeque<ReceivedMessage>,
     /// The number of messages in the next read of a backward search.
     window: u64,
+    /// The number of IDs per message that a backward search expects. It is above 1 only where compaction has left gaps.
+    stride: u64,
 }
 
 /// A search in all partitions of a topic, created by [`Client::search_partitions`]. The partitions take turns, one read
@@ -157,7 +159,16 @@ impl Client {
     /// `u64::MAX` to wait for new messages forever. Otherwise take them from [`Client::message_ids`].
     pub fn search(&self, topic: &str, filter: MessageFilter, ids: Range<u64>, order: SearchOrder) -> Search {
         let (client, topic) = (self.clone(), topic.to_owned());
-        Search { client, topic, filter, order, unread: ids, buffer: VecDeque::new(), window: WINDOW_FIRST }
+        Search {
+            client,
+            topic,
+            filter,
+            order,
+            unread: ids,
+            buffer: VecDeque::new(),
+            window: WINDOW_FIRST,
+            stride: 1,
+        }
     }
 
     /// Like [`Client::search`], with the `ids` of each partition, such as those of [`Client::message_ids_by_partition`].
@@ -306,7 +317,8 @@ impl Search {
         let useful = if self.filter.is_empty() { matches_max.max(1) } else { u64::MAX };
         let count =
             useful.min(end - start).min(if is_forward { READ_MESSAGES_MAX as u64 } else { self.window });
-        let from = if is_forward { start } else { end - count };
+        let from =
+            if is_forward { start } else { end.saturating_sub(count.saturating_mul(self.stride)).max(start) };
         let wait = if end == u64::MAX { FOLLOW_WAIT } else { ARRIVAL_WAIT };
         let response =
             self.client.read(&self.topic, from, u32::try_from(count).unwrap_or(u32::MAX), wait).await?;
@@ -325,12 +337,19 @@ impl Search {
         } else if response.next >= end {
             self.unread.end = from;
             self.buffer.extend(messages.rev());
+            if from < response.compacted_below && 2 * (self.buffer.len() as u64) < count {
+                self.stride = self.stride.saturating_mul(2);
+            }
             if bytes < WINDOW_GROWTH_BYTES_MAX {
                 self.window = (2 * self.window).min(READ_MESSAGES_MAX as u64);
             }
         } else {
             // The response lacks the newest messages, which must be examined first.
-            self.window = response.next.saturating_sub(from).max(1);
+            if self.stride > 1 {
+                self.stride /= 2;
+            } else {
+                self.window = response.next.saturating_sub(from).max(1);
+            }
             return Ok(());
         }
         page.expired = response.expired;

@@ -103,7 +103,7 @@ pub struct SeekPreview {
     pub from: u64,
     /// The ID of the first message that would be delivered after the seek.
     pub to: u64,
-    /// The number of messages from `from` on that are already acknowledged.
+    /// The number of messages from `from` on that are already acknowledged. 0 if compaction has covered `from`.
     pub acknowledged: u64,
     /// The number of the topic's delayed messages that are still scheduled. No seek skips them.
     pub delayed: u64,
@@ -134,6 +134,7 @@ impl fmt::Display for SeekPreview {
 impl SeekPreview {
     /// Describes the seek of `partition`, which has the `retained` IDs, to the ID `to`.
     fn new(
+        topic: &GetTopicResponse,
         found: &GetSubscriptionResponse,
         partition: Partition,
         retained: &Range<u64>,
@@ -152,7 +153,10 @@ impl SeekPreview {
         let from = retained.start.max(position + 1);
         // The position can be above the watermark if this datacenter is behind.
         let end = from.max(retained.end);
-        let acknowledged = lag.map_or(0, |lag| (end - from).saturating_sub(lag));
+        // The lag does not count compacted messages, so they would appear to be acknowledged.
+        let has_gaps =
+            topic.partitions.get(partition.index()).is_some_and(|info| from < info.compacted_below);
+        let acknowledged = lag.filter(|_| !has_gaps).map_or(0, |lag| (end - from).saturating_sub(lag));
         Self { from, to: to.clamp(retained.start, end), acknowledged, delayed }
     }
 }
@@ -217,7 +221,8 @@ impl Client {
         let to = self.resolve(topic, &retained, to).await?;
         // The lag is read after the watermark, so that new messages do not appear to be acknowledged.
         let found = self.subscription(topic, consumer).await?;
-        let preview = SeekPreview::new(&found, partition, &retained, to, delayed_messages(&described));
+        let preview =
+            SeekPreview::new(&described, &found, partition, &retained, to, delayed_messages(&described));
         if is_id && to > preview.to {
             let end = preview.to;
             return Err(Status::out_of_range(format!(
@@ -245,7 +250,7 @@ impl Client {
             TopicSeekPreview { delayed: delayed_messages(&described), ..TopicSeekPreview::default() };
         for ((partition, retained), to) in retained_ids(&described).into_iter().zip(targets) {
             let SeekPreview { from, to, acknowledged, .. } =
-                SeekPreview::new(&found, partition, &retained, to, 0);
+                SeekPreview::new(&described, &found, partition, &retained, to, 0);
             total.skipped += to.saturating_sub(from);
             total.replayed += from.saturating_sub(to);
             total.acknowledged += acknowledged;

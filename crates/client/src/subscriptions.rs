@@ -291,7 +291,11 @@ impl Client {
         self.send_read(ReadRequest { topic, from_time, max_messages, ..ReadRequest::default() }, wait).await
     }
 
-    async fn send_read(&self, request: ReadRequest, wait: Duration) -> Result<ReadResponse, Status> {
+    pub(crate) async fn send_read(
+        &self,
+        request: ReadRequest,
+        wait: Duration,
+    ) -> Result<ReadResponse, Status> {
         let wait = wait.min(WAIT_MAX);
         let request =
             ReadRequest { wait: wait_to_proto(wait), partition: self.partition_number(), ..request };

@@ -2,6 +2,7 @@
 
 mod batches;
 mod calls;
+mod compaction;
 mod connecting;
 mod consuming;
 mod credentials;

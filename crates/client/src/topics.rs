@@ -42,16 +42,46 @@ impl Client {
     /// replaced.
     ///
     /// # Errors
-    /// Returns the status of the failed call: `NOT_FOUND` if the topic does not exist.
+    /// Returns the status of the failed call: `NOT_FOUND` if the topic does not exist, and `FAILED_PRECONDITION` if it is
+    /// compacted and would get more partitions.
     pub async fn update_topic(
         &self,
         topic: &str,
         options: TopicOptions,
         paths: &[&str],
     ) -> Result<Topic, Status> {
+        self.send_update(topic, options, paths, false).await
+    }
+
+    /// Like [`Self::update_topic`], but may add partitions to a compacted topic. See
+    /// [`UpdateTopicRequest::confirm_moved_keys`] for the consequences.
+    ///
+    /// # Errors
+    /// Fails like [`Self::update_topic`].
+    pub async fn update_topic_moving_keys(
+        &self,
+        topic: &str,
+        options: TopicOptions,
+        paths: &[&str],
+    ) -> Result<Topic, Status> {
+        self.send_update(topic, options, paths, true).await
+    }
+
+    async fn send_update(
+        &self,
+        topic: &str,
+        options: TopicOptions,
+        paths: &[&str],
+        confirm_moved_keys: bool,
+    ) -> Result<Topic, Status> {
         let paths = paths.iter().map(|&path| path.to_owned()).collect();
         let update_mask = Some(prost_types::FieldMask { paths });
-        let request = UpdateTopicRequest { topic: topic.to_owned(), options: Some(options), update_mask };
+        let request = UpdateTopicRequest {
+            topic: topic.to_owned(),
+            options: Some(options),
+            update_mask,
+            confirm_moved_keys,
+        };
         let response = self.call_idempotent(topic_service::UPDATE_TOPIC, &request).await?;
         response.topic.ok_or_else(|| Status::internal("the response contains no topic"))
     }

@@ -32,6 +32,7 @@ pub(crate) fn router() -> Router {
         .route("/topic/edit", get(settings::edit_topic).post(settings::update_topic))
         .route("/topic/delete", get(settings::confirm_topic_deletion).post(settings::delete_topic))
         .route("/topic/delayed", get(delayed::list))
+        .route("/topic/key", get(message::find_key))
         .route("/message", get(message::show))
         .route("/message/payload", get(message::download))
         .route("/push", get(push::form).post(push::submit))

@@ -32,10 +32,13 @@ pub(crate) const STATUS: &str = "google.rpc.Status";
 /// The fields of `ReceivedMessage.message` that the JSON form has in its place, besides the payload.
 pub(crate) const CONTENT_FIELDS: [&str; 5] = ["key", "binary_key", "attributes", "headers", "timestamp"];
 /// The fields that request or describe encoded batches, which JSON clients could not read.
-const BATCH_FIELDS: [&str; 4] = [
+const BATCH_FIELDS: [&str; 7] = [
     "trunkline.v1.PopRequest.accept_batches",
     "trunkline.v1.ReadRequest.accept_batches",
+    "trunkline.v1.ReadRequest.accept_gaps",
     "trunkline.v1.ReceivedMessage.records",
+    "trunkline.v1.ReceivedMessage.message_ids",
+    "trunkline.v1.ReceivedMessage.push_times_ms",
     "trunkline.v1.PushResult.count",
 ];
 

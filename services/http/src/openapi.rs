@@ -95,7 +95,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         Action::Download => DOWNLOAD.to_owned(),
         Action::Events => EVENTS.to_owned(),
         Action::Ticket => TICKET.to_owned(),
-        Action::Query | Action::Read | Action::Create | Action::Post => own,
+        Action::Query | Action::Read | Action::Key | Action::Create | Action::Post => own,
     };
     let mut parameters: Vec<Value> = variables(route.template).map(path_parameter).collect();
     parameters.extend(route.query.iter().map(query_parameter));

@@ -38,8 +38,13 @@ pub(crate) async fn download(request: Request, native: Native) -> Outcome {
     let mut read =
         native.call(pop_service::READ, read_one(&topic, topic_id, partition, id, wait), wait).await?;
     let Some(received) = read.messages.pop().filter(|received| received.message_id == id) else {
-        let problem =
-            if read.expired.is_empty() { "does not exist in this datacenter yet" } else { "has expired" };
+        let problem = if !read.expired.is_empty() {
+            "has expired"
+        } else if id < read.compacted_below {
+            "was removed by compaction"
+        } else {
+            "does not exist in this datacenter yet"
+        };
         return Err(status::not_found(format!("message {id} of topic {topic} {problem}")));
     };
     let Some(large) = received.large else {

@@ -14,6 +14,8 @@ pub(crate) enum Action {
     Query,
     /// Like `Query`, and a ticket may make the call.
     Read,
+    /// Like `Query`, and the field `key` is given as text or in base64.
+    Key,
     /// The body has the field `options`, and the URL has the other fields.
     Create,
     /// Like `Create`. By default, the update mask names the options in the body.
@@ -42,7 +44,7 @@ impl Action {
 type Row = (&'static str, &'static str, &'static str, &'static str, Action);
 
 #[rustfmt::skip]
-const ROWS: [Row; 27] = [
+const ROWS: [Row; 28] = [
     ("listTopics", "GET", "topics", topic_service::LIST_TOPICS.path(), Action::Query),
     ("createTopic", "PUT", "topics/{topic}", topic_service::CREATE_TOPIC.path(), Action::Create),
     ("getTopic", "GET", "topics/{topic}", topic_service::GET_TOPIC.path(), Action::Query),
@@ -52,6 +54,7 @@ const ROWS: [Row; 27] = [
     ("getReceipt", "GET", "receipts/{receipt}", push_service::GET_RECEIPT.path(), Action::Query),
     ("read", "GET", "topics/{topic}/messages", pop_service::READ.path(), Action::Read),
     ("download", "GET", "topics/{topic}/messages/{messageId}", pop_service::READ.path(), Action::Download),
+    ("getKey", "GET", "topics/{topic}/value", pop_service::GET_KEY.path(), Action::Key),
     ("streamEvents", "GET", "topics/{topic}/events", pop_service::CONSUME.path(), Action::Events),
     ("createTicket", "POST", "topics/{topic}/tickets", pop_service::READ.path(), Action::Ticket),
     ("listDelayedMessages", "GET", "topics/{topic}/delayed", pop_service::LIST_DELAYED_MESSAGES.path(), Action::Query),
@@ -215,6 +218,17 @@ fn query_of(action: Action, request: &MessageDescriptor) -> Vec<Parameter> {
                           value. Repeat it for each entry, in order.";
             let own = [("producerId", producer), (ATTRIBUTE, attribute), (HEADER_PARAMETER, header)];
             (query, own.map(|(name, description)| (name, Scalar::Text, description)).to_vec())
+        }
+        Action::Key => {
+            let own = vec![
+                (
+                    "key",
+                    Scalar::Text,
+                    "The key as text, which can be empty. Either this or `binaryKey` must be set.",
+                ),
+                ("binaryKey", Scalar::Bytes, "The key as any bytes."),
+            ];
+            (fields("trunkline.v1.GetKeyRequest", &["partition", "consistent"]), own)
         }
         Action::Download => {
             (fields("trunkline.v1.ReadRequest", &["partition", "wait", "topic_id"]), Vec::new())

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use prost_reflect::DynamicMessage;
 use serde_json::{Map, Value, json};
@@ -55,6 +57,14 @@ fn to_message(route: &Route, mut request: Request, body: Bytes) -> Result<(Bytes
             return Err(invalid(name.as_str(), "is in the URL, so it must not be in the body"));
         }
         request.fields.append(&mut object);
+    }
+    if route.action == Action::Key {
+        let key = match (request.fields.remove("key"), request.fields.remove("binaryKey")) {
+            (Some(Value::String(text)), None) => Value::from(STANDARD.encode(text)),
+            (None, Some(base64)) => base64,
+            _ => return Err(invalid("key", "or binaryKey must be set, but not both")),
+        };
+        request.fields.insert("key".to_owned(), key);
     }
     if route.action == Action::Pop {
         // An anonymous pop would acknowledge the messages of the previous one, which another worker may still process.

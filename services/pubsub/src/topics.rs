@@ -176,7 +176,8 @@ impl Topics {
             return self.get(context, pubsub::GetTopicRequest { topic: new.name }).await;
         }
         let update_mask = Some(prost_types::FieldMask { paths });
-        let request = v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask };
+        let request =
+            v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask, confirm_moved_keys: false };
         let response = self.native.call(&context, topic_service::UPDATE_TOPIC, request).await?;
         self.settings.on_changed(&topic);
         Ok(self.to_resource(response.topic.unwrap_or_default()))

@@ -31,6 +31,10 @@ subscriptions update NAME NAME-c --ack-deadline 2m
 push NAME NAME-1 --ack ordered --key NAME-key --attribute NAME=NAME-value
 push NAME NAME-2 --ack ordered --attribute NAME=NAME-value
 push NAME-new NAME-3
+topics create NAME-table --cleanup-policy compact
+push NAME-table NAME-5 --key NAME-key
+get NAME-table NAME-key --consistent
+!get NAME-table NAME-absent
 topics create NAME-wide --partitions 2
 !topics update NAME-wide --partitions 3
 subscribe NAME-wide NAME-c

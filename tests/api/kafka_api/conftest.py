@@ -1,9 +1,7 @@
 import pytest
 
-pytest.register_assert_rewrite("kafka_api")
-
-from kafka_api.libraries import LIBRARIES  # noqa: E402
-from kafka_api.wire import connect  # noqa: E402
+from kafka_api.libraries import LIBRARIES
+from kafka_api.wire import connect
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ def test_asyncio_has_the_same_interface(kinds):
     for name, method in blocking.items():
         assert inspect.signature(method).parameters == inspect.signature(awaited[name]).parameters
         assert method.__doc__ and not inspect.iscoroutinefunction(method)
-        assert inspect.iscoroutinefunction(awaited[name]) == (name not in ("consume", "stop"))
+        assert inspect.iscoroutinefunction(awaited[name]) == (name not in ("consume", "table", "stop"))
 
 
 @pytest.mark.parametrize("creator", ["package", "command"])

@@ -136,7 +136,7 @@ def commit_offset(client, name, topic):
 # The permissions of which a caller needs one on the topic or the consumer group. A list shows only the topics that pass this test.
 PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
-    **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read Fetch".split()},
+    **{f"PopService/{name}": {"consume"} for name in "Subscribe Pop Ack Nack Release ExtendDeadline Consume Read GetKey Fetch".split()},
     **{f"PopService/{name}": {"manage"} for name in ("Seek", "UpdateSubscription", "DeleteSubscription", "RedriveDeadLetters")},
     **{f"PopService/{name}": {"manage"} for name in ("ListDelayedMessages", "CancelDelayedMessages")},
     **{f"PopService/{name}": {"consume", "manage"} for name in ("GetSubscription", "ListSubscriptions", "ListDeadLetters")},
@@ -213,6 +213,7 @@ class Target:
             "PopService/ExtendDeadline": deliveries | {"deadline": seconds(600)},
             "PopService/Consume": {"start": subscription | {"client_id": "new"}, "credit_messages": 1, "credit_bytes": MIB},
             "PopService/Read": topic | {"from": 1, "max_messages": 1},
+            "PopService/GetKey": topic | {"key": b"k"},
             "PopService/Fetch": topic | {"message_id": self.large_id},
             "PopService/GetSubscription": subscription,
             "PopService/ListSubscriptions": topic,
@@ -277,6 +278,7 @@ class Target:
             "OrderService/ListProducers": {"topic_id": self.topic_id},
             **dict.fromkeys(["OrderService/GetReleases", "OrderService/Release"], {"topic_id": self.topic_id | 1 << 63}),
             "OrderService/CancelDelayed": {"topic_id": self.topic_id | 1 << 63, "all": True},
+            "OrderService/Compact": {"topic_id": self.topic_id, "plan": {}},
             "OrderService/FindTopic": {"name": self.topic},
             "OrderService/ListTopics": {"group": ORDERING_GROUP, "limit": 10},
             "OrderService/DeclareDatacenter": {"datacenter": "sea", "lost": True},
@@ -297,6 +299,7 @@ class Target:
             "StoreService/Append": {"batches": [{"tag": 1, "batch": batch, "level": ACK_LEVEL_ORDERED, "timeout_ms": 9000}]},
             "StoreService/Read": {"topic_id": self.topic_id, "from": 1, "max_messages": 1, "max_bytes": MIB},
             "StoreService/FindTimestamp": {"topic_id": self.topic_id, "from": 1, "to": 2},
+            "StoreService/FindKey": {"key": b"k", "partitions": [{"topic_id": self.topic_id}]},
             "StoreService/FindTopic": {"name": self.topic},
             "RaftService/Exchange": {"frames": [{"id": 1, "group": ORDERING_GROUP, "vote": vote}]},
             "ServerReflection/ServerReflectionInfo": {"list_services": "*"},

@@ -83,6 +83,7 @@ def requests(name, token=b"", receipt=""):
         **{f"PopService/{method}": deliveries for method in ("Ack", "Nack", "Release", "ExtendDeadline")},
         "PopService/Consume": {"start": topic, "credit_messages": 1000, "credit_bytes": 64 * MIB},
         "PopService/Read": topic | {"from": 1, "wait": wait},
+        "PopService/GetKey": {"topic": f"{name}-table", "key": b"k"},
         "PopService/Fetch": {"topic": f"{name}-large", "message_id": 1},
         "PopService/GetSubscription": edited,
         "PopService/ListSubscriptions": {"with_status": True},
@@ -144,6 +145,7 @@ def http_requests(name, token=b"", receipt=""):
         "getReceipt": ("GET", f"/v1/receipts/{receipt or 'none'}"),
         "read": ("GET", f"{topic}/messages?from=1&wait=20s"),
         "download": ("GET", f"/v1/topics/{name}-large/messages/1"),
+        "getKey": ("GET", f"/v1/topics/{name}-table/value?key=k"),
         "streamEvents": ("GET", f"{topic}/events?from=1"),
         "createTicket": ("POST", f"{topic}/tickets"),
         "listDelayedMessages": ("GET", f"{topic}/delayed"),
@@ -184,6 +186,8 @@ class Resources:
             commit_offset(admin, f"{name}.{suffix}", f"{name}.jobs")
         # This topic is outside of the prefix, because it would use up the lowest quota.
         admin.using(topic=f"{name}-large").push_large(bytes(2 * MIB))
+        admin.CreateTopic(topic=f"{name}-table", options={"cleanup_policy": "CLEANUP_POLICY_COMPACT"})
+        admin.Push(topic=f"{name}-table", messages=[{"key": "k", "payload": PAYLOAD}])
         token = admin.pop(consumer=f"@{name}")[0].token
         self.requests, self.http_requests = requests(name, token, receipt), http_requests(name, token, receipt)
 

@@ -41,7 +41,7 @@ INTERNAL = {
         ("BeginRestore RestoreProducers FinishRestore ListProducers CancelDelayed", {POP}),
         ("FindTopic", {PUSH, POP, POSITION}),
         ("GetReleases", {POP, STORE}),
-        ("Release", {STORE}),
+        ("Release Compact", {STORE}),
     ),
     **rows(
         "PositionService",
@@ -61,7 +61,7 @@ INTERNAL = {
         ("Append Upload FindTopic DescribeTopics Read", {PUSH, POP}),
         ("MeasureStorage", {PUSH, POP, ID}),
         ("Resolve", {PUSH}),
-        ("Reads FindTime FindTimestamp", {POP}),
+        ("Reads FindTime FindTimestamp FindKey", {POP}),
         ("ReadPayload", {POP, STORE}),
         ("StartScrub", {ID}),
     ),

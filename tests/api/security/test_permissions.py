@@ -48,6 +48,9 @@ def test_call_needs_its_permission(secured, holders, method):
         assert result(holders["group"]) == "PERMISSION_DENIED"
         assert result(secured.client(credential=secured.principal("group-and-consume"))) == "OK"
         return
+    if method.name == "PopService/GetKey":
+        target.client.update_topic(cleanup_policy="CLEANUP_POLICY_COMPACT")
+        wait_until(lambda: result(holders["consume"]) == "OK")
     for permission in PERMISSIONS[method.name] & holders.keys():
         assert result(holders[permission]) == "OK", permission
 

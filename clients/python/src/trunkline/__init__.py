@@ -23,11 +23,13 @@ from ._results import (
     Topic,
     TopicDescription,
 )
+from ._table import AsyncTable, Table
 
 __all__ = [
     "AsyncClient",
     "AsyncConsumer",
     "AsyncMessage",
+    "AsyncTable",
     "AsyncTail",
     "CancelResult",
     "Client",
@@ -48,6 +50,7 @@ __all__ = [
     "Subscription",
     "SubscriptionDescription",
     "SubscriptionOptions",
+    "Table",
     "Tail",
     "Topic",
     "TopicDescription",

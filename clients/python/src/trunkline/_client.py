@@ -19,7 +19,7 @@ from ._buffer import Buffer
 from ._connection import Connection
 from ._consumer import AsyncConsumer, Consumer, Receiver
 from ._download import Downloader
-from ._message import AsyncMessage, M, Message, OnExpired, content_of, fields_of
+from ._message import AsyncMessage, M, Message, OnExpired, StoredMessage, content_of, fields_of
 from ._options import (
     SubscriptionOptions,
     TopicOptions,
@@ -48,7 +48,8 @@ from ._results import (
     subscription_fields,
     topic_fields,
 )
-from ._waiting import blocking
+from ._table import AsyncTable, OnChange, Table, to_key
+from ._waiting import T, blocking
 
 REDRIVE_IDS_MAX = 1_000
 CANCEL_IDS_MAX = 100
@@ -153,7 +154,7 @@ class _Calls(_State[M, TailT]):
             headers: Pairs of a name and a value. Unlike in `attributes`, their order is kept, names can repeat, and
                 values can be binary or None.
             timestamp: Any time from 1970 on, which is stored in milliseconds. It has no effect on order or retention.
-            ack_level: Defaults to the level of the topic, which is "local" unless configured otherwise.
+            ack_level: Defaults to the level of the topic, which is "local", or "ordered" if the topic is compacted.
             ttl: The time after which subscriptions skip the message.
             delay: The time before the message is delivered. `deliver_at` gives a point in time instead.
             producer_id: A name of up to 16 bytes, a UUID, or exactly 16 bytes, as in `trunkline push --producer`. Set
@@ -310,6 +311,20 @@ class _Calls(_State[M, TailT]):
         """
         return await self._reader(topic).tail(self._tail_class, partition, start, follow, _callback(on_expired))
 
+    async def get_key(
+        self, topic: str, key: str | bytes, *, partition: int | None = None, consistent: bool = False
+    ) -> StoredMessage | None:
+        """Returns the newest message of a key in a compacted topic, or None if it is absent, deleted or past its TTL.
+
+        Args:
+            partition: Defaults to all, so the producer's partitioner does not matter.
+            consistent: Reflects every push that was acknowledged before, in any datacenter. That needs a quorum.
+        """
+        response = await self._call("GetKey", topic=topic, key=to_key(key), partition=partition, consistent=consistent)
+        if not response.HasField("message"):
+            return None
+        return StoredMessage(**fields_of(response.message, await self._downloader.payload(topic, response.message)))
+
     async def newest_id(self, topic: str, *, partition: int | None = None) -> int:
         """Returns the highest message ID that can be read in the client's datacenter, or 0 if there has been none.
 
@@ -355,14 +370,22 @@ class _Calls(_State[M, TailT]):
         parts = [PartitionDescription(p.earliest, p.watermark, get_field(p, "stats")) for p in response.partitions]
         return TopicDescription(*topic_fields(response.topic), response.earliest, response.watermark, stats, parts)
 
-    async def update_topic(self, topic: str, **options: Unpack[TopicOptions]) -> Topic:
-        """Changes the options that you pass. None resets an option to its default, except for `partitions`."""
+    async def update_topic(
+        self, topic: str, *, confirm_moved_keys: bool = False, **options: Unpack[TopicOptions]
+    ) -> Topic:
+        """Changes the options that you pass. None resets an option to its default, except for `partitions`.
+
+        Args:
+            confirm_moved_keys: Allows adding partitions to a compacted topic. A key that moves leaves its old value
+                behind, which becomes current again after the key is deleted and its tombstone is removed.
+        """
         changes, paths = dict(options), update_paths(options)
         if kept := options_to_keep(options):
             current = decode_options(TopicOptions, (await self._call("GetTopic", topic=topic)).topic.options)
             changes |= {name: current[name] for name in kept}
         encoded = encode_options(TopicOptions, changes)
-        response = await self._call("UpdateTopic", topic=topic, options=encoded, update_mask={"paths": paths})
+        fields = {"options": encoded, "update_mask": {"paths": paths}, "confirm_moved_keys": confirm_moved_keys}
+        response = await self._call("UpdateTopic", topic=topic, **fields)
         return Topic(*topic_fields(response.topic))
 
     async def delete_topic(self, topic: str) -> None:
@@ -484,7 +507,7 @@ class _Calls(_State[M, TailT]):
 class AsyncClient(_Calls[AsyncMessage, AsyncTail]):
     """A client for asyncio. Create it with `connect_async`, and share it between tasks.
 
-    It has the methods of `Client`. Await all of them except `consume`.
+    It has the methods of `Client`. Await all of them except `consume` and `table`.
     """
 
     _message_class, _tail_class = AsyncMessage, AsyncTail
@@ -508,6 +531,10 @@ class AsyncClient(_Calls[AsyncMessage, AsyncTail]):
     ) -> AsyncConsumer:
         """Streams the messages of a subscription. See `Client.consume`."""
         return AsyncConsumer(self._receiver(topic, consumer, max_messages, max_bytes, one_per_key, shard, on_expired))
+
+    def table(self, topic: str, *, on_change: OnChange | None = None) -> AsyncTable:
+        """Loads a compacted topic into memory, and follows it. See `Client.table`. `on_change` runs in the loop."""
+        return AsyncTable(topic, self._session.connection, self._downloader, _callback(on_change, "on_change"))
 
 
 class Client(_State[Message, Tail]):
@@ -552,6 +579,15 @@ class Client(_State[Message, Tail]):
         """
         return Consumer(self._receiver(topic, consumer, max_messages, max_bytes, one_per_key, shard, on_expired))
 
+    def table(self, topic: str, *, on_change: OnChange | None = None) -> Table:
+        """Loads the current value of each key in a compacted topic into memory, and follows the topic until closed.
+
+        Args:
+            on_change: Called with each key and its new value, or None after a deletion, also while the table loads. It
+                runs in the table's thread. An exception stops the table.
+        """
+        return Table(topic, self._session.connection, self._downloader, _callback(on_change, "on_change"))
+
     close = blocking(AsyncClient.close)
     push = blocking(AsyncClient.push)
     push_batch = blocking(AsyncClient.push_batch)
@@ -560,6 +596,7 @@ class Client(_State[Message, Tail]):
     pop = blocking(_Calls[Message, Tail].pop)
     read = blocking(AsyncClient.read)
     tail = blocking(_Calls[Message, Tail].tail)
+    get_key = blocking(AsyncClient.get_key)
     newest_id = blocking(AsyncClient.newest_id)
     seek = blocking(AsyncClient.seek)
     list_topics = blocking(AsyncClient.list_topics)
@@ -591,10 +628,10 @@ def _check_name(argument: str, name: object) -> None:
         raise ValueError(f"{argument} must have 1 to 255 letters, digits, '.', '_' or '-', not {name[:300]!r}")
 
 
-def _callback(on_expired: OnExpired | None) -> OnExpired | None:
-    if on_expired is not None and (not callable(on_expired) or inspect.iscoroutinefunction(on_expired)):
-        raise TypeError(f"on_expired must be a plain function, not {on_expired!r}")
-    return on_expired
+def _callback(function: Callable[..., T] | None, argument: str = "on_expired") -> Callable[..., T] | None:
+    if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
+        raise TypeError(f"{argument} must be a plain function, not {function!r}")
+    return function
 
 
 def _key_shard(shard: tuple[int, int] | None) -> Any:

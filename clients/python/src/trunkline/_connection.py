@@ -268,7 +268,10 @@ class Connection:
             log.debug("a call to %s failed: %s", endpoint.address, error)
             # A connection that has timed out may only be slow.
             self._may_be_reachable |= not error._is_not_sent or bool(TIMED_OUT.search(error.message))
-            if should_fail_over(error):
+            if error.reason == "WRITE_CONFLICT":
+                # The server now knows the store that has won, so the retry stays here.
+                delay = random.uniform(0.0125, 0.025)
+            elif should_fail_over(error):
                 endpoint.record_failure(error)
                 failures[endpoint] += 1
                 # The backoff starts when every endpoint has been tried.

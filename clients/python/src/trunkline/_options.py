@@ -15,7 +15,7 @@ class TopicOptions(TypedDict, total=False):
     """The options of a topic. docs/reference/api.md has their limits.
 
     partitions: The number of partitions. Defaults to 1. It can be raised, which moves most keys, but not lowered.
-    default_ack_level: The level of pushes that state none. Defaults to "local".
+    default_ack_level: The level of pushes that state none. Defaults to "local", or "ordered" if compacted.
     message_bytes_max: The size limit of a message. Defaults to 100,000,000.
     labels: Metadata for the application.
     retention_age: The age at which messages expire. Defaults to 100 days.
@@ -29,6 +29,10 @@ class TopicOptions(TypedDict, total=False):
     compression: Compresses the messages that their producer has not compressed. Defaults to none.
     kafka_local_acks: Acknowledges Kafka's producers in their own datacenter, without offsets.
     kafka_settings: The settings that were made through Kafka's protocol. Only the Kafka gateway reads them.
+    cleanup_policy: "compact" keeps the newest message of each key forever, and "compact-and-delete" until it expires.
+    tombstone_retention: The time for which a compacted topic keeps a tombstone. Defaults to 1 day.
+    compaction_lag_min: Messages below this age are not compacted. Defaults to 0.
+    compaction_lag_max: A compaction starts when a message of this age replaces another. Defaults to no limit.
     """
 
     partitions: int | None
@@ -46,6 +50,10 @@ class TopicOptions(TypedDict, total=False):
     compression: Compression | Literal["gzip", "snappy"] | None
     kafka_local_acks: bool | None
     kafka_settings: Mapping[str, str] | None
+    cleanup_policy: Literal["delete", "compact", "compact-and-delete"] | None
+    tombstone_retention: Seconds | None
+    compaction_lag_min: Seconds | None
+    compaction_lag_max: Seconds | None
 
 
 class Webhook(TypedDict, total=False):

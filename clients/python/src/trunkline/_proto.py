@@ -46,7 +46,7 @@ def message_class(name: str, package: str = "trunkline.v1") -> Any:
 def methods(channel: grpc.Channel) -> dict[str, Any]:
     """Returns the methods of the public services, by name."""
     found = {}
-    for service in ("trunkline.v1.PopService", "trunkline.v1.PushService", "trunkline.v1.TopicService"):
+    for service in (f"trunkline.v1.{name}Service" for name in ("Log", "Pop", "Push", "Topic")):
         for method in _POOL.FindServiceByName(service).methods:
             bind = {
                 "Consume": channel.stream_stream,

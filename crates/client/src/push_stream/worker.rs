@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::cause::Cause;
 use trunkline_api::check::size;
-use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason_of, throttle_delay};
+use trunkline_api::status::{is_not_stored, metadata_of, not_stored, reason, reason_of, throttle_delay};
 use trunkline_api::v1::{
     AckLevel, Compression, LargeMessage, Message, PushStreamRequest, PushStreamResponse, PushStreamResult,
     push_service,
@@ -25,7 +25,7 @@ use crate::options::StreamOptions;
 use crate::payload::{SendError, SharedPayload};
 use crate::producer::{AssignmentRules, Outgoing, Producer};
 use crate::push::{self, PushError, PushOutcome, is_producer_limit};
-use crate::retry::{RetryDecision, RetrySafety, retry_decision};
+use crate::retry::{RetryDecision, RetrySafety, is_conflict, retry_decision};
 
 /// The extra time, beyond the server's deadline for a message, after which the stream is considered dead.
 const GRACE: Duration = Duration::from_secs(5);
@@ -60,6 +60,8 @@ struct PendingMessage {
     queued_at: Instant,
     /// The number of times that the message has been rejected or interrupted and queued again.
     retries: u32,
+    /// Whether the message was not stored because of a write conflict, and waits for the end of its stream.
+    is_discarded: bool,
 }
 
 impl PendingMessage {
@@ -114,6 +116,8 @@ struct OpenStream {
     has_result: bool,
     /// Whether the next request must wait for a result. See [`Worker::assign`].
     awaits_result: bool,
+    /// Set after a write conflict. The stream then sends nothing more, and ends when every message has its result.
+    conflict: Option<Status>,
 }
 
 /// The status and in-flight messages of a stream that has ended.
@@ -207,7 +211,7 @@ impl Worker {
                 (attempts, retry_deadline) =
                     (self.client.new_attempt_counts(), self.client.deadline(Duration::ZERO));
             }
-            attempts[endpoint] += 1;
+            attempts[endpoint] += u32::from(!is_conflict(&end.status));
             let status = end.status.clone();
             self.requeue_or_fail(end);
             let may_reopen = self.options.reopen || !self.maybe_stored_any;
@@ -237,7 +241,9 @@ impl Worker {
         let mut not_stored_count = 0;
         for (index, (mut pending, _)) in end.in_flight.into_iter().rev() {
             let is_partial = end.large == Some(index);
-            let certain = is_partial || is_rejected || taken.is_some_and(|taken| index >= taken);
+            let is_discarded = std::mem::take(&mut pending.is_discarded);
+            let certain =
+                is_partial || is_rejected || is_discarded || taken.is_some_and(|taken| index >= taken);
             let is_resendable = pending.kind() == RetrySafety::DeduplicatedPush && self.options.reopen;
             pending.retries += u32::from(is_partial && !is_throttled);
             if is_partial && pending.retries > RETRIES_MAX {
@@ -301,6 +307,7 @@ impl Worker {
                 may_compress,
                 queued_at: now,
                 retries: 0,
+                is_discarded: false,
             });
         }
     }
@@ -321,6 +328,7 @@ impl Worker {
             next_index: 0,
             has_result: false,
             awaits_result: false,
+            conflict: None,
         })
     }
 
@@ -508,7 +516,7 @@ impl Worker {
             (index..).zip(batch::expand_result(result.unwrap_or_default()))
         };
         for (index, result) in response.results.into_iter().flat_map(expand) {
-            let Some((mut pending, _)) = stream.in_flight.remove(&index) else { continue };
+            let Some((mut pending, until)) = stream.in_flight.remove(&index) else { continue };
             if stream.large == Some(index) {
                 // The message already has its result, so its remaining chunks need not be sent.
                 (stream.large, stream.sending) = (None, None);
@@ -517,6 +525,10 @@ impl Worker {
                 reported = Some((result.partitions, pending.outgoing.chosen_among()));
             }
             let outcome = push::to_outcome(result);
+            if self.is_discarded(stream, &pending, &outcome) {
+                stream.in_flight.insert(index, (PendingMessage { is_discarded: true, ..pending }, until));
+                continue;
+            }
             if self.clear_keys_on_producer_limit(stream.has_result, &mut pending, &outcome) {
                 retries.push((Duration::ZERO, pending));
                 continue;
@@ -559,10 +571,21 @@ impl Worker {
             self.batch_bytes += size(&pending.outgoing.message);
             self.batch.push_front(pending);
         }
-        // Stay on this stream if an in-flight message has no producer ID, because it could not be sent again.
-        failover_error.filter(|_| {
-            stream.in_flight.values().all(|(pending, _)| pending.kind() == RetrySafety::DeduplicatedPush)
-        })
+        stream.reason_to_end(failover_error)
+    }
+
+    /// Returns whether a write conflict has discarded the message or an earlier one, and a new stream should send it again.
+    /// Records the conflict in `stream`.
+    fn is_discarded(&self, stream: &mut OpenStream, pending: &PendingMessage, outcome: &PushOutcome) -> bool {
+        let Err(PushError { status, .. }) = outcome else { return false };
+        if !self.options.reopen || !is_not_stored(status) || !self.has_time_to_retry(pending) {
+            return false;
+        }
+        if is_conflict(status) {
+            stream.conflict = Some(status.clone());
+            return true;
+        }
+        stream.conflict.is_some() && reason_of(status).as_deref() == Some(reason::ORDER_NOT_KEPT)
     }
 
     /// Handles a producer limit error by removing the client-assigned deduplication keys. Returns true if the
@@ -617,7 +640,20 @@ impl Worker {
 impl OpenStream {
     /// Returns whether the next request may be sent.
     fn is_ready(&self) -> bool {
-        self.sending.is_none() && (!self.awaits_result || self.in_flight.is_empty())
+        self.sending.is_none()
+            && self.conflict.is_none()
+            && (!self.awaits_result || self.in_flight.is_empty())
+    }
+
+    /// Returns the error with which to abandon the stream now: its write conflict, or `failover_error`.
+    fn reason_to_end(&self, failover_error: Option<Status>) -> Option<Status> {
+        let mut in_flight = self.in_flight.values().map(|(pending, _)| pending);
+        match &self.conflict {
+            Some(conflict) => in_flight.all(|pending| pending.is_discarded).then(|| conflict.clone()),
+            // Stay on this stream if an in-flight message has no producer ID, because it could not be sent again.
+            None => failover_error
+                .filter(|_| in_flight.all(|pending| pending.kind() == RetrySafety::DeduplicatedPush)),
+        }
     }
 
     /// Starts the result deadline of the large message, now that its last chunk has been sent.

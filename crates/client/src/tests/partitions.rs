@@ -99,7 +99,7 @@ impl Topic {
         let info = |partition| PartitionInfo {
             watermark: self.log(partition).len() as u64,
             earliest: 1,
-            stats: None,
+            ..PartitionInfo::default()
         };
         let partitions = Vec::from_iter(self.count.partitions().map(info));
         GetTopicResponse { watermark: partitions[0].watermark, earliest: 1, partitions, ..Default::default() }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::extract::Query;
 use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::{IntoResponse as _, Redirect, Response};
 use maud::{Markup, html};
 use serde::Deserialize;
 use trunkline_api::Status;
@@ -29,13 +29,31 @@ pub(super) struct MessageName {
     raw: bool,
 }
 
+#[derive(Deserialize)]
+pub(super) struct KeyName {
+    topic: String,
+    key: String,
+}
+
+/// Redirects to the message that has the current value of a key in a compacted topic.
+pub(super) async fn find_key(
+    Extension(session): Extension<Session>,
+    Query(KeyName { topic, key }): Query<KeyName>,
+) -> Result<Redirect, Page> {
+    let found = session.client()?.get_key(&topic, key).await?;
+    let received = found.ok_or_else(|| Status::not_found(format!("the key has no value in {topic}")))?;
+    Ok(Redirect::to(&urls::message(&topic, received.partitioned_id())))
+}
+
 async fn read(client: &Client, topic: &str, id: PartitionedId) -> Result<ReceivedMessage, Status> {
     // Only a read that waits reports that its datacenter is cut off, and may therefore lack the message.
     let mut messages =
         client.read_partition(topic, id.partition, id.id.0, 1, Duration::from_millis(1)).await?.messages;
     let found = messages.pop().filter(|received| received.partitioned_id() == id);
     found.ok_or_else(|| {
-        Status::not_found(format!("message {id} of {topic} has expired or does not exist yet"))
+        Status::not_found(format!(
+            "message {id} of {topic} has expired or does not exist yet, or compaction has removed it"
+        ))
     })
 }
 
@@ -77,10 +95,16 @@ pub(super) async fn show(
         Some(_) => format!("trunkline fetch {topic} {id}"),
         None => format!("trunkline tail {topic} --from {partition}:{number} --max 1"),
     };
+    // Compaction leaves gaps, in which only the next message can be found with one read.
+    let mut next = number + 1;
+    if next < retained.compacted_below {
+        let page = client.read_partition(&topic, partition, next, 1, Duration::ZERO).await?;
+        next = page.messages.first().map_or(next, |following| following.message_id);
+    }
     let neighbors = html! {
         div.row {
-            @if number > retained.earliest.max(1) { a.button href=(urls::message(&topic, at(number - 1))) { "← Previous" } }
-            @if number < retained.watermark { a.button href=(urls::message(&topic, at(number + 1))) { "Next →" } }
+            @if number > retained.earliest.max(retained.compacted_below.saturating_sub(1)).max(1) { a.button href=(urls::message(&topic, at(number - 1))) { "← Previous" } }
+            @if number < retained.watermark { a.button href=(urls::message(&topic, at(next))) { "Next →" } }
         }
     };
     let title = format!("Message {id}");

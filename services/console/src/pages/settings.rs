@@ -12,7 +12,7 @@ use trunkline_client::api::{
     ListSubscriptionsRequest, SubscriptionOptions, TopicOptions, UpdateSubscriptionRequest,
 };
 use trunkline_client::prost_types::FieldMask;
-use trunkline_health::growth_warning;
+use trunkline_health::{COMPACTION_WARNING, MOVED_KEYS_WARNING, growth_warning};
 use trunkline_wire::convert::duration::to_std;
 
 use crate::layout::{Page, Section, Tone, failure, heading, http_status, notice};
@@ -171,11 +171,17 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
         let text = "Messages beyond the new limits are deleted for good, even if they have not been read.";
         warn("This change can lose messages", text);
     }
+    if options.is_compacted() && !current.is_compacted() && !values.contains_key(CONFIRMED) {
+        warn("This change turns compaction on", COMPACTION_WARNING);
+    }
     if options.partitions > current.partition_count().get() && !values.contains_key(CONFIRMED) {
         let request =
             ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
         let listing = session.client()?.list_subscriptions(&request).await;
         warn("This change adds partitions", &growth_warning(&listing).join(" "));
+        if options.is_compacted() || current.is_compacted() {
+            warn("Deleted keys can return", MOVED_KEYS_WARNING);
+        }
     }
     if !warnings.is_empty() {
         return Ok(warnings);
@@ -191,7 +197,7 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
     }
     // An empty mask would replace all options.
     if !paths.is_empty() {
-        session.client()?.update_topic(topic, options, &paths).await?;
+        session.client()?.update_topic_moving_keys(topic, options, &paths).await?;
     }
     Ok(Vec::new())
 }

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
-use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX};
+use trunkline_health::unfenced_warning;
+use trunkline_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
 use super::{slow_producers, topics};
@@ -140,12 +141,14 @@ pub(super) async fn show(
         }
         @if browse.saved { (notice(Tone::Good, "Done", "The topic is saved", "", None)) }
         (restore(&options, &described))
+        @if let Some(text) = unfenced_warning(&options) { (notice(Tone::Warning, "Warning", "Pushes are not fenced", text, None)) }
         div.stack id="stats" data-live[is_live] {
             (cut_off_notice(described.cut_off))
             (figures(topic, &described))
             (slow_producers::card(&slow, options.kafka_local_acks))
             (chart::card("The last hour", &history, &Measure::ALL))
         }
+        @if options.is_compacted() { (key_form(topic)) }
         section.card {
             header { h2 { "Messages" @if count > PartitionCount::ONE { " of partition " (searched) } } }
             form.search action="/topic" {
@@ -174,10 +177,26 @@ pub(super) async fn show(
     Ok(Page::new(Section::Topics, topic, body))
 }
 
+fn key_form(topic: &str) -> Markup {
+    html! {
+        section.card {
+            header { h2 { "Current value" } }
+            form.search action="/topic/key" {
+                input type="hidden" name="topic" value=(topic);
+                label { "Key" input name="key" placeholder="customer-7"; }
+                button { "Get" }
+            }
+        }
+    }
+}
+
 /// Adds the limits that apply if they are not set.
 fn with_defaults(mut options: TopicOptions) -> TopicOptions {
     options.retention_age = options.expiry_age().and_then(|age| age.try_into().ok());
     options.partitions = options.partition_count().get();
+    if options.is_compacted() {
+        options.tombstone_retention = options.tombstone_age().try_into().ok();
+    }
     if options.message_bytes_max == 0 {
         options.message_bytes_max = PAYLOAD_BYTES_MAX;
     }
@@ -211,6 +230,9 @@ fn figures(topic: &str, described: &GetTopicResponse) -> Markup {
             @for (label, value) in labels.into_iter().zip(topics::values(described.stats)) {
                 (figure(label, value, Tone::Neutral))
             }
+            @if let Some(only) = described.partitions.first().filter(|first| described.partitions.len() == 1 && first.compacted_below > 0) {
+                (figure("Compacted below ID", html! { (only.compacted_below) }, Tone::Neutral))
+            }
             @if let Some(stats) = described.stats.filter(|stats| stats.delayed_messages > 0) {
                 (figure("Delayed", html! { a href=(urls::delayed(topic, "")) { (format::count(stats.delayed_messages)) } }, Tone::Neutral))
             }
@@ -219,6 +241,7 @@ fn figures(topic: &str, described: &GetTopicResponse) -> Markup {
 }
 
 fn partitions(topic: &str, described: &GetTopicResponse) -> Markup {
+    let is_compacted = described.partitions.iter().any(|one| one.compacted_below > 0);
     let rows = described.partitions.iter().enumerate().map(|(number, one)| {
         let url = urls::with_query("/topic", &[("topic", topic), ("partition", &number.to_string())]);
         html! {
@@ -226,9 +249,13 @@ fn partitions(topic: &str, described: &GetTopicResponse) -> Markup {
             td.number { (one.earliest) }
             td.number { (one.watermark) }
             @for value in topics::values(one.stats) { td.number { (value) } }
+            @if is_compacted { td.number { (one.compacted_below) } }
         }
     });
-    table(&["Partition", ">First ID", ">Last ID", ">Messages/s", ">Throughput", ">Messages", ">Size"], rows)
+    let mut headings =
+        vec!["Partition", ">First ID", ">Last ID", ">Messages/s", ">Throughput", ">Messages", ">Size"];
+    headings.extend(is_compacted.then_some(">Compacted below"));
+    table(&headings, rows)
 }
 
 /// Returns the form field `partition` for a topic that has `count` of them. `unset` describes its empty value.
@@ -285,6 +312,7 @@ async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
     let mut search = client.search(&browse.topic, browse.filter(), ids.clone(), order);
     let (mut found, mut missing) = (Found { selected, ..Found::default() }, last.unwrap_or(ROWS_DEFAULT));
     let stop_at = Instant::now() + SEARCH_TIME_MAX;
+    let mut reads = 0;
     loop {
         let rest = search.remaining();
         let (examined, next) = match order {
@@ -293,7 +321,9 @@ async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
                 (ids.start..rest.start, browse.url("after", rest.start.saturating_sub(1)))
             }
         };
-        let is_at_limit = examined.end - examined.start >= SEARCH_MESSAGES_MAX
+        // A read can cover many IDs that compaction has removed.
+        let is_at_limit = (examined.end - examined.start).min(reads * READ_MESSAGES_MAX as u64)
+            >= SEARCH_MESSAGES_MAX
             || found.bytes_read >= SEARCH_BYTES_MAX
             || Instant::now() >= stop_at;
         found.examined = examined;
@@ -301,6 +331,7 @@ async fn search(client: &Client, browse: &Browse) -> Result<Found, Status> {
         if found.unfinished.is_none() || is_at_limit || found.error.is_some() {
             break;
         }
+        reads += 1;
         match search.next(missing).await {
             Ok(page) => {
                 let page = page.unwrap_or_default();

@@ -1,0 +1,185 @@
+//! The current values of a compacted topic: one key at a time, or all of them in a [`TableView`].
+
+mod follower;
+mod state;
+
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::{broadcast, watch};
+use trunkline_api::Status;
+use trunkline_api::status::from_message;
+use trunkline_api::v1::{
+    FindIdsRequest, FoundId, GetKeyRequest, IdQuery, IdQueryKind, ReceivedMessage, log_service, pop_service,
+};
+use trunkline_rpc::process::TaskGuard;
+use trunkline_rpc::{Process, TrafficClass};
+
+use self::follower::Follower;
+use self::state::State;
+use crate::client::{CallParams, Client, IDEMPOTENT};
+use crate::retry::retry_decision;
+
+/// A copy in memory of the current value of each key in a compacted topic, created by [`Client::table`].
+///
+/// A task loads the topic, and then follows it until the view is dropped. It retries and fails over for as long as
+/// necessary. The values follow the rules of [`Client::get_key`], and are incomplete until [`TableView::caught_up`] returns.
+#[derive(Debug)]
+pub struct TableView {
+    shared: Arc<Shared>,
+    process: Process,
+    _task: TaskGuard,
+}
+
+/// The state that a view shares with its task.
+#[derive(Debug)]
+struct Shared {
+    state: RwLock<State>,
+    /// `None` while the view loads. Changes to an error when the task ends.
+    outcome: watch::Sender<Option<Result<(), Status>>>,
+}
+
+impl Shared {
+    fn read(&self) -> RwLockReadGuard<'_, State> {
+        self.state.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, State> {
+        self.state.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Client {
+    /// Returns the newest message of `key` in a compacted topic, or `None` if the key is absent, deleted or past its TTL.
+    /// Searches all partitions, unless the client [names one](Client::in_partition).
+    ///
+    /// The result can lack the latest pushes of other datacenters; see [`Client::get_key_consistent`].
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `FAILED_PRECONDITION` if the topic is not compacted.
+    pub async fn get_key(
+        &self,
+        topic: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<ReceivedMessage>, Status> {
+        self.send_get_key(topic, Bytes::copy_from_slice(key.as_ref()), false).await
+    }
+
+    /// Like [`Client::get_key`], but reflects every message that got its ID before the call. This can take a round trip to
+    /// another datacenter.
+    ///
+    /// # Errors
+    /// Fails like [`Client::get_key`], and with `UNAVAILABLE` without a quorum.
+    pub async fn get_key_consistent(
+        &self,
+        topic: &str,
+        key: impl AsRef<[u8]>,
+    ) -> Result<Option<ReceivedMessage>, Status> {
+        self.send_get_key(topic, Bytes::copy_from_slice(key.as_ref()), true).await
+    }
+
+    async fn send_get_key(
+        &self,
+        topic: &str,
+        key: Bytes,
+        consistent: bool,
+    ) -> Result<Option<ReceivedMessage>, Status> {
+        let request =
+            GetKeyRequest { topic: topic.to_owned(), key, partition: self.partition_number(), consistent };
+        Ok(self.call_idempotent(pop_service::GET_KEY, &request).await?.message)
+    }
+
+    /// Starts to load all partitions of a compacted topic into memory. Needs the `consume` permission, and no subscription.
+    ///
+    /// # Errors
+    /// Returns the status of the failed call: `FAILED_PRECONDITION` if the topic is not compacted, and `UNAVAILABLE`
+    /// without a quorum, which is needed to find the end of the topic.
+    pub async fn table(&self, topic: &str) -> Result<TableView, Status> {
+        let found = self.current_topic(topic).await?.topic.unwrap_or_default();
+        let options = found.options.unwrap_or_default();
+        if !options.is_compacted() {
+            return Err(Status::failed_precondition(format!(
+                "topic {topic} is not compacted; a table view needs the cleanup policy compact"
+            )));
+        }
+        let query = |partition| IdQuery {
+            topic: topic.to_owned(),
+            partition,
+            kind: IdQueryKind::Next.into(),
+            timestamp_ms: 0,
+        };
+        let request = FindIdsRequest { queries: (0..options.partition_count().get()).map(query).collect() };
+        let ends = self.find_ids(&request).await?;
+        let shared =
+            Arc::new(Shared { state: RwLock::new(State::new(&ends)), outcome: watch::Sender::new(None) });
+        let follower = Follower::new(self.clone(), topic.to_owned(), found.topic_id, shared.clone());
+        let process = self.inner.process.clone();
+        let task = process.spawn("table view", follower.run()).abort_on_drop();
+        Ok(TableView { shared, process, _task: task })
+    }
+
+    /// Returns the ID for each query. The failure of one is retried like that of a whole call.
+    async fn find_ids(&self, request: &FindIdsRequest) -> Result<Vec<u64>, Status> {
+        let (mut attempts, deadline, wait) =
+            (self.new_attempt_counts(), self.deadline(Duration::ZERO), Duration::ZERO);
+        let params = CallParams { class: TrafficClass::Calls, kind: IDEMPOTENT, deadline, wait };
+        let to_id =
+            |found: FoundId| found.error.as_ref().map_or(Ok(found.id), |error| Err(from_message(error)));
+        loop {
+            let endpoint = self.select_endpoint(&attempts, deadline).await;
+            let response = self.attempt(endpoint, log_service::FIND_IDS, request, params).await;
+            let ids: Result<Vec<u64>, Status> =
+                response.and_then(|response| response.results.into_iter().map(to_id).collect());
+            let Err(error) = &ids else { return ids };
+            attempts[endpoint] += 1;
+            if !self.wait_for_retry(retry_decision(IDEMPOTENT, error), endpoint, &attempts, deadline).await {
+                return ids;
+            }
+        }
+    }
+}
+
+impl TableView {
+    /// Waits until the view reflects every message that had its ID, in any datacenter, when the view was created.
+    ///
+    /// # Errors
+    /// Returns the error that has stopped the view, also if it had caught up before: for example `NOT_FOUND` if the topic
+    /// was deleted. Its values then no longer change.
+    pub async fn caught_up(&self) -> Result<(), Status> {
+        let mut outcome = self.shared.outcome.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _ = outcome.wait_for(Option::is_some).await;
+        outcome.borrow().clone().unwrap_or(Ok(()))
+    }
+
+    /// Returns the value of `key`, or `None` if the key is absent, deleted or past its TTL.
+    pub fn get(&self, key: &[u8]) -> Option<Bytes> {
+        self.shared.read().get(key, self.process.wall_clock_ms())
+    }
+
+    /// Returns the number of keys that have a value. A key can count for some seconds after the end of its TTL.
+    pub fn len(&self) -> usize {
+        self.shared.read().len()
+    }
+
+    /// Returns whether [`Self::len`] is 0.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns all keys with their values, sorted by key.
+    pub fn snapshot(&self) -> Vec<(Bytes, Bytes)> {
+        let mut all = self.shared.read().entries(self.process.wall_clock_ms());
+        all.sort_unstable();
+        all
+    }
+
+    /// Returns a receiver of the keys whose values change from now on. Look each one up with [`Self::get`].
+    ///
+    /// A receiver that is more than 16,384 changes behind gets the error `Lagged`, and should take a [`Self::snapshot`]. The
+    /// channel is closed when the view stops; [`Self::caught_up`] then returns the cause.
+    pub fn changes(&self) -> broadcast::Receiver<Bytes> {
+        self.shared.write().changes()
+    }
+}

@@ -1,0 +1,339 @@
+//! The contents of a table view, and its progress in each partition. This module performs no I/O.
+
+use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+use std::fmt;
+
+use bytes::Bytes;
+use tokio::sync::broadcast;
+use trunkline_api::batch::{BatchError, RecordBatch};
+use trunkline_api::convert::timestamp::to_ms;
+use trunkline_api::v1::{ReadResponse, ReceivedMessage};
+use trunkline_types::Partition;
+
+/// The number of changes by which a receiver can be behind. It exceeds the messages of one response.
+const CHANGES_MAX: usize = 16_384;
+
+#[allow(
+    clippy::disallowed_types,
+    reason = "publishers choose the keys, so the hash must be random; its order is never exposed"
+)]
+type Keys = std::collections::HashMap<Box<[u8]>, Version>;
+
+/// The newest message of a key in one partition.
+#[derive(Clone)]
+struct Version {
+    /// `None` for a tombstone, and after the TTL.
+    value: Option<Bytes>,
+    partition: Partition,
+    id: u64,
+    push_ms: u64,
+    /// The end of the TTL, or `u64::MAX`.
+    expire_ms: u64,
+}
+
+impl Version {
+    fn value_at(&self, now_ms: u64) -> Option<Bytes> {
+        self.value.clone().filter(|_| now_ms < self.expire_ms)
+    }
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The next ID to read, or 0 before the first response of a load.
+    next: u64,
+    /// The ID that `next` must reach before no key is missing.
+    goal: u64,
+    /// The `compacted_below` of the first response of the load.
+    first_compacted_below: u64,
+    earliest: u64,
+    tombstones_removed_below: u64,
+    reload: Option<Reload>,
+}
+
+/// A repeated load, which finds the keys whose tombstones were missed. The view keeps its values meanwhile.
+struct Reload {
+    /// The messages below this ID have been applied before.
+    below: u64,
+    /// The ascending IDs of those that still exist.
+    found: Vec<u64>,
+}
+
+impl Progress {
+    /// Applies the rule of `ReadResponse.tombstones_removed_below`.
+    fn has_missed_tombstones(&self, response: &ReadResponse) -> bool {
+        self.next > 0 && response.tombstones_removed_below > self.next.max(self.first_compacted_below)
+    }
+
+    fn next_after(&self, response: &ReadResponse) -> u64 {
+        if self.has_missed_tombstones(response) { 0 } else { response.next.max(self.next).max(1) }
+    }
+
+    fn is_loaded(&self) -> bool {
+        self.next >= self.goal.max(1)
+    }
+}
+
+pub(super) struct State {
+    /// The version that counts for each key: that with the latest push time, and then the highest partition.
+    current: Keys,
+    /// The other versions of the keys that are in several partitions.
+    shadowed: BTreeMap<Box<[u8]>, Vec<Version>>,
+    /// The number of values in `current`.
+    len: usize,
+    partitions: Vec<Progress>,
+    /// The time from which a sweep can find something to remove, in milliseconds since the Unix epoch.
+    sweep_ms: u64,
+    /// Created for the first receiver.
+    changes: Option<broadcast::Sender<Bytes>>,
+    is_closed: bool,
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("State").field("len", &self.len).finish_non_exhaustive()
+    }
+}
+
+impl State {
+    /// `ends` has the ID after the last message of each partition.
+    pub(super) fn new(ends: &[u64]) -> Self {
+        Self {
+            current: Keys::new(),
+            shadowed: BTreeMap::new(),
+            len: 0,
+            partitions: ends.iter().map(|&goal| Progress { goal, ..Progress::default() }).collect(),
+            sweep_ms: u64::MAX,
+            changes: None,
+            is_closed: false,
+        }
+    }
+
+    pub(super) fn get(&self, key: &[u8], now_ms: u64) -> Option<Bytes> {
+        self.current.get(key)?.value_at(now_ms)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns the keys and their values, in any order.
+    pub(super) fn entries(&self, now_ms: u64) -> Vec<(Bytes, Bytes)> {
+        let all = self.current.iter();
+        all.filter_map(|(key, version)| {
+            version.value_at(now_ms).map(|value| (Bytes::copy_from_slice(key), value))
+        })
+        .collect()
+    }
+
+    pub(super) fn changes(&mut self) -> broadcast::Receiver<Bytes> {
+        if self.is_closed {
+            return broadcast::channel(1).1;
+        }
+        self.changes.get_or_insert_with(|| broadcast::Sender::new(CHANGES_MAX)).subscribe()
+    }
+
+    /// Closes the channel of changes.
+    pub(super) fn close(&mut self) {
+        (self.changes, self.is_closed) = (None, true);
+    }
+
+    pub(super) fn partition_count(&self) -> usize {
+        self.partitions.len()
+    }
+
+    pub(super) fn is_caught_up(&self) -> bool {
+        self.partitions.iter().all(Progress::is_loaded)
+    }
+
+    /// Records the lowest ID of `partition` that has not expired. Adds the partition if it is new.
+    pub(super) fn set_earliest(&mut self, partition: Partition, earliest: u64) {
+        self.partitions.resize_with(self.partitions.len().max(partition.index() + 1), Progress::default);
+        let progress = &mut self.partitions[partition.index()];
+        if earliest > progress.earliest {
+            (progress.earliest, self.sweep_ms) = (earliest, 0);
+        }
+    }
+
+    /// Returns the `from` of the read that follows `response`, and whether no message is known to be there. Call it before
+    /// [`Self::apply`].
+    pub(super) fn next_read(&self, partition: Partition, response: &ReadResponse) -> (u64, bool) {
+        let progress = &self.partitions[partition.index()];
+        let from = progress.next_after(response);
+        (from, from > response.watermark && from >= progress.goal)
+    }
+
+    /// Applies the next response of `partition`.
+    pub(super) fn apply(
+        &mut self,
+        partition: Partition,
+        response: &ReadResponse,
+        now_ms: u64,
+    ) -> Result<(), BatchError> {
+        let progress = &mut self.partitions[partition.index()];
+        let next = progress.next_after(response);
+        // A skipped message has its replacement below this ID.
+        progress.goal = progress.goal.max(response.compacted_below);
+        if next == 0 {
+            let below = progress.next.max(progress.reload.as_ref().map_or(0, |reload| reload.below));
+            progress.reload = Some(Reload { below, found: Vec::new() });
+            (progress.next, progress.goal) = (0, progress.goal.max(below));
+            return Ok(());
+        }
+        if progress.next == 0 {
+            progress.first_compacted_below = response.compacted_below;
+        }
+        if response.tombstones_removed_below > progress.tombstones_removed_below {
+            (progress.tombstones_removed_below, self.sweep_ms) = (response.tombstones_removed_below, 0);
+        }
+        for received in &response.messages {
+            self.apply_entry(partition, received, now_ms)?;
+        }
+        let progress = &mut self.partitions[partition.index()];
+        progress.next = next;
+        if progress.is_loaded()
+            && let Some(Reload { below, found }) = progress.reload.take()
+        {
+            self.remove(|version| {
+                version.partition == partition
+                    && version.id < below
+                    && found.binary_search(&version.id).is_err()
+            });
+        }
+        Ok(())
+    }
+
+    /// Applies one message, or the messages of a batch.
+    fn apply_entry(
+        &mut self,
+        partition: Partition,
+        received: &ReceivedMessage,
+        now_ms: u64,
+    ) -> Result<(), BatchError> {
+        let push_ms = received.push_time.as_ref().and_then(to_ms).unwrap_or(0);
+        let expire_ms = received.expire_time.as_ref().and_then(to_ms).unwrap_or(u64::MAX);
+        let version = |offset: usize, value: Option<&[u8]>| Version {
+            // A slice would keep the whole response in memory.
+            value: value.filter(|_| now_ms < expire_ms).map(Bytes::copy_from_slice),
+            partition,
+            id: received.message_ids.get(offset).copied().unwrap_or(received.message_id + offset as u64),
+            push_ms: received.push_times_ms.get(offset).copied().unwrap_or(push_ms),
+            expire_ms,
+        };
+        if now_ms < expire_ms {
+            self.sweep_ms = self.sweep_ms.min(expire_ms);
+        }
+        if let Some(message) = &received.message {
+            self.put(
+                message.key_bytes(),
+                version(0, (!message.null_payload).then_some(&message.payload[..])),
+            );
+            return Ok(());
+        }
+        let records = RecordBatch::parse(received.records.clone())?.open()?;
+        for (offset, record) in records.iter().enumerate() {
+            self.put(record.key, version(offset, record.value));
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, key: Option<&[u8]>, new: Version) {
+        let Some(key) = key else { return };
+        if let Some(reload) = &mut self.partitions[new.partition.index()].reload
+            && new.id < reload.below
+        {
+            reload.found.push(new.id);
+            return;
+        }
+        let is_shared = self.shadowed.contains_key(key);
+        let after = new.value.is_some();
+        match self.current.entry(key.into()) {
+            Entry::Vacant(entry) => {
+                entry.insert(new);
+                self.record_change(key, false, after);
+            }
+            Entry::Occupied(mut entry) if !is_shared && entry.get().partition == new.partition => {
+                let before = entry.insert(new).value.is_some();
+                self.record_change(key, before, after);
+            }
+            Entry::Occupied(_) => self.edit(key, |versions| {
+                versions.retain(|version| version.partition != new.partition);
+                versions.push(new);
+            }),
+        }
+    }
+
+    /// Lets `change` edit all versions of `key`, and selects the one that counts.
+    fn edit(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<Version>)) {
+        let mut versions = self.shadowed.remove(key).unwrap_or_default();
+        versions.extend(self.current.remove(key));
+        let value = |versions: &[Version]| versions.last().and_then(|version| version.value.clone());
+        let before = value(&versions);
+        change(&mut versions);
+        versions.sort_by_key(|version| (version.push_ms, version.partition.get()));
+        let after = value(&versions);
+        self.current.extend(versions.pop().map(|version| (Box::<[u8]>::from(key), version)));
+        if !versions.is_empty() {
+            self.shadowed.insert(key.into(), versions);
+        }
+        if before != after {
+            self.record_change(key, before.is_some(), after.is_some());
+        }
+    }
+
+    fn record_change(&mut self, key: &[u8], had_value: bool, has_value: bool) {
+        self.len = self.len + usize::from(has_value) - usize::from(had_value);
+        if let Some(changes) = self.changes.as_ref().filter(|_| had_value || has_value) {
+            // There may be no receiver.
+            let _ = changes.send(Bytes::copy_from_slice(key));
+        }
+    }
+
+    fn versions(&self) -> impl Iterator<Item = (&[u8], &Version)> {
+        let shadowed =
+            self.shadowed.iter().flat_map(|(key, all)| all.iter().map(move |version| (key, version)));
+        self.current.iter().chain(shadowed).map(|(key, version)| (&**key, version))
+    }
+
+    /// Returns the sorted keys that have a matching version.
+    fn keys_with(&self, matches: impl Fn(&Version) -> bool) -> Vec<Vec<u8>> {
+        let mut keys = Vec::from_iter(
+            self.versions().filter(|(_, version)| matches(version)).map(|(key, _)| key.to_vec()),
+        );
+        keys.sort_unstable();
+        keys
+    }
+
+    fn remove(&mut self, matches: impl Fn(&Version) -> bool) {
+        for key in self.keys_with(&matches) {
+            self.edit(&key, |versions| versions.retain(|version| !matches(version)));
+        }
+    }
+
+    /// Removes the values that are past their TTL or beyond retention, and the tombstones that the topic no longer has.
+    pub(super) fn sweep(&mut self, now_ms: u64) {
+        if now_ms < self.sweep_ms {
+            return;
+        }
+        let is_past_ttl = |version: &Version| version.value.is_some() && version.expire_ms <= now_ms;
+        for key in self.keys_with(is_past_ttl) {
+            self.edit(&key, |versions| {
+                for version in versions {
+                    version.value = version.value_at(now_ms);
+                }
+            });
+        }
+        let bounds =
+            Vec::from_iter(self.partitions.iter().map(|one| (one.earliest, one.tombstones_removed_below)));
+        self.remove(|version| {
+            let (earliest, tombstones_removed_below) = bounds[version.partition.index()];
+            version.id < earliest || (version.value.is_none() && version.id < tombstones_removed_below)
+        });
+        let values = self.versions().filter(|(_, version)| version.value.is_some());
+        let next_expiry_ms = values.map(|(_, version)| version.expire_ms).min();
+        self.sweep_ms = next_expiry_ms.unwrap_or(u64::MAX);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,19 @@
+//! The warnings about compacted topics that the CLI and the console share.
+
+use trunkline_api::v1::TopicOptions;
+
+/// The consequence of turning compaction on.
+pub const COMPACTION_WARNING: &str = "Compaction permanently deletes all but the newest message of each key, even if they \
+    have not been read. Pushes without a key then fail.";
+
+/// The consequence of adding partitions to a compacted topic.
+pub const MOVED_KEYS_WARNING: &str = "The topic is compacted. A key that moves leaves its old value in its earlier \
+    partition, and that value becomes current again after the key is deleted and its tombstone is removed.";
+
+/// Returns a warning if the topic is compacted, but does not fence its pushes.
+pub fn unfenced_warning(options: &TopicOptions) -> Option<&'static str> {
+    (options.is_compacted() && !options.fences_pushes()).then_some(
+        "A write that was stranded in a lost datacenter can overwrite a newer value when that datacenter returns. To \
+         prevent this, set the default ack level to ordered, and turn Kafka's local acks off.",
+    )
+}
