@@ -1,6 +1,6 @@
 """Compresses 100 days of three stores into one run, and checks that their use of resources levels off.
 
-The load is about 3 MB/s to 87 topics that expire or are deleted, of which a little over 1 GB is retained. The test fails if
+The load is about 3 MB/s to 88 topics that expire, are compacted or are deleted, of which a little over 1 GB is retained. The test fails if
 a store exceeds its disk bound, a series keeps growing, a scrub finds damage, a retained message is missing or changed, a
 message expires early, or more than a fifth of the pushes are skipped. An hour needs 5 GB of disk and an otherwise idle
 machine, because RocksDB compacts at the lowest CPU priority.
@@ -116,6 +116,9 @@ class Topic:
             return range(1, 1)
         return range(topic.earliest, topic.watermark + 1)
 
+    def live_bytes(self, client):
+        return len(self.retained(client)) * self.size
+
     def stop_expiry(self, client):
         options = {"retention_age": seconds(86_400), "retention_bytes": 0}
         wait_until(lambda: client.using(topic=self.name).update_topic(**options))
@@ -142,6 +145,53 @@ class Topic:
         return len(retained)
 
 
+class CompactedTopic(Topic):
+    """A topic whose first keys are written once, and whose other keys are overwritten and deleted in turn."""
+
+    COLD_KEYS, HOT_KEYS, TOMBSTONE_EVERY = 50, 100, 7
+
+    def __init__(self, name, size, share, day):
+        times = {"compaction_lag_max": seconds(2 * day), "tombstone_retention": seconds(4 * day)}
+        super().__init__(name, size, share, cleanup_policy="CLEANUP_POLICY_COMPACT", **times)
+
+    def message(self, number):
+        message = super().message(number) | {"key": str(number if number < self.COLD_KEYS else self.COLD_KEYS + number % self.HOT_KEYS)}
+        return message | ({"payload": b"", "null_payload": True} if number % self.TOMBSTONE_EVERY == 0 else {})
+
+    def values(self):
+        """The payload of each key that is not deleted, once all pushes have ended."""
+        numbers = range(self.next_number)
+        newest = {one["key"]: one["payload"] for one in map(self.message, [*numbers[: self.COLD_KEYS], *numbers[-self.HOT_KEYS :]])}
+        return {key: value for key, value in newest.items() if value}
+
+    def live_bytes(self, client):
+        return len(self.values()) * self.size
+
+    def stop_expiry(self, client):
+        pass
+
+    def verify(self, client, load_ended):
+        """Compares the messages and a get of each key with the pushes. Returns the number of messages."""
+        wait_until(lambda: self.retained(client).stop > self.next_number)
+        client, messages, first = client.using(topic=self.name), [], 1
+        while first <= self.next_number:
+            page = wait_until(lambda: (page := client.Read(from_=first)).next > first and page)
+            assert not page.expired, f"{self.name}: messages have expired"
+            messages += page.messages
+            first = page.next
+        assert len(messages) < self.next_number / 2, f"{self.name} still has {len(messages)} of {self.next_number} messages"
+        for one in messages:
+            # Each push was retried until it had its IDs, so the IDs follow the numbers.
+            sent = self.message(one.message_id - 1)
+            assert (one.message.key, one.message.payload) == (sent["key"], sent["payload"]), f"{self.name}: {one.message_id} differs"
+        expected, newest = self.values(), {one.message.key: one.message.payload for one in messages}
+        assert {key: value for key, value in newest.items() if value} == expected, f"{self.name} has lost or revived a key"
+        for key in map(str, range(self.COLD_KEYS + self.HOT_KEYS)):
+            found = wait_until(lambda: client.GetKey(key=key.encode())).message.message.payload
+            assert found == expected.get(key, b""), f"{self.name}: a get of key {key} returned another value"
+        return len(messages)
+
+
 class Soak:
     def __init__(self, cluster, minutes):
         self.cluster, self.day = cluster, minutes * 60 / DAYS
@@ -157,6 +207,7 @@ class Soak:
         self.topics = [Topic(f"short-{n}", sizes[n % 5], 1, ages[n % 4] * self.day) for n in range(80)]
         self.topics += [Topic("long", 5000, 8, 30 * self.day), *self.deleted, self.large]
         self.topics += [Topic("sized", 5000, 4, retention_bytes=max(MIB, int(1.5 * MB * self.day)))]
+        self.topics += [CompactedTopic("compacted", 5000, 2, self.day)]
         for topic in self.topics:
             topic.create(self.client)
 
@@ -269,7 +320,7 @@ class Soak:
 
     def live_bytes(self):
         """The payload bytes of all retained messages, calculated without the stores' own figures."""
-        return sum(len(topic.retained(self.client)) * topic.size for topic in self.topics)
+        return sum(topic.live_bytes(self.client) for topic in self.topics)
 
     def sample(self):
         for count in self.every(max(0.5, 2 / self.day)):

@@ -19,8 +19,10 @@
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
 //! - `partitions`: bugs in topics with several partitions.
 //! - `kafka`: bugs in serving Kafka's clients and consumer groups.
+//! - `compaction`: bugs in compacted topics.
 
 mod access;
+mod compaction;
 mod cut_off;
 mod delay;
 mod delivery;
@@ -264,6 +266,16 @@ crate::named_enum! {
         ConfirmedCommitDropped = "consumer groups: confirm a commit that is not stored",
         /// Offsets come from the nearest voter, which may lag.
         OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
+        /// Reports omit the IDs that a coordinator had seen, so a stranded write gets an ID.
+        StrandedWriteOrdered = "compaction: order a stranded write",
+        /// Stores apply the trim of a compaction, but do not learn of its copies.
+        CompactionOnlyTrims = "compaction: trim without switching to the copies",
+        /// A compacted log lacks the first message of its topic, although no other has replaced it.
+        KeptMessageOmitted = "compaction: omit a message that must be kept",
+        /// A compaction removes the tombstones that it covers, whatever their age.
+        TombstonesRemovedAtOnce = "compaction: remove tombstones at once",
+        /// A store's key index claims to be current, but does not follow the changes of a key.
+        KeyIndexStale = "compaction: find a key in a stale index",
     }
 }
 
@@ -357,7 +369,8 @@ impl MutantHooks {
             // These modules select their own interceptors. The other mutants need one per node, or change a different port.
             _ => leases::edits_requests(mutant)
                 .or_else(|| partitions::tamper(mutant))
-                .or_else(|| kafka::tamper(mutant)),
+                .or_else(|| kafka::tamper(mutant))
+                .or_else(|| compaction::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }

@@ -210,7 +210,7 @@ fn change_file(directory: &Directory, path: &Path, input: &mut Input<'_>) {
     fs::rename(directory.path().join("documents/changed"), path).expect("the document was saved");
 }
 
-/// Decodes the case as a delivery token, as a receipt, and as the properties of a large record.
+/// Decodes the case as a delivery token, as a receipt, and as the properties of a large record and of a compacted one.
 pub(crate) fn tokens(input: &mut Input<'_>) {
     if let Ok(token) = Token::decode(input.0) {
         let encoded = match token {
@@ -222,6 +222,9 @@ pub(crate) fn tokens(input: &mut Input<'_>) {
     let batch = StoredBatch { count: 1, properties: input.0.to_vec().into(), ..StoredBatch::default() };
     if let Ok(payload) = ChunkedPayload::from_batch(&batch) {
         assert_eq!(payload.count() as usize, payload.chunks.len());
+    }
+    if let Ok(ids) = batch.kept_ids() {
+        assert!(ids.kept.len() == 1 && ids.kept[0].id >= ids.from);
     }
     let incarnation = Incarnation::default();
     let log = LogId { bucket: Bucket(0), node: NodeId(1), incarnation, lane: Lane(0), ordinal: Ordinal(0) };

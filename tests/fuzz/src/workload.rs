@@ -33,7 +33,8 @@ macro_rules! message {
     }};
 }
 
-// After the macro, which it uses.
+// After the macro, which they use.
+mod compaction;
 mod kafka;
 
 fn seconds(seconds: i64) -> WireDuration {
@@ -52,6 +53,7 @@ pub(crate) async fn populate(near: &Client, far: &Client) -> Result<(), Status> 
     use_partitions(near, far).await?;
     kafka::use_log(near).await?;
     kafka::use_consumer_groups(near, far).await?;
+    compaction::use_compaction(near, far).await?;
     back_up(near).await?;
     administer(near, far).await
 }

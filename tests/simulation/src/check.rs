@@ -13,6 +13,7 @@ mod g7_incremental_catch_up;
 mod i10_explicit_deletion;
 mod i11_consecutive_ids;
 mod i12_committed_offsets;
+mod i13_fenced_writes;
 mod i1_durability;
 mod i2_datacenter_redundancy;
 mod i3_total_order;
@@ -119,6 +120,12 @@ pub(crate) const KAFKA_RECORDS_HOLD: Invariant = Invariant {
     name: "Kafka's records hold",
     description: "An idempotent producer's records appear once, in order, at the acknowledged offsets. The end of a partition is never before an acknowledged record.",
 };
+/// Checked by [`crate::features`] and [`crate::stranded_writes`].
+pub(crate) const KEYS_ARE_CURRENT: Invariant = Invariant {
+    id: "G20",
+    name: "keys are current",
+    description: "A consistent get returns the newest value of its key. Once the faults have ended, compaction removes all replaced messages.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -136,7 +143,7 @@ const CHANGES_COMPLETE: Invariant = Invariant {
     description: "A change of the placement ends after the faults do. Every replica is then complete, and dropped buckets are deleted.",
 };
 
-const CHECKS: [(Invariant, Check); 19] = [
+const CHECKS: [(Invariant, Check); 20] = [
     (invariants::DURABILITY, i1_durability::check),
     (invariants::DATACENTER_REDUNDANCY, i2_datacenter_redundancy::check),
     (invariants::TOTAL_ORDER, i3_total_order::check),
@@ -150,6 +157,7 @@ const CHECKS: [(Invariant, Check); 19] = [
     (invariants::EXPLICIT_DELETION, i10_explicit_deletion::check),
     (invariants::CONSECUTIVE_IDS, i11_consecutive_ids::check),
     (invariants::COMMITTED_OFFSETS, i12_committed_offsets::check),
+    (invariants::FENCED_WRITES, i13_fenced_writes::check),
     (READ_YOUR_WRITES, g1_read_your_writes::check),
     (STALE_VOTER_STOPS, g2_stale_voter_stops::check),
     (TIME_RECOVERS, g3_time_recovers::check),
@@ -181,6 +189,7 @@ pub fn is_violation(finding: &str) -> bool {
         &RESTORE_MATCHES_BACKUP,
         &PARTITIONS_ARE_CONSISTENT,
         &KAFKA_RECORDS_HOLD,
+        &KEYS_ARE_CURRENT,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

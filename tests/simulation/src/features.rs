@@ -6,6 +6,7 @@
 
 mod backup;
 mod clients;
+pub(crate) mod compaction;
 mod consumer_groups;
 mod delays;
 mod job_queue;
@@ -24,6 +25,7 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 
 pub use self::backup::Backup;
 pub use self::clients::Clients;
+use self::compaction::Compaction;
 use self::consumer_groups::ConsumerGroup;
 pub use self::delays::Delays;
 pub use self::job_queue::JobQueue;
@@ -42,7 +44,19 @@ const USED_FOR: Duration = Duration::from_secs(45);
 
 /// Starts all workloads, and returns the future that runs them.
 pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'static, ()> {
-    let (backup, restored_jobs, delays, jobs, leases, partitions, redrives, skips, kafka, consumer_group) = tokio::join!(
+    let (
+        backup,
+        restored_jobs,
+        delays,
+        jobs,
+        leases,
+        partitions,
+        redrives,
+        skips,
+        kafka,
+        consumer_group,
+        compaction,
+    ) = tokio::join!(
         biased;
         Backup::start(clients, &options.push),
         RestoredJobs::start(clients),
@@ -54,6 +68,7 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
         Skips::start(clients),
         Kafka::start(clients),
         ConsumerGroup::start(clients),
+        Compaction::start(clients),
     );
     let workloads = FuturesUnordered::from_iter([
         async move { backup.run().await }.boxed_local(),
@@ -66,6 +81,7 @@ pub async fn start(clients: &Clients, options: &Options) -> LocalBoxFuture<'stat
         async move { skips.run().await }.boxed_local(),
         async move { kafka.run().await }.boxed_local(),
         async move { consumer_group.run().await }.boxed_local(),
+        async move { compaction.run().await }.boxed_local(),
     ]);
     workloads.collect().boxed_local()
 }

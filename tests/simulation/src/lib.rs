@@ -16,7 +16,7 @@
 //! - [`faults`]: fault injection, and the operator that resizes the cluster.
 //! - [`load`]: the clients of the basic load.
 //! - [`features`]: the workloads of filters, TTLs, delays, redrives, job queues, leases, partitions, backups,
-//!   Kafka's clients and consumer groups, with their checks.
+//!   Kafka's clients, consumer groups and compaction, with their checks.
 //! - [`oracle`]: records what the clients observed.
 //! - [`check`]: one checker per invariant.
 //! - [`rare`]: counts how often hard-to-reach states occur.
@@ -25,8 +25,8 @@
 //!
 //! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
 //! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
-//! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, and [`buffering_clients`]
-//! needs a dispatcher that stays.
+//! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
+//! needs a dispatcher that stays, and [`stranded_writes`] needs keys that are not written again.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -58,6 +58,7 @@ pub mod run;
 pub mod services;
 pub mod simulation;
 pub mod slow_clients;
+pub mod stranded_writes;
 pub mod webhooks;
 pub mod wrong_clocks;
 

@@ -5,6 +5,7 @@
 //! this record.
 
 mod access;
+mod compaction;
 mod consumer_group;
 mod deletions;
 mod disks;
@@ -24,6 +25,7 @@ use trunkline_placement::{BucketRole, holders};
 use trunkline_types::{Bucket, ClusterMap, ProducerSeq};
 
 pub use access::{AccessCall, AccessHistory, Decision, Tenant};
+pub use compaction::KeyWrite;
 pub use consumer_group::{Commit, CommitOutcome, ConsumerGroupHistory, GenerationSeen, OffsetRead};
 pub use deletions::{Deletion, Deletions, TopicUse};
 pub use disks::{Copies, Disks, StoreIndex, leftovers};

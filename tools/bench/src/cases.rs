@@ -59,6 +59,10 @@ pub(crate) enum Scenario {
     Compression {
         bytes: u64,
     },
+    /// Writes this many keys five times to three Trunkline servers and to three Kafka brokers, and compacts the topic.
+    Compaction {
+        keys: u64,
+    },
     /// Measures the processes that deploy/ ships: idle, and under [`DEPLOYED_LOAD`].
     Deployed,
     /// Runs this script of tools/bench/python.
@@ -417,6 +421,13 @@ static CASES: &[Case] = &[
         0,
     ),
     Case::new("large-store", "two stores with 20 GB each", Scenario::Script("large_store"), 0).unpublished(),
+    Case::new(
+        "compaction",
+        "ten million keys with 100 B, five writes each, no WAN delay",
+        Scenario::Compaction { keys: 10_000_000 },
+        0,
+    )
+    .unpublished(),
     // The cluster is configured as for `full-real`, so that the difference between the two is the cost of pops.
     Case::load(
         "full-unpopped",

@@ -18,7 +18,7 @@ use crate::run::{Run, output};
 use crate::scenario::{self, Fixtures};
 
 /// The time that a measurement may take in addition to its duration.
-const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20 * 60);
+const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(40 * 60);
 const BASELINE_RUNS: u32 = 3;
 
 /// A server that is measured.
@@ -69,8 +69,12 @@ impl<'a> Runner<'a> {
             }
         }
         let target = env::current_dir()?.join("target/compare");
-        let needs_generator =
-            |case: &&Case| matches!(case.scenario, Scenario::Comparison { .. } | Scenario::Deployed);
+        let needs_generator = |case: &&Case| {
+            matches!(
+                case.scenario,
+                Scenario::Comparison { .. } | Scenario::Compaction { .. } | Scenario::Deployed
+            )
+        };
         if options.generator.is_none() && cases.iter().any(needs_generator) {
             let mut cargo = Command::new("cargo");
             cargo.args(["build", "--release", "--locked", "--manifest-path", "tools/compare/Cargo.toml"]);
@@ -124,7 +128,11 @@ impl<'a> Runner<'a> {
 }
 
 fn peers(case: &Case) -> &'static [Peer] {
-    if let Scenario::Comparison { peers, .. } = case.scenario { peers } else { &[] }
+    match case.scenario {
+        Scenario::Comparison { peers, .. } => peers,
+        Scenario::Compaction { .. } => &[Peer::Kafka],
+        _ => &[],
+    }
 }
 
 /// Returns the commit of a `trunkline` binary, which its `--version` prints in parentheses.

@@ -1,5 +1,6 @@
 //! Takes one measurement on a new cluster, which is deleted afterwards. Only Kafka's brokers serve all runs of a case.
 
+mod compaction;
 mod comparison;
 mod compression;
 mod filter;
@@ -98,6 +99,8 @@ pub(crate) async fn measure(
             };
         }
         Scenario::Compression { bytes } => return compression::measure(run, &fixtures.log, bytes).await,
+        Scenario::Compaction { keys } if peer.is_some() => compaction::peer(run, generator, keys).await,
+        Scenario::Compaction { keys } => compaction::trunkline(run, generator, keys).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
         Scenario::Plan => return plan::measure(run).await,

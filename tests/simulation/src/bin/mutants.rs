@@ -16,7 +16,7 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::{
     Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_owner, run,
-    slow_clients, webhooks, wrong_clocks,
+    slow_clients, stranded_writes, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -57,6 +57,7 @@ enum Scenario {
     BufferingClients,
     CutOff,
     RevokedOwner,
+    StrandedWrites,
     Webhooks,
     WrongClocks,
 }
@@ -98,6 +99,10 @@ impl Scenario {
             | Mutant::GenerationUnchecked
             | Mutant::ConfirmedCommitDropped
             | Mutant::OffsetsReadUnconfirmed
+            | Mutant::CompactionOnlyTrims
+            | Mutant::KeptMessageOmitted
+            | Mutant::TombstonesRemovedAtOnce
+            | Mutant::KeyIndexStale
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
@@ -106,6 +111,7 @@ impl Scenario {
             | Mutant::TimeReportHasNoAge
             | Mutant::SeekStartsEarly
             | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
+            Mutant::StrandedWriteOrdered => Self::StrandedWrites,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
                 Self::BufferingClients
@@ -140,6 +146,7 @@ impl Scenario {
             Self::Webhooks => Box::pin(webhooks::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
+            Self::StrandedWrites => Box::pin(stranded_writes::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

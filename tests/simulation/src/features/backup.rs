@@ -224,6 +224,7 @@ impl Backup {
             first_id: saved.range.first_id,
             last_id: saved.range.last_id,
             complete: false,
+            gaps: None,
         });
         let request = v1::BeginRestoreRequest {
             topic: COPY.to_owned(),
@@ -273,13 +274,15 @@ impl Backup {
                         .map(|chunk| checksum(&chunk))
                         .collect(),
                     chunk: Bytes::new(),
+                    gap_position: None,
                 };
                 self.clients.retry(async |client| restore_large(client, &first, payload).await).await?
             } else {
                 let small = (next_id..).zip(rest).take_while(|(id, _)| !saved.payloads.contains_key(id));
                 let messages =
                     small.take(1 + index(&self.clients.random, 8)).map(|(_, one)| one.clone()).collect();
-                let request = v1::RestoreMessagesRequest { topic: topic.cloned(), messages };
+                let request =
+                    v1::RestoreMessagesRequest { topic: topic.cloned(), messages, gap_position: None };
                 self.clients.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id
             };
             self.clients.pause(INTERVAL).await;
@@ -356,7 +359,7 @@ impl Backup {
     }
 }
 
-fn reference(topic: &v1::Topic) -> v1::TopicReference {
+pub(super) fn reference(topic: &v1::Topic) -> v1::TopicReference {
     v1::TopicReference { name: topic.name.clone(), topic_id: topic.topic_id, partition: 0 }
 }
 

@@ -80,7 +80,8 @@ impl Partitions {
         for &partitions in &COUNTS[1..] {
             self.clients.pause(GROWTH_INTERVAL).await;
             let options = Some(TopicOptions { partitions, ..TopicOptions::default() });
-            let mut update = v1::UpdateTopicRequest { topic: TOPIC.to_owned(), options, update_mask: None };
+            let mut update =
+                v1::UpdateTopicRequest { topic: TOPIC.to_owned(), options, ..Default::default() };
             update.update_mask.get_or_insert_default().paths.push("partitions".to_owned());
             while self.clients.call(topic_service::UPDATE_TOPIC, &update).await.is_err() {
                 sleep(PAUSE).await;

@@ -398,6 +398,8 @@ pub struct RunRecord {
     pub access: AccessHistory,
     /// The calls of the members of a consumer group.
     pub consumer_group: super::ConsumerGroupHistory,
+    /// The writes to the compacted topic.
+    pub key_writes: Vec<super::KeyWrite>,
     /// The voters that were restored from a copy of their directory.
     pub voter_restores: Vec<VoterRestore>,
     /// The result of the read by time at the end of the run, or why it failed.

@@ -52,5 +52,7 @@ trunkline_testkit::named_enum! {
         KafkaRecords = "Kafka records read",
         /// A commit of an earlier generation was rejected.
         FencedCommit = "commit of an old generation rejected",
+        /// A compaction removed a message.
+        Compaction = "message compacted",
     }
 }

@@ -77,6 +77,7 @@ impl<'a> Restore<'a> {
             first_id,
             last_id,
             complete: false,
+            gaps: None,
         };
         let request =
             v1::BeginRestoreRequest { topic: TOPIC.to_owned(), restore: Some(restore), ..Default::default() };
@@ -97,7 +98,11 @@ impl<'a> Restore<'a> {
     }
 
     async fn messages(&self, messages: &[v1::SavedMessage]) -> Result<u64, Status> {
-        let request = v1::RestoreMessagesRequest { topic: self.topic.clone(), messages: messages.to_vec() };
+        let request = v1::RestoreMessagesRequest {
+            topic: self.topic.clone(),
+            messages: messages.to_vec(),
+            gap_position: None,
+        };
         Ok(self.client.call(backup_service::RESTORE_MESSAGES, &request).await?.next_id)
     }
 

@@ -388,6 +388,7 @@ fn waiting_messages_are_saved_and_restored() {
             first_id: 1,
             last_id: 1,
             complete: false,
+            gaps: None,
         });
         let request = v1::BeginRestoreRequest {
             topic: "copy".to_owned(),
@@ -398,7 +399,7 @@ fn waiting_messages_are_saved_and_restored() {
         let begun = client.call(backup_service::BEGIN_RESTORE, &request).await.expect("the restore begins");
         let topic = begun.topic.as_ref().and_then(reference);
         for (messages, next_id) in [(released, 2), (waiting.clone(), 3), (waiting, 3)] {
-            let request = v1::RestoreMessagesRequest { topic: topic.clone(), messages };
+            let request = v1::RestoreMessagesRequest { topic: topic.clone(), messages, gap_position: None };
             assert_eq!(
                 client.call(backup_service::RESTORE_MESSAGES, &request).await.expect("an ID").next_id,
                 next_id

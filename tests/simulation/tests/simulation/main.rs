@@ -22,6 +22,7 @@ mod round_trips;
 mod runner;
 mod seeds;
 mod stale_map;
+mod stranded_writes;
 mod three_raft_nodes;
 mod webhooks;
 mod whole_cluster;

@@ -97,7 +97,7 @@ async fn check_changes(writer: &Client, reader: &Client, topic: &str, delay: Dur
     assert_eq!(pop(reader, topic, "d").await.unwrap(), 1);
 
     let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-    let request = v1::UpdateTopicRequest { topic: topic.to_owned(), options, update_mask: None };
+    let request = v1::UpdateTopicRequest { topic: topic.to_owned(), options, ..Default::default() };
     writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
     sleep(delay).await;
     let too_large = reader.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
@@ -184,7 +184,7 @@ fn changes_pass_a_voter_that_has_just_been_isolated() {
             sleep(Duration::from_millis(90) * round).await;
             isolate_voters(&world);
             let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-            let request = v1::UpdateTopicRequest { topic: topic.clone(), options, update_mask: None };
+            let request = v1::UpdateTopicRequest { topic: topic.clone(), options, ..Default::default() };
             writer.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
             sleep(Duration::from_secs(1)).await;
             let too_large = reader.push(&topic, "message", AckLevel::Local, PUSH_TIMEOUT).await;
@@ -236,7 +236,7 @@ fn lowered_retention_is_visible_at_once() {
         assert_eq!(pop(&second, "t", "a").await.unwrap(), 1);
         let retention_age = Duration::from_secs(10).try_into().ok();
         let options = Some(v1::TopicOptions { retention_age, ..Default::default() });
-        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, update_mask: None };
+        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, ..Default::default() };
         first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
         let get = v1::GetSubscriptionRequest {
             topic: "t".to_owned(),
@@ -301,7 +301,7 @@ fn paused_server_does_not_use_its_stale_cache() {
         paused.pause();
         sleep(Duration::from_millis(500)).await;
         let options = Some(v1::TopicOptions { message_bytes_max: 3, ..Default::default() });
-        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, update_mask: None };
+        let request = v1::UpdateTopicRequest { topic: "t".to_owned(), options, ..Default::default() };
         first.call(topic_service::UPDATE_TOPIC, &request).await.unwrap();
         let resume = async {
             sleep(Duration::from_millis(10)).await;

@@ -107,7 +107,7 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str) -> Topi
     timings.time("CreateTopic, repeated", 3, client.create_topic(topic)).await;
     timings.time("ListTopics", 0, client.list_topics()).await;
     let options = Some(v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() });
-    let update = v1::UpdateTopicRequest { topic: topic.to_owned(), options, update_mask: None };
+    let update = v1::UpdateTopicRequest { topic: topic.to_owned(), options, ..Default::default() };
     timings.time("UpdateTopic", 2, client.call(topic_service::UPDATE_TOPIC, &update)).await;
     // The first push opens the streams between the stores.
     client.push(topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();

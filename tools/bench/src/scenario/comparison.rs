@@ -114,6 +114,16 @@ pub(super) async fn deployed(run: &Run<'_>, generator: &Path) -> Result<Values> 
     Ok(values)
 }
 
+/// Starts three servers with Kafka gateways. Returns them, and the address of the first gateway.
+pub(super) async fn start_with_gateways(run: &Run<'_>) -> Result<(Cluster, String)> {
+    let mut cluster =
+        Cluster::serve(run.binary, &run.options.data, &DATACENTERS.map(|name| (name, ALL_ROLES)))?;
+    add_gateways(&mut cluster);
+    start(&mut cluster, THREE_SERVERS, [1; 3]).await?;
+    let gateway = cluster.ports().address(GATEWAY_PORT_OFFSETS[0]);
+    Ok((cluster, gateway))
+}
+
 /// Configures a Kafka gateway in the server of each datacenter.
 fn add_gateways(cluster: &mut Cluster) {
     let addresses = GATEWAY_PORT_OFFSETS.map(|offset| cluster.ports().address(offset));

@@ -12,7 +12,7 @@ use trunkline_wire::internal::StoredBatch;
 use super::{PAYLOADS, RECORDS, all_rows};
 
 /// The column families whose keys start with a topic ID.
-const BY_TOPIC: [&str; 12] = [
+const BY_TOPIC: [&str; 13] = [
     "index",
     "sequences",
     "sequence-ids",
@@ -25,6 +25,7 @@ const BY_TOPIC: [&str; 12] = [
     "sizes",
     "delays",
     "tails",
+    "key-indexes",
 ];
 /// The column families whose keys start with a log number.
 const BY_LOG: [&str; 5] = [RECORDS, PAYLOADS, "runs", "orders", "voids"];

@@ -1,0 +1,97 @@
+//! Checks I13 with a script: a datacenter is cut off with unacknowledged writes of two keys. Another one then changes the
+//! first key and deletes the second. After the partition, compaction must leave only the changed value in every datacenter.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_api::v1::{Message, PushRequest, push_service, topic_service};
+use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_types::invariants::FENCED_WRITES;
+
+use crate::check::KEYS_ARE_CURRENT;
+use crate::cluster::Cluster;
+use crate::features::compaction::create_request;
+use crate::oracle::Violation;
+use crate::services::{Options, PortHooks};
+use crate::simulation::World;
+
+const TOPIC: &str = "prices";
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// The time for all nodes to reconnect after the partition, and for the stranded records to reach the ordering group.
+const RECOVERY: Duration = Duration::from_secs(10);
+
+/// Runs the scenario and returns its violations.
+///
+/// # Panics
+/// Panics if a connected datacenter accepts no write, or one that is cut off acknowledges one.
+pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+    let map = MapBuilder::three_datacenters().groups(1, 1).build();
+    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
+    cluster.start_all().await;
+    let mut clients = cluster.clients_everywhere();
+    clients.rotate_left(crate::plan::index(&world.random, 3));
+    let (isolated, other) = (&clients[0], &clients[1]);
+    isolated.call(topic_service::CREATE_TOPIC, &create_request(TOPIC)).await.expect("there are no faults");
+    let first = [("changed", Some("first")), ("deleted", Some("first"))];
+    push(isolated, &first).await.expect("there are no faults");
+
+    cluster.cut_off(isolated.name());
+    let stranded = [("changed", Some("stranded")), ("deleted", Some("stranded"))];
+    assert_eq!(
+        push(isolated, &stranded).await,
+        None,
+        "a datacenter that is cut off has acknowledged a write"
+    );
+    // The tombstone comes first, because a compaction keeps the last message.
+    let later = [("deleted", None), ("changed", Some("later"))];
+    eventually(TIMEOUT, "the later writes", async || push(other, &later).await).await;
+    cluster.heal();
+    sleep(RECOVERY).await;
+
+    let (until, mut violations) = (Instant::now() + TIMEOUT, Vec::new());
+    for client in &clients {
+        let mut found = payloads(client).await;
+        while found != ["later"] && Instant::now() < until {
+            sleep(CALL_TIMEOUT).await;
+            found = payloads(client).await;
+        }
+        if found != ["later"] {
+            let is_overwritten = found.iter().any(|payload| payload == "stranded");
+            let invariant = if is_overwritten { FENCED_WRITES } else { KEYS_ARE_CURRENT };
+            let description = format!("{} ends with the payloads {found:?}", client.name());
+            violations.push(Violation { invariant, description }.to_string());
+        }
+    }
+    cluster.assert_alive();
+    violations
+}
+
+/// Pushes keys with their values, without a producer ID. Returns `None` unless all are acknowledged.
+async fn push(client: &Client, writes: &[(&str, Option<&'static str>)]) -> Option<()> {
+    let message = |&(key, value): &(&str, Option<&'static str>)| Message {
+        key: key.to_owned(),
+        payload: value.unwrap_or_default().into(),
+        null_payload: value.is_none(),
+        ..Message::default()
+    };
+    let messages = writes.iter().map(message).collect();
+    let request = PushRequest { topic: TOPIC.to_owned(), messages, ..PushRequest::default() };
+    let results = client.call_with_timeout(CALL_TIMEOUT, push_service::PUSH, &request).await.ok()?.results;
+    results.iter().all(|result| result.error.is_none()).then_some(())
+}
+
+/// Returns the payloads of the topic, or none if a read fails.
+async fn payloads(client: &Client) -> Vec<String> {
+    let (mut payloads, mut from) = (Vec::new(), 1);
+    while let Ok(page) = client.read(TOPIC, from).await {
+        if page.messages.is_empty() {
+            return payloads;
+        }
+        from = page.next;
+        let messages = page.messages.into_iter().filter_map(|received| received.message);
+        payloads.extend(messages.map(|message| String::from_utf8_lossy(&message.payload).into_owned()));
+    }
+    Vec::new()
+}
