@@ -107,4 +107,5 @@ class Compose(unittest.TestCase):
         for datacenter in DATACENTERS:
             self.assertEqual(validate("--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml"), (0, ""), datacenter)
         self.assertEqual(validate("--file", "wan.yml"), (0, ""))
+        self.assertEqual(validate("--file", "schemas.yml"), (0, ""))
         self.assertIn("imag", validate("--file", "wan.yml", override="services: {wan: {imag: x}}")[1])

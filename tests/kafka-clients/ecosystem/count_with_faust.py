@@ -1,0 +1,31 @@
+"""Counts the records of each key in `clicks`, and prints `count KEY COUNT`. Takes a bootstrap address and a directory for its state."""
+
+import os
+import ssl
+import sys
+
+import faust
+
+context = ssl.create_default_context(cafile=os.environ["TRUNKLINE_CA"])
+app = faust.App(
+    "counter",
+    broker=f"kafka://{sys.argv[1]}",
+    broker_credentials=faust.SASLCredentials(username="token", password=os.environ["TRUNKLINE_TOKEN"], ssl_context=context),
+    datadir=sys.argv[2],
+    topic_partitions=1,
+    web_enabled=False,
+    worker_redirect_stdouts=False,
+)
+counts = app.Table("counts", default=int)
+
+
+@app.agent(app.topic("clicks", key_serializer="raw", value_serializer="raw"))
+async def count(clicks):
+    async for click in clicks:
+        key = click.decode()
+        counts[key] += 1
+        print("count", key, counts[key], flush=True)
+
+
+sys.argv[1:] = ["worker"]
+app.main()

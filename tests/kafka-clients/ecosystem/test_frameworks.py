@@ -1,0 +1,36 @@
+"""Python's stream processors, which keep their state in compacted topics."""
+
+import pytest
+from cluster import ROOT
+from guides import HERE, compact, is_committed
+from kafka_api.libraries import Producer
+from kafka_api.wire import Record, connect
+from kafka_programs import Program, run
+
+KEYS = ("a", "b", "c")
+
+
+@pytest.mark.parametrize("framework", ["quix", "faust"])
+def test_compacted_state_is_restored_in_another_datacenter(processes, framework):
+    environment = run(ROOT / "tests/python-env", "kafka-clients/ecosystem").stdout.strip()
+    cluster = processes.launch(secure=True, kafka=True)
+
+    def start(name, home):
+        script = HERE / f"count_with_{framework}.py"
+        return Program(cluster, name, [f"{environment}/bin/python", "-I", script, cluster.kafka(home), cluster.directory / name])
+
+    def click(program, expected):
+        with Producer("librdkafka", cluster.kafka(), cluster.admin(), enable_idempotence=True) as producer:
+            producer.write("clicks", *(Record(key.encode(), key.encode()) for key in KEYS))
+        program.wait_for(lambda: program.find(r"count (\w) (\d+)")[-len(KEYS) :] == [(key, str(expected)) for key in KEYS])
+        program.wait_for(lambda: is_committed(cluster, "counter", "clicks"))
+
+    with connect(cluster) as broker:
+        assert broker.create("clicks") == "NONE"
+        first = start("first", "sea")
+        for count in (1, 2, 3):
+            click(first, count)
+        [changelog] = [topic.name for topic in broker.Metadata(topics=None).topics if "changelog" in topic.name]
+    compact(cluster, changelog, first)
+    cluster.kill("first", *cluster.nodes_in("sea"))
+    click(start("second", "nyc"), 4)
