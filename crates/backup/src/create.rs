@@ -54,7 +54,7 @@ const OBJECT_BYTES_MAX: usize = 16 << 20;
 const OBJECT_MESSAGES_MAX: usize = 50_000;
 /// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
 const ENTRY_BYTES: usize = 64;
-/// The number of attempts to copy a partition that compactions keep changing.
+/// The number of compactions that may overtake the copy of a partition while it gets no closer to the end.
 const COPY_ATTEMPTS: usize = 10;
 
 /// The options of [`create`].
@@ -432,15 +432,17 @@ impl<C: Cluster> Run<'_, C> {
         if let Some(base) = base {
             reuse(&mut draft.index, self.location.decode(base).await?, draft.remaining_messages);
         }
-        let mut attempts = 1;
+        let (mut attempts, mut least_remaining) = (0, u64::MAX);
         while !self.copy_new_messages(&mut draft).await? {
+            let remaining = id_count(first_uncopied(&draft.index), draft.index.last_id);
+            attempts += usize::from(remaining >= least_remaining);
+            least_remaining = least_remaining.min(remaining);
             if attempts == COPY_ATTEMPTS {
                 return Err(Status::data_loss(format!(
                     "a compaction has overtaken the copy {attempts} times"
                 ))
                 .into());
             }
-            attempts += 1;
             // The options stay, because they have decided how many partitions are saved.
             let (first_id, topic) = (draft.index.first_id, mem::take(&mut draft.index.topic));
             draft = self.read_last_id(self.read_producers_and_waiting(draft).await?).await?;
@@ -453,7 +455,7 @@ impl<C: Cluster> Run<'_, C> {
     /// Copies the messages that the draft's objects lack. Returns `false` if a compaction has overtaken the copy.
     async fn copy_new_messages(&self, draft: &mut Draft) -> Result<bool, Error> {
         let (index, covered_id) = (&mut draft.index, draft.covered_id);
-        let from = index.ranges.last().map_or(index.first_id, |range| range.last_id + 1);
+        let from = first_uncopied(index);
         // A compacted message has no deduplication key, so the producer state must cover it.
         let mut reader = Reader::new(self.cluster, self.transfer, draft.topic.clone(), from, index.last_id)
             .with_uncompacted_id(covered_id + 1)
@@ -630,6 +632,11 @@ fn released_numbers(keys: &[DueKey], released: &v1::ReleasedMessages) -> Vec<u64
             && (is_listed || released.cutoffs.iter().any(|cutoff| covers(cutoff, key)))
     };
     (1_u64..).zip(keys).filter(|(_, key)| is_gone(**key)).map(|(number, _)| number).collect()
+}
+
+/// Returns the ID after the messages in the objects of `index`.
+fn first_uncopied(index: &TopicIndex) -> u64 {
+    index.ranges.last().map_or(index.first_id, |range| range.last_id + 1)
 }
 
 /// Gives `index` those objects of `base`, an earlier index of the same partition, whose messages have not all expired.

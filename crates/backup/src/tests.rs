@@ -580,6 +580,10 @@ async fn export_and_import_round_trip() {
         retain_forever: true,
         kafka_local_acks: true,
         kafka_settings: [("segment.ms".to_owned(), "8".to_owned())].into(),
+        cleanup_policy: v1::CleanupPolicy::CompactAndDelete.into(),
+        tombstone_retention: Some(prost_types::Duration { seconds: 9, nanos: 0 }),
+        compaction_lag_min: Some(prost_types::Duration { seconds: 10, nanos: 0 }),
+        compaction_lag_max: Some(prost_types::Duration { seconds: 11, nanos: 0 }),
     };
     cluster.topic("orders").options = options.clone();
     cluster.topic("orders").content.next_id = 40;

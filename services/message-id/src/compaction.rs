@@ -59,7 +59,11 @@ impl CompactionServer {
                     first_number: 0,
                 })
             }
-            Step::Begin(_) => self.commit(member, topic, CompactionStep::Begin(store), deadline).await?,
+            Step::Begin(begin) => {
+                let below_max =
+                    if begin.below_max == 0 { MessageId::MAX } else { MessageId(begin.below_max) };
+                self.commit(member, topic, CompactionStep::Begin { store, below_max }, deadline).await?
+            }
             Step::Finish(finish) => {
                 let written = WrittenCopies {
                     first_number: finish.first_number,

@@ -50,6 +50,23 @@ async fn backup_includes_the_message_that_replaces_an_uncopied_one() {
 }
 
 #[tokio::test]
+async fn backup_gives_up_only_if_it_gets_no_closer_to_the_end() {
+    for (pushes, is_complete) in [(1, true), (10, false)] {
+        let (cluster, location, mut reads) = (FakeCluster::new(1), Location::in_memory(), 0_usize);
+        push(&cluster, "orders", 100);
+        cluster.before_calls(move |cluster, method| {
+            reads += usize::from(method == "read");
+            if method == "read" && reads.is_multiple_of(2) {
+                push(cluster, "orders", pushes);
+                cluster.topic("orders").compact(&[], 0);
+            }
+            Ok(())
+        });
+        assert_eq!(back_up(&cluster, &location).await.unwrap().missing.is_empty(), is_complete);
+    }
+}
+
+#[tokio::test]
 async fn removed_tombstone_discards_the_earlier_objects() {
     let (cluster, _store, location) = backed_up().await;
     // Message 9 deletes the key of message 3.

@@ -48,7 +48,13 @@ pub struct CompactionBounds {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompactionStep {
     /// Sets the bounds of a compaction that this store will write. It replaces an unfinished one.
-    Begin(#[serde(with = "node_id")] NodeId),
+    Begin {
+        /// The store.
+        #[serde(with = "node_id")]
+        store: NodeId,
+        /// The highest [`CompactionBounds::below`] that it accepts.
+        below_max: MessageId,
+    },
     /// Switches readers to the copies, and trims the originals and the previous copies. Repeating it changes nothing.
     Finish(WrittenCopies),
 }
@@ -182,7 +188,7 @@ pub(super) fn apply(
     events: &mut Vec<OrderEvent>,
 ) -> CompactionOutcome {
     let outcome = match entry.step {
-        CompactionStep::Begin(store) => begin(topics, index, entry, store, now_ms, events),
+        CompactionStep::Begin { store, .. } => begin(topics, index, entry, store, now_ms, events),
         CompactionStep::Finish(written) => finish(topics, entry.topic, written, now_ms, events),
     };
     outcome.unwrap_or(CompactionOutcome::Refused)
@@ -225,7 +231,11 @@ fn finish(
     let (policy, next) = (partition.retention.compaction?, finished_state(topics, topic, written)?);
     let state = state_mut(topics, topic)?;
     (state.current, state.unfinished, state.finished_number) = (Some(next), None, written.first_number);
-    state.record_finish(next.below, policy, now_ms);
+    // A restored part can have a key's old value besides its tombstone. Its readers notice the removal of that tombstone only
+    // if `tombstones_below` rises, which takes a compaction that covers further IDs.
+    if next.below > next.tombstones_below {
+        state.record_finish(next.below, policy, now_ms);
+    }
     topics.get_mut(topic)?.ages.forget_below(next.earliest);
     events.push(OrderEvent::Compacted { topic, compaction: Some(next) });
     topics.drop_below(topic, next.below, events);

@@ -387,9 +387,10 @@ impl Leader {
         let partition = state.topics().get(topic).ok_or(CompactionOutcome::Refused)?;
         let log = state.topics().get(topic.compacted_log());
         let lacks_copies = log.is_some_and(|log| replicated(log.id).max(log.earliest_id) < log.next_id);
-        let replicated_below = replicated(topic);
+        let mut replicated_below = replicated(topic);
         match step {
-            CompactionStep::Begin(store) => {
+            CompactionStep::Begin { store, below_max } => {
+                replicated_below = replicated_below.min(below_max);
                 let bounds = partition.plan_compaction(store, replicated_below, time.retention_ms);
                 if lacks_copies || bounds.is_none() {
                     return Err(CompactionOutcome::Refused);

@@ -135,7 +135,8 @@ impl<'a> Compactor<'a> {
         }
         let view = self.unchanged_view().await?;
         partition.check_space(estimate.kept_bytes)?;
-        let response = self.call_leader(Step::Begin(BeginCompaction {})).await?;
+        let begin = BeginCompaction { below_max: early.map_or(0, |early| early.below) };
+        let response = self.call_leader(Step::Begin(begin)).await?;
         let plan = response.plan.filter(|_| response.accepted).ok_or(CompactionError::Refused)?;
         // Lower bounds only keep more messages.
         let prepared = prepared.filter(|(early, _)| {

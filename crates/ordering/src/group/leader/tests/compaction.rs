@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     fn begin(&mut self, store: u64) -> Option<(CompactionBounds, u64)> {
-        match self.step(CompactionStep::Begin(NodeId(store))) {
+        match self.step(CompactionStep::Begin { store: NodeId(store), below_max: MessageId::MAX }) {
             CompactionOutcome::Begun { bounds, first_number } => Some((bounds, first_number)),
             _ => None,
         }
@@ -185,6 +185,13 @@ fn minimum_lag_bounds_a_compaction() {
 }
 
 #[test]
+fn store_bounds_its_compaction() {
+    let step = CompactionStep::Begin { store: NodeId(1), below_max: MessageId(7) };
+    let outcome = Fixture::new(POLICY).step(step);
+    assert!(matches!(outcome, CompactionOutcome::Begun { bounds, .. } if bounds.below.0 == 7), "{outcome:?}");
+}
+
+#[test]
 fn tombstones_stay_between_once_and_twice_their_retention() {
     let mut fixture = Fixture::new(POLICY);
     // Compaction n covers the IDs below 10 n + 11. Five of them take as long as the retention.
@@ -215,8 +222,8 @@ fn trims_apply_on_both_sides_of_the_compacted_ids() {
     }
 }
 
-#[test]
-fn restored_gaps_age_from_their_restore() {
+/// Returns a topic that was restored with three messages below ID 50.
+fn restored() -> Fixture {
     let mut fixture = Fixture { group: Group::new(), topic: TopicId::new(2, BUCKET), now_ms: 1_000_000 };
     let [earliest, below, first_position, end_position] = [2, 50, 1, 4].map(MessageId);
     let compactions =
@@ -231,6 +238,25 @@ fn restored_gaps_age_from_their_restore() {
     for (position, count) in [(2, 1), (1, 2), (1, 3), (4, 1)] {
         fixture.copy(ProducerId::RESTORE, position, count);
     }
+    fixture
+}
+
+#[test]
+fn restored_tombstones_stay_until_readers_can_notice_their_removal() {
+    let mut fixture = restored();
+    fixture.configure(Retention { compaction: Some(POLICY), ..Retention::default() });
+    fixture.report(&[1, 3]);
+    fixture.compact();
+    fixture.now_ms += POLICY.tombstone_ms;
+    fixture.push();
+    assert_eq!(fixture.compact().tombstones_below, MessageId(0));
+    fixture.now_ms += POLICY.tombstone_ms;
+    assert_eq!(fixture.compact().tombstones_below, MessageId(60));
+}
+
+#[test]
+fn restored_gaps_age_from_their_restore() {
+    let mut fixture = restored();
     fixture.configure(Retention { age_ms: 1_000, ..Retention::default() });
     fixture.trim();
     assert_eq!(fixture.ids(), [2, 50, 1, 4]);
