@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use trunkline_api::convert::duration::to_std;
 use trunkline_placement::replicas;
 use trunkline_rpc::process::next_multiple;
+use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{GroupId, MessageId, NodeId};
 use trunkline_wire::internal::compact_request::Step;
@@ -21,9 +22,9 @@ use crate::compaction::copier;
 use crate::compaction::index::KeyIndex;
 use crate::compaction::partition::{CATCH_UP_MAX, Partition, end_position, is_current};
 use crate::compaction::selection::{Estimate, Selection};
-use crate::compaction::trigger::{Observed, Trigger};
+use crate::compaction::trigger::{Observed, PAUSE_FACTOR, Trigger};
 use crate::error::StoreError;
-use crate::read::compacted::PartitionView;
+use crate::read::compacted::{CompactedLog, PartitionView};
 
 /// How often the compactor checks its trigger. It is also the shortest time between two plans.
 const TICK: Duration = Duration::from_secs(1);
@@ -37,7 +38,7 @@ const WINDOW_BYTES_MAX: usize = 64 << 20;
 const SLOW_SCAN: Duration = Duration::from_secs(10);
 /// The first pause between two attempts to finish.
 const FINISH_DELAY_MIN: Duration = Duration::from_millis(20);
-/// The pause after a failure before `begin`.
+/// The shortest pause after a failure before `begin`.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The longest pause after a failed copy.
 const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -51,6 +52,12 @@ struct Compactor<'a> {
     scan_wanted_at: Option<Instant>,
     /// The pause after the last failed copy. It grows, because each one stays on disk until a compaction finishes.
     backoff: Duration,
+    /// The duration of the last scan.
+    scan_took: Duration,
+    /// The topic's `retention_bytes` at the last step, or `u64::MAX` for no limit.
+    bytes_limit: u64,
+    /// Whether that limit has been lowered since the compaction.
+    is_limit_lowered: bool,
 }
 
 /// Runs until the partition's task is stopped.
@@ -60,22 +67,38 @@ pub(super) async fn run(partition: &Partition) -> Infallible {
         sleep_until(next_multiple(TICK)).await;
         if let Err(error) = compactor.step().await {
             tracing::debug!(topic = %partition.topic, %error, "failed to start a compaction");
-            sleep(RETRY_DELAY).await;
+            // The group can refuse for as long as a datacenter is away, and each attempt scans the index.
+            sleep(RETRY_DELAY.max(std::mem::take(&mut compactor.scan_took) * PAUSE_FACTOR)).await;
         }
     }
 }
 
 impl<'a> Compactor<'a> {
     fn new(partition: &'a Partition, after: MessageId) -> Self {
-        Self { partition, after, trigger: Trigger::default(), scan_wanted_at: None, backoff: Duration::ZERO }
+        Self {
+            partition,
+            after,
+            trigger: Trigger::default(),
+            scan_wanted_at: None,
+            backoff: Duration::ZERO,
+            scan_took: Duration::ZERO,
+            bytes_limit: 0,
+            is_limit_lowered: false,
+        }
     }
 
     async fn step(&mut self) -> Result<(), CompactionError> {
         let partition = self.partition;
         let view = self.view().await?;
         if end_position(view.compaction) != self.after {
-            *self = Self::new(partition, end_position(view.compaction));
+            *self =
+                Self { bytes_limit: self.bytes_limit, ..Self::new(partition, end_position(view.compaction)) };
             partition.set_due(false);
+        }
+        let limit = if view.options.retention_bytes == 0 { u64::MAX } else { view.options.retention_bytes };
+        if limit < std::mem::replace(&mut self.bytes_limit, limit) && view.compaction.is_some() {
+            // Only a compaction applies the limit to the compacted part.
+            (self.trigger, self.is_limit_lowered) = (Trigger::default(), true);
         }
         if !is_current(&partition.index(), view.compaction) {
             return Ok(());
@@ -103,13 +126,17 @@ impl<'a> Compactor<'a> {
             sleep_until(turn_at).await;
             return Ok(());
         }
+        let expired = self.expired_copies(view.compaction).await?;
         let index = self.index_at(plan.below).await?;
         let turn = partition.context.index_turns.take().await;
         let (started, snapshot) = (Instant::now(), index.snapshot());
         let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
-        let estimate = Estimate::scan(&snapshot, plan, compacted_below).await?;
+        let mut estimate = Estimate::scan(&snapshot, plan, compacted_below).await?;
         drop((turn, snapshot, index));
+        estimate.add_expired(expired);
+        estimate.is_required |= self.is_limit_lowered && estimate.kept_bytes > limit;
         let (took, is_due) = (started.elapsed(), estimate.is_due(now.is_idle));
+        self.scan_took = took;
         partition.set_due(is_due);
         if is_due {
             return self.compact(&estimate, (took >= SLOW_SCAN).then_some(plan)).await;
@@ -117,6 +144,13 @@ impl<'a> Compactor<'a> {
         self.trigger.on_scan(now, plan, estimate, took);
         self.scan_wanted_at = None;
         Ok(())
+    }
+
+    /// Returns the number of messages that `compaction` has kept, and that have expired since.
+    async fn expired_copies(&self, compaction: Option<Compaction>) -> Result<u64, StoreError> {
+        let Some(compaction) = compaction else { return Ok(0) };
+        let log = CompactedLog::new(&self.partition.context.rpc, self.partition.topic, compaction);
+        Ok(log.position_of(compaction.earliest).await?.saturating_since(compaction.first_position))
     }
 
     /// Compacts the partition. With `early`, it selects the messages by these bounds, before it begins.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use trunkline_api::v1::{Compression, TopicOptions};
 use trunkline_api::{Message as _, check, status};
 use trunkline_types::limits::{COMPACTED_BATCH_BYTES, COMPACTED_BATCH_SPAN_MAX, DEADLINE_MAX};
@@ -34,6 +34,9 @@ const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 const IN_FLIGHT_RECORD_BYTES: u64 = 128;
 /// The pause while the store's append queue is full.
 const OVERLOAD_DELAY: Duration = Duration::from_millis(10);
+/// The pause between two appends after which a batch is appended before it is full. Another store may replace a compaction
+/// that writes nothing.
+const APPEND_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of boundaries that [`Boundaries`] keeps.
 const BOUNDARIES_MAX: usize = 1_024;
 
@@ -48,6 +51,10 @@ pub(super) async fn copy(
     let (mut next, below) = (MessageId(plan.earliest), MessageId(plan.below));
     let (mut writer, mut removed) = (Writer::new(partition, plan, options.compression()), 0);
     while next < below {
+        writer.append_if_late().await?;
+        let wanted = selection.skip_removed(next).await?;
+        removed += wanted - next;
+        next = wanted;
         let page = source::read(&partition.context.rpc, partition.topic, next, true).await?;
         if page.next == next {
             return Err(StoreError::MessageNotFound(next).into());
@@ -127,6 +134,7 @@ struct Writer<'a> {
     last: KeptId,
     /// The sequence number of the open batch's first record.
     next_number: u64,
+    appended_at: Instant,
     in_flight: VecDeque<Appended>,
     boundaries: Boundaries,
 }
@@ -141,6 +149,7 @@ impl<'a> Writer<'a> {
             bytes: 0,
             last: KeptId { id: MessageId(0), commit_time_ms: 0 },
             next_number: plan.first_number,
+            appended_at: Instant::now(),
             in_flight: VecDeque::new(),
             boundaries: Boundaries::default(),
         }
@@ -193,6 +202,10 @@ impl<'a> Writer<'a> {
         self.last = kept;
     }
 
+    async fn append_if_late(&mut self) -> Result<(), CompactionError> {
+        if self.appended_at.elapsed() >= APPEND_INTERVAL_MAX { self.append(0).await } else { Ok(()) }
+    }
+
     /// Appends the open batch, if it has a message. `upload` is the number of its large payload, or 0.
     async fn append(&mut self, upload: u64) -> Result<(), CompactionError> {
         let Some(first) = self.messages.first() else { return Ok(()) };
@@ -218,6 +231,7 @@ impl<'a> Writer<'a> {
         };
         context.metrics.written_bytes.inc_by(bytes);
         self.next_number += count;
+        self.appended_at = Instant::now();
         self.in_flight.push_back(Appended {
             results,
             count,

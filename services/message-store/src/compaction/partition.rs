@@ -232,14 +232,17 @@ impl Partition {
 
     /// Merges the runs of the index, and rebuilds it after a compaction.
     pub(super) async fn maintain(&self) -> Infallible {
+        // A rebuild that has failed continues where it stopped.
+        let mut unfinished = None;
         loop {
             self.maintenance_wanted.notified().await;
             let turn = self.context.index_turns.take().await;
             let (index, compaction) = (self.index(), lock(&self.state).compaction);
             let result = if is_current(&index, compaction) {
+                unfinished = None;
                 self.merge(&index, self.is_idle()).await
             } else {
-                self.rebuild(compaction).await
+                self.rebuild(compaction, &mut unfinished).await
             };
             drop((turn, index));
             if let Err(error) = result {
@@ -255,20 +258,25 @@ impl Partition {
             return Ok(());
         }
         self.check_space(runs.iter().map(|run| run.entries * Entry::BYTES as u64).sum())?;
-        // Expired messages in the compacted log keep their entries, because they count toward the next compaction.
-        let view = self.context.rpc.partition(self.topic).await?.filter(|view| view.compaction.is_none());
+        let view = self.context.rpc.partition(self.topic).await?;
         index.merge(&runs, view.map_or(MessageId(0), |view| view.earliest)).await?;
         self.save().await
     }
 
     /// Builds an index of the messages that `compaction` has kept. The old one serves searches meanwhile.
-    async fn rebuild(&self, compaction: Option<Compaction>) -> Result<(), StoreError> {
+    async fn rebuild(
+        &self,
+        compaction: Option<Compaction>,
+        unfinished: &mut Option<Arc<KeyIndex>>,
+    ) -> Result<(), StoreError> {
         self.check_space(0)?;
-        let index = empty_index(&self.context, compaction);
+        unfinished.take_if(|index| index.is_corrupt() || !is_current(index, compaction));
+        let index = unfinished.get_or_insert_with(|| empty_index(&self.context, compaction)).clone();
         while self.extend(&index).await? {
             self.merge(&index, false).await?;
         }
         index.flush().await?;
+        *unfinished = None;
         self.replace(index).await
     }
 

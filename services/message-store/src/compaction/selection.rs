@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use roaring::RoaringTreemap;
+use tokio::task::yield_now;
 use trunkline_ports::StorageError;
 use trunkline_types::MessageId;
 use trunkline_wire::internal::CompactionPlan;
@@ -12,6 +13,8 @@ use crate::compaction::index::Snapshot;
 
 /// The bytes that a compaction of a partition with ongoing writes must remove, and the least growth between two scans.
 pub(super) const WORTHWHILE_BYTES: u64 = 1 << 20;
+/// The number of IDs that are skipped before other tasks run.
+const IDS_PER_YIELD: u64 = 1 << 14;
 
 /// What a compaction does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +64,7 @@ impl Rules {
 /// The effect that a compaction would have. Sizes are without compression.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Estimate {
-    /// The number of entries in the index.
+    /// The number of unexpired entries below the bound.
     pub(super) entries: u64,
     pub(super) kept_bytes: u64,
     pub(super) removable_bytes: u64,
@@ -84,12 +87,11 @@ impl Estimate {
             estimate.kept_bytes = snapshot.totals.keyless_bytes;
         }
         while let Some(entries) = merge.next().await? {
-            estimate.entries += entries.len() as u64;
             for entry in entries {
                 let is_overdue = entry.id().0 < plan.overdue_below;
-                let is_required = match rules.verdict(entry) {
-                    // Only a compaction frees the expired messages of the compacted log.
-                    Verdict::Expired if entry.id() < compacted_below => false,
+                let verdict = rules.verdict(entry);
+                estimate.entries += u64::from(!matches!(verdict, Verdict::Beyond | Verdict::Expired));
+                let is_required = match verdict {
                     Verdict::Beyond | Verdict::Expired => continue,
                     Verdict::Replaced(newer) => newer.0 < plan.overdue_below,
                     // TTLs end all the time, so they alone do not justify a copy.
@@ -107,6 +109,12 @@ impl Estimate {
             }
         }
         Ok(estimate)
+    }
+
+    /// Counts expired messages of the compacted log, which only a compaction frees. They are assumed to have the mean size.
+    pub(super) fn add_expired(&mut self, messages: u64) {
+        let mean_bytes = (self.kept_bytes + self.removable_bytes) / self.entries.max(1);
+        self.removable_bytes = self.removable_bytes.saturating_add(messages.saturating_mul(mean_bytes));
     }
 
     /// Returns whether to compact.
@@ -140,6 +148,17 @@ impl Selection {
             self.scan(id).await?;
         }
         Ok(self.removed.contains(id.0))
+    }
+
+    /// Returns the first ID from `id` on that is not removed.
+    pub(super) async fn skip_removed(&mut self, mut id: MessageId) -> Result<MessageId, StorageError> {
+        while self.removes(id).await? {
+            id += 1;
+            if id.0.is_multiple_of(IDS_PER_YIELD) {
+                yield_now().await;
+            }
+        }
+        Ok(id)
     }
 
     async fn scan(&mut self, from: MessageId) -> Result<(), StorageError> {

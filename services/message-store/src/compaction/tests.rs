@@ -107,6 +107,8 @@ async fn messages_beyond_the_bound_replace_nothing_and_the_last_one_stays() {
     assert_eq!(kept(&index, plan(5, 5), 1 << 20).await, [2, 4]);
     assert_eq!(kept(&index, plan(6, 4), 1 << 20).await, [4, 5]);
     assert_eq!(kept(&index, plan(6, 5), 1 << 20).await, [5]);
+    let mut selection = Selection::new(index.snapshot(), plan(6, 4), 1 << 20);
+    assert_eq!(selection.skip_removed(MessageId::FIRST).await, Ok(MessageId(4)));
 }
 
 #[tokio::test(start_paused = true)]

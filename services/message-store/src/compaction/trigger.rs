@@ -9,7 +9,7 @@ use crate::compaction::index::Totals;
 use crate::compaction::selection::{Estimate, WORTHWHILE_BYTES};
 
 /// A scan is followed by a pause of this many times its duration.
-const PAUSE_FACTOR: u32 = 10;
+pub(super) const PAUSE_FACTOR: u32 = 10;
 /// The time after which small changes and ended TTLs justify a scan.
 const RESCAN_AFTER: Duration = Duration::from_secs(3_600);
 

@@ -22,12 +22,12 @@ use trunkline_types::{
 };
 use trunkline_wire::convert::StoredMessage;
 use trunkline_wire::internal::store_change_service::POLL_STORE;
-use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_TIME, READ, RESOLVE};
+use trunkline_wire::internal::store_service::{APPEND, DESCRIBE_TOPICS, FIND_KEY, FIND_TIME, READ, RESOLVE};
 use trunkline_wire::internal::{
-    AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, PollStoreRequest,
-    PollStoreResponse, ReadRequest, ReadResponse, RecordProperties, ReplicationStatus, ResolveRequest,
-    ResolveResponse, StoreFindTimeRequest, StoreStatus, StoredBatch, TaggedBatch, TopicDescription,
-    TopicQuery, append_result,
+    AppendRequest, AppendResponse, Barrier, DescribeTopicsRequest, Envelope, FindKeyRequest, FoundKey,
+    KeyPartition, PollStoreRequest, PollStoreResponse, ReadRequest, ReadResponse, RecordProperties,
+    ReplicationStatus, ResolveRequest, ResolveResponse, StoreFindTimeRequest, StoreStatus, StoredBatch,
+    TaggedBatch, TopicDescription, TopicQuery, append_result,
 };
 
 use crate::orderer::Orderer;
@@ -406,6 +406,22 @@ impl Cluster {
             all.extend(bodies_of(&read).into_iter().take(wanted));
         }
         all
+    }
+
+    /// Returns the newest message of `key`, once the store's index reflects the IDs below `at_least`.
+    pub(crate) async fn find_key(
+        &self,
+        store: &str,
+        topic: TopicId,
+        key: &str,
+        at_least: u64,
+    ) -> Result<FoundKey, trunkline_api::Code> {
+        let (ctx, address) = self.client_context(store);
+        let partitions = vec![KeyPartition { topic_id: topic.0, at_least }];
+        let request =
+            FindKeyRequest { envelope: Some(ctx.envelope()), key: key.to_owned().into(), partitions };
+        let response = call(&ctx.network, &address, FIND_KEY, &request).await;
+        Ok(response.map_err(|error| error.code())?.results.remove(0))
     }
 
     /// Returns the first ID committed at or after `at_ms`, and the commit time of `id`.

@@ -12,6 +12,7 @@ mod batches;
 mod catch_up;
 mod chaos;
 mod compacted_reads;
+mod compaction;
 mod copies;
 mod fencing;
 mod full_disk;

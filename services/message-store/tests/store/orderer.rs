@@ -1,5 +1,6 @@
 //! A fake message-id service: one in-memory orderer that serves the sessions of all voters.
 
+mod compactions;
 mod ordering;
 mod sessions;
 
@@ -61,6 +62,7 @@ struct State {
     /// Sent as the running hash at every index.
     hash: u64,
     topic_progress: BTreeMap<(NodeId, u64), TopicProgress>,
+    compactions: BTreeMap<TopicId, compactions::Compactions>,
 }
 
 /// The fake ordering service. Clones share the state.
@@ -80,6 +82,7 @@ impl Orderer {
             closing: false,
             hash: 1,
             topic_progress: BTreeMap::new(),
+            compactions: BTreeMap::new(),
         };
         Self { state: Arc::new(Mutex::new(state)), changed: watch::channel(0).0 }
     }
@@ -313,11 +316,14 @@ impl Orderer {
     }
 
     pub(crate) fn router(&self) -> Router {
-        let orderer = self.clone();
+        let (orderer, compacting) = (self.clone(), self.clone());
         // No delayed message is ever released.
         let releases = Router::new()
             .unary(order_service::GET_RELEASES, |_, _| async { Ok(GetReleasesResponse::default()) });
-        releases.streaming(order_service::SESSION, move |_, requests, responses| {
+        let unary = releases.unary(order_service::COMPACT, move |_, request| {
+            std::future::ready(Ok(compacting.compact(&request)))
+        });
+        unary.streaming(order_service::SESSION, move |_, requests, responses| {
             orderer.clone().session(requests, responses)
         })
     }

@@ -137,8 +137,9 @@ impl Group {
         let mut runs: Vec<OrderedRun> = Vec::new();
         for seq in from..end {
             let (topic_id, key, seen_below) = log.records.remove(&seq).expect("the runs are dense");
-            // The tests send restored records in order and only once.
-            let key = key.filter(|key| key.producer != ProducerId::RESTORE);
+            // The tests send restored and compacted records in order and only once.
+            let key =
+                key.filter(|key| ![ProducerId::RESTORE, ProducerId::COMPACTION].contains(&key.producer));
             let is_unseen = |(&(topic, log), &id): (&(u64, u32), &u64)| {
                 topic == topic_id && log != number && id >= seen_below
             };
