@@ -288,10 +288,8 @@ impl Coordinator {
     /// Rejects the further batches of these flows, each of which comes with its Append stream.
     fn stop_flows(&mut self, flows: Vec<(u64, Flow)>) {
         for (stream, flow) in flows {
-            let Some(open) = self.streams.get_mut(&stream) else { continue };
-            open.stopped.stop(flow);
-            if open.stopped.is_full() {
-                self.streams.remove(&stream);
+            if let Some(open) = self.streams.get_mut(&stream) {
+                open.stopped.stop(flow);
             }
         }
     }

@@ -10,6 +10,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::Status;
+use trunkline_api::status::{reason, unavailable};
 use trunkline_api::v1::AckLevel;
 use trunkline_cluster::access::PerPrincipal;
 use trunkline_placement::{BucketRole, holders};
@@ -19,6 +20,7 @@ use trunkline_types::{DatacenterName, MessageId, Receipt};
 use trunkline_wire::internal::{ResolveRequest, ResolveResponse, store_service};
 
 use crate::append::{AppendOutcome, AppendUpdate};
+use crate::error::PushError;
 
 /// Time to wait for the replicas in one round of requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +40,7 @@ pub(crate) struct RecordStatus {
     /// the original has expired or is delayed.
     pub(crate) sequenced: Option<MessageId>,
     pub(crate) duplicate: bool,
-    /// The record's log was closed before the record's sequence.
+    /// The record's log was closed before the record's sequence, or the fence has discarded the record.
     pub(crate) never_stored: bool,
     /// The record had an ID and has since been trimmed.
     pub(crate) expired: bool,
@@ -231,6 +233,11 @@ fn pieces(rest: Range<u32>, resolved: u32) -> Vec<Range<u32>> {
 
 /// Returns the final outcomes, or `None` if the record has not reached `level` yet.
 fn outcomes(status: &RecordStatus, level: AckLevel, datacenters: usize) -> Option<Vec<AppendOutcome>> {
+    if status.never_stored && status.sequenced.is_none() {
+        let message = "the connection to the coordinator was lost, and the message was discarded; retry";
+        let error = PushError::rejected(unavailable(reason::UNREACHABLE, message));
+        return Some(vec![AppendOutcome::Rejected(error)]);
+    }
     let id = status.sequenced?;
     let ordered =
         if status.duplicate { AppendOutcome::Duplicate(Some(id)) } else { AppendOutcome::Ordered(id) };
@@ -295,6 +302,16 @@ mod tests {
             let reached = outcomes(&status, AckLevel::Everywhere, 3);
             assert!(matches!(reached.as_deref(), Some([_, AppendOutcome::Everywhere(_)])), "{response:?}");
         }
+    }
+
+    #[test]
+    fn discarded_record_ends_the_poll_as_not_stored() {
+        let mut status = RecordStatus::default();
+        status.merge("nyc".into(), &ResolveResponse { beyond_end: true, ..ResolveResponse::default() });
+        let reached = outcomes(&status, AckLevel::Ordered, 3);
+        assert!(
+            matches!(reached.as_deref(), Some([AppendOutcome::Rejected(error)]) if error.is_not_stored())
+        );
     }
 
     #[test]

@@ -73,13 +73,15 @@ impl ContentSummary {
         if !records.has_keys() && !records.has_headers() {
             return Self::find(fields, records.sizes().map(|size| (size, false)), Some((0, NO_KEY)));
         }
-        let keyless = records.iter().position(|record| record.key.is_none());
-        let sizes = records.iter().map(|record| {
+        let mut keyless = None;
+        let sizes = records.iter().enumerate().map(|(index, record)| {
+            keyless = keyless.or(record.key.is_none().then_some(index));
             let value = record.value.map_or(0, <[u8]>::len);
             let excess = (record.size() - value).saturating_sub(KEY_AND_HEADERS_BYTES);
             (value + excess, excess > 0)
         });
-        Self::find(fields, sizes, keyless.map(|index| (index, NO_KEY)))
+        let summary = Self::find(fields, sizes, None);
+        Self { uncompactable: keyless.map(|index| (index, NO_KEY)), ..summary }
     }
 
     fn find(

@@ -21,6 +21,8 @@ use crate::metrics::Metrics;
 const RESEND_AGE_MAX: Duration = Duration::from_secs(3);
 /// A partition returns to its local coordinator after this time without a push.
 const IDLE_MAX: Duration = Duration::from_secs(10);
+/// It also returns this long after its last conflict, because the other producers may have stopped.
+const STAY_MAX: Duration = Duration::from_secs(60);
 /// Maximum time that a push waits for a new link to a writer.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(1);
 const PARTITIONS_MAX: NonZeroUsize = NonZeroUsize::new(65_536).expect("not zero");
@@ -30,14 +32,21 @@ pub(crate) fn resend_deadline(arrived: Instant, deadline: Instant) -> Instant {
     deadline.min(arrived + RESEND_AGE_MAX)
 }
 
+/// The store that has won a partition's last conflict.
+#[derive(Clone, Copy, Debug)]
+struct Writer {
+    store: NodeId,
+    won_at: Instant,
+    used_at: Instant,
+}
+
 /// The writer of each partition that has had a recent conflict, and the links to those in other datacenters.
 #[derive(Debug)]
 pub(crate) struct Writers {
     ctx: NodeContext,
     coordinators: Coordinators,
     metrics: Metrics,
-    /// Each writer with the time of its last use.
-    by_partition: Mutex<LruCache<TopicId, (NodeId, Instant)>>,
+    by_partition: Mutex<LruCache<TopicId, Writer>>,
     remote_links: Mutex<BTreeMap<NodeId, Arc<Link>>>,
 }
 
@@ -49,8 +58,9 @@ impl Writers {
 
     /// Returns the writer of `partition`, or `None` if the bucket's local coordinator should take the push.
     pub(crate) async fn find(&self, partition: TopicId, deadline: Instant) -> Option<Coordinator> {
-        let (store, used_at) = *self.by_partition().get(&partition)?;
-        let found = if used_at.elapsed() < IDLE_MAX { self.connect(store, deadline).await } else { None };
+        let Writer { store, won_at, used_at } = *self.by_partition().get(&partition)?;
+        let is_recent = used_at.elapsed() < IDLE_MAX && won_at.elapsed() < STAY_MAX;
+        let found = if is_recent { self.connect(store, deadline).await } else { None };
         if found.is_none() {
             self.forget(partition, store);
         }
@@ -59,8 +69,8 @@ impl Writers {
 
     /// Records that a batch is sent to a `store` that [`Self::find`] has returned.
     pub(crate) fn record_append(&self, partition: TopicId, store: NodeId) {
-        if let Some((_, used_at)) = self.by_partition().get_mut(&partition) {
-            *used_at = Instant::now();
+        if let Some(writer) = self.by_partition().get_mut(&partition) {
+            writer.used_at = Instant::now();
         }
         if self.coordinators.link(store).is_none() {
             self.metrics.record_remote_append();
@@ -72,7 +82,8 @@ impl Writers {
         if let PushError::Rejected(Rejection::Conflict(writer), _) = error {
             self.metrics.record_write_conflict();
             if let Some(writer) = writer.filter(|writer| *writer != store) {
-                self.by_partition().put(partition, (writer, Instant::now()));
+                let now = Instant::now();
+                self.by_partition().put(partition, Writer { store: writer, won_at: now, used_at: now });
             }
         } else if error.depends_on_store() {
             self.forget(partition, store);
@@ -82,7 +93,7 @@ impl Writers {
     /// Returns `partition` to its local coordinator, if `store` is its writer.
     pub(crate) fn forget(&self, partition: TopicId, store: NodeId) {
         let mut writers = self.by_partition();
-        if writers.peek(&partition).is_some_and(|(writer, _)| *writer == store) {
+        if writers.peek(&partition).is_some_and(|writer| writer.store == store) {
             writers.pop(&partition);
         }
     }
@@ -106,7 +117,7 @@ impl Writers {
         Some(links.entry(store).or_insert_with(|| Arc::new(Link::start(&self.ctx, node))).clone())
     }
 
-    fn by_partition(&self) -> MutexGuard<'_, LruCache<TopicId, (NodeId, Instant)>> {
+    fn by_partition(&self) -> MutexGuard<'_, LruCache<TopicId, Writer>> {
         self.by_partition.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

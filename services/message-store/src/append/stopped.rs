@@ -12,26 +12,29 @@ use trunkline_wire::internal::TaggedBatch;
 use crate::error::StoreError;
 
 const FLOWS_MAX: usize = 1 << 16;
+/// Maximum number of stopped fenced flows that are remembered one by one.
+const FENCED_FLOWS_MAX: usize = 1 << 14;
 
 /// The batches that one client stream sends to one topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flow {
     push_stream: u64,
     topic: u64,
+    is_fenced: bool,
 }
 
 impl Flow {
     /// Returns `None` unless `append` has `rejects_following`.
     pub(super) fn of(append: &TaggedBatch) -> Option<Self> {
         let batch = append.batch.as_ref().filter(|_| append.rejects_following)?;
-        Some(Self { push_stream: append.push_stream, topic: batch.topic_id })
+        Some(Self { push_stream: append.push_stream, topic: batch.topic_id, is_fenced: append.fenced })
     }
 
     /// Returns the flow that a conflict stops. Returns `None` unless `append` is fenced and belongs to a client stream.
     pub(super) fn of_fenced(append: &TaggedBatch) -> Option<Self> {
         let is_streamed = append.rejects_following || append.push_stream != 0;
         let batch = append.batch.as_ref().filter(|_| append.fenced && is_streamed)?;
-        Some(Self { push_stream: append.push_stream, topic: batch.topic_id })
+        Some(Self { push_stream: append.push_stream, topic: batch.topic_id, is_fenced: true })
     }
 }
 
@@ -39,6 +42,10 @@ impl Flow {
 #[derive(Debug, Default)]
 pub(super) struct StoppedFlows {
     rejected: BTreeSet<Flow>,
+    /// The newest fenced flows. They stop at every conflict, so they must not count towards [`FLOWS_MAX`].
+    fenced: BTreeSet<Flow>,
+    /// All fenced flows up to this `push_stream` count as stopped. The push server continues those with a new number.
+    fenced_up_to: Option<u64>,
     /// For each bucket, the highest `push_stream` that must stay in one log.
     newest: BTreeMap<Bucket, u64>,
     /// The value of `newest` when the bucket's last log ended.
@@ -47,16 +54,19 @@ pub(super) struct StoppedFlows {
 
 impl StoppedFlows {
     pub(super) fn check(&self, flow: Option<Flow>) -> Result<(), StoreError> {
-        if flow.is_some_and(|flow| self.rejected.contains(&flow)) {
-            Err(StoreError::FollowsRejected)
-        } else {
-            Ok(())
-        }
+        let is_stopped = |flow: Flow| {
+            if flow.is_fenced {
+                Some(flow.push_stream) <= self.fenced_up_to || self.fenced.contains(&flow)
+            } else {
+                self.rejected.contains(&flow)
+            }
+        };
+        if flow.is_some_and(is_stopped) { Err(StoreError::FollowsRejected) } else { Ok(()) }
     }
 
     /// Fails if the flow may have batches in a log that the bucket's current one overtakes.
     pub(super) fn keep_in_one_log(&mut self, flow: Option<Flow>) -> Result<(), StoreError> {
-        let Some(Flow { push_stream, topic }) = flow else { return Ok(()) };
+        let Some(Flow { push_stream, topic, .. }) = flow else { return Ok(()) };
         let bucket = TopicId(topic).bucket();
         if self.ended.get(&bucket).is_some_and(|ended| push_stream <= *ended) {
             return Err(StoreError::FollowsRejected);
@@ -74,14 +84,20 @@ impl StoppedFlows {
     /// Stops the flow if a retry can cure `error`.
     pub(super) fn record(&mut self, flow: Option<Flow>, error: &StoreError) {
         if !matches!(error, StoreError::Invalid(..) | StoreError::Malformed(_) | StoreError::ProducerLimit(_))
+            && let Some(flow) = flow
         {
-            self.rejected.extend(flow);
+            self.stop(flow);
         }
     }
 
-    /// Stops a flow whose fenced batches may be discarded.
+    /// Rejects the further batches of `flow`.
     pub(super) fn stop(&mut self, flow: Flow) {
-        self.rejected.insert(flow);
+        let flows = if flow.is_fenced { &mut self.fenced } else { &mut self.rejected };
+        flows.insert(flow);
+        if self.fenced.len() > FENCED_FLOWS_MAX {
+            let oldest = self.fenced.pop_first().map(|flow| flow.push_stream);
+            self.fenced_up_to = self.fenced_up_to.max(oldest);
+        }
     }
 
     /// Returns whether the Append stream must end, because no flow can be forgotten while it is open.
@@ -110,6 +126,16 @@ mod tests {
         let accepted =
             [(1, 1), (1, 2), (2, 1)].map(|(stream, topic)| stopped.check(flow(stream, topic, true)).is_ok());
         assert_eq!(accepted, [false, true, true]);
+    }
+
+    #[test]
+    fn conflicts_never_end_the_append_stream() {
+        let (mut stopped, last) = (StoppedFlows::default(), FLOWS_MAX as u64);
+        let fenced = |push_stream| Flow { push_stream, topic: 1, is_fenced: true };
+        (1..=last).for_each(|number| stopped.stop(fenced(number)));
+        assert!(!stopped.is_full() && stopped.fenced.len() == FENCED_FLOWS_MAX);
+        let flows = [Some(fenced(1)), Some(fenced(last)), Some(fenced(last + 1)), flow(1, 1, true)];
+        assert_eq!(flows.map(|flow| stopped.check(flow).is_ok()), [false, false, true, true]);
     }
 
     #[test]

@@ -105,6 +105,18 @@ async fn pushes_follow_the_writer_until_it_rejects_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_producer_returns_to_its_datacenter() {
+    let cluster = compacted(AckLevel::Unspecified).await;
+    let [local, remote] = lose_conflicts(&cluster);
+    for _ in 0..9 {
+        assert_eq!(code(&push(&cluster, "a").await.unwrap()), None);
+        local.set_behavior(AppendBehavior::Normal);
+        tokio::time::sleep(Duration::from_secs(8)).await;
+    }
+    assert!(local.received_count() > 1 && remote.received_count() > 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn stream_is_resent_in_order_with_new_receipts() {
     let cluster = compacted(AckLevel::Unspecified).await;
     let ([_, remote], mut stream) = (lose_conflicts(&cluster), open(&cluster).await);
