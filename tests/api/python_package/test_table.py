@@ -59,3 +59,11 @@ def test_missed_tombstone_causes_a_reload_that_keeps_the_other_keys():
     contents.set_earliest(0, 5)
     contents.sweep(0)
     assert contents.values == {b"changed": b"9"}
+
+
+def test_value_from_a_lagging_store_causes_a_reload():
+    contents = Contents(None)
+    contents.partitions = [Progress(10)]
+    for response in page({1: "kept"}, 10, 8), page({2: "deleted"}), page({9: "last"}, 10, 8), page({1: "kept", 9: "last"}, 10, 8):
+        contents.apply(0, response, 0)
+    assert contents.values == {b"kept": b"1", b"last": b"9"}

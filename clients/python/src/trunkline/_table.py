@@ -13,7 +13,7 @@ import grpc
 from ._connection import Attempt, Connection, log
 from ._download import Downloader
 from ._errors import TrunklineError, from_status
-from ._message import key_bytes_of
+from ._message import ids_of, key_bytes_of
 from ._partitions import newest_ids
 from ._process import current_process
 from ._proto import Seconds, encode, get_field, to_seconds
@@ -53,8 +53,8 @@ class Progress:
     goal: int = 1
     # The next ID to read, or 0 before the first response of a load.
     next: int = 0
-    # The `compacted_below` of the first response of the load.
-    first_compacted_below: int = 0
+    # The lowest `compacted_below` of the load. A store that is behind returns values that others have removed.
+    lowest_compacted_below: int = 0
     earliest: int = 0
     tombstones_removed_below: int = 0
     # During a reload: the ID below which messages have been applied before, and the IDs of those that still exist.
@@ -89,12 +89,15 @@ class Contents:
         # A skipped message has its replacement below this ID.
         progress.goal = max(progress.goal, response.compacted_below)
         if not progress.next:
-            progress.first_compacted_below = response.compacted_below
-        elif response.tombstones_removed_below > max(progress.next, progress.first_compacted_below):
+            progress.lowest_compacted_below = response.compacted_below
+        elif response.tombstones_removed_below > max(progress.next, progress.lowest_compacted_below):
             # A tombstone may have been missed. The table keeps its values while it loads the partition again.
             progress.reload_below, progress.found = max(progress.next, progress.reload_below), set()
             progress.next, progress.goal = 0, max(progress.goal, progress.reload_below)
             return
+        progress.lowest_compacted_below = min(progress.lowest_compacted_below, response.compacted_below)
+        if response.messages and response.messages[0].message_id < progress.earliest:
+            self._sweep_at = 0
         if response.tombstones_removed_below > progress.tombstones_removed_below:
             progress.tombstones_removed_below, self._sweep_at = response.tombstones_removed_below, 0
         for received in response.messages:
@@ -278,6 +281,8 @@ class _Table(Mapping[bytes, bytes]):
         request = encode("ReadRequest", **names, **{"from": start})
         # An empty partition must not delay the load.
         response = await self._connection.poll("Read", request, time.monotonic() + (ROUND_TIME if start else 0))
+        for ids in map(ids_of, response.expired):
+            log.warning("table %s skips expired or lost IDs: %s in partition %d", self._topic, ids, partition)
         # A topic can have large messages from before it was compacted.
         for received in response.messages:
             if received.HasField("large"):

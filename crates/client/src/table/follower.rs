@@ -111,6 +111,16 @@ impl Follower {
     }
 
     fn apply(&self, partition: Partition, response: &ReadResponse) -> Result<(), Status> {
+        for ids in &response.expired {
+            let (topic, partition) = (self.topic.as_str(), ids.partition);
+            tracing::warn!(
+                topic,
+                partition,
+                ids.from,
+                ids.to,
+                "a table view has skipped expired or lost IDs"
+            );
+        }
         let mut state = self.shared.write();
         state.apply(partition, response, self.client.inner.process.wall_clock_ms()).map_err(|error| {
             Status::internal(format!("a batch of {} cannot be read: {error}", self.topic))

@@ -44,8 +44,8 @@ struct Progress {
     next: u64,
     /// The ID that `next` must reach before no key is missing.
     goal: u64,
-    /// The `compacted_below` of the first response of the load.
-    first_compacted_below: u64,
+    /// The lowest `compacted_below` in the responses of the load. A store that is behind returns values that others have removed.
+    lowest_compacted_below: u64,
     earliest: u64,
     tombstones_removed_below: u64,
     reload: Option<Reload>,
@@ -62,7 +62,7 @@ struct Reload {
 impl Progress {
     /// Applies the rule of `ReadResponse.tombstones_removed_below`.
     fn has_missed_tombstones(&self, response: &ReadResponse) -> bool {
-        self.next > 0 && response.tombstones_removed_below > self.next.max(self.first_compacted_below)
+        self.next > 0 && response.tombstones_removed_below > self.next.max(self.lowest_compacted_below)
     }
 
     fn next_after(&self, response: &ReadResponse) -> u64 {
@@ -180,11 +180,14 @@ impl State {
             (progress.next, progress.goal) = (0, progress.goal.max(below));
             return Ok(());
         }
-        if progress.next == 0 {
-            progress.first_compacted_below = response.compacted_below;
+        if progress.next == 0 || response.compacted_below < progress.lowest_compacted_below {
+            progress.lowest_compacted_below = response.compacted_below;
         }
         if response.tombstones_removed_below > progress.tombstones_removed_below {
             (progress.tombstones_removed_below, self.sweep_ms) = (response.tombstones_removed_below, 0);
+        }
+        if response.messages.first().is_some_and(|first| first.message_id < progress.earliest) {
+            self.sweep_ms = 0;
         }
         for received in &response.messages {
             self.apply_entry(partition, received, now_ms)?;

@@ -251,6 +251,8 @@ pub enum Event<M> {
         number: u64,
         /// The message ID.
         id: MessageId,
+        /// The number of lost IDs from `id` on. It is above 1 only in the compacted part of a partition.
+        count: u64,
     },
     /// An [`Effect::Read`] has succeeded.
     Read {

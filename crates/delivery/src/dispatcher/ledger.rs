@@ -614,6 +614,13 @@ impl Ledger {
         self.add_expired(id..id + 1);
     }
 
+    /// Reports the unacknowledged ones of `ids` as expired. None may be outstanding.
+    pub(super) fn expire_new(&mut self, ids: Range<MessageId>) {
+        for wanted in Vec::from_iter(self.wanted(ids)) {
+            self.add_expired(wanted);
+        }
+    }
+
     fn add_expired(&mut self, ids: Range<MessageId>) {
         self.expired.insert(MessageId::raw_range(&ids));
         self.merge.packed_ranges(ids).for_each(|packed| self.expired_ranges.add(packed));
@@ -634,9 +641,7 @@ impl Ledger {
                 Place::Merged(ids) => {
                     self.merge.trim(from + (ids.end - ids.start), ids.end);
                     let new = first_new.clamp(ids.start, ids.end)..ids.end;
-                    Vec::from_iter(self.wanted(new.clone()))
-                        .into_iter()
-                        .for_each(|ids| self.add_expired(ids));
+                    self.expire_new(new.clone());
                     on_new(new);
                 }
                 Place::Finished(count) => self.merge.trim(from + count, MessageId(0)),

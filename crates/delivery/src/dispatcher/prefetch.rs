@@ -217,7 +217,7 @@ impl<M: Payload> Prefetcher<M> {
                 for wanted in Vec::from_iter(ledger.wanted(expected..ids.end)) {
                     skip_removed(wanted, now_ms, ledger);
                 }
-                self.buffer.skip_ahead(ids.end);
+                self.buffer.skip_gap(expected..ids.end);
             }
         }
     }
@@ -262,18 +262,26 @@ impl<M: Payload> Prefetcher<M> {
         self.reads.skipped(number);
     }
 
-    /// Handles a message that was declared lost. It is reported as expired once all earlier messages have
+    /// Handles IDs that were declared lost. They are reported as expired once all earlier messages have
     /// been delivered.
-    pub(super) fn on_lost(&mut self, now_ms: u64, number: u64, packed: MessageId, ledger: &mut Ledger) {
+    pub(super) fn on_lost(
+        &mut self,
+        now_ms: u64,
+        number: u64,
+        packed: Range<MessageId>,
+        ledger: &mut Ledger,
+    ) {
         if !self.reads.found_lost(number) {
             return;
         }
-        let id = ledger.merge().merged(packed);
+        let ids = ledger.merge().merged_run(packed);
+        let id = ids.start;
         if ledger.outstanding().contains(id) {
             self.expire(id, ledger);
         } else if id == self.buffer.next() {
-            self.expire(id, ledger);
-            self.buffer.advance(id + 1);
+            self.buffer.remove_range(ids.clone());
+            self.buffer.advance(ids.end);
+            ledger.expire_new(ids);
         } else {
             // Deliver the prefetched messages before it first, and then read it again.
             self.reads.pause_prefetch(now_ms);

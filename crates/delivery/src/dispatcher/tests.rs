@@ -232,7 +232,7 @@ impl Harness {
             let read = self.reads.remove(at);
             let lost = self.lost.filter(|&id| id >= read.from.0);
             if lost == Some(read.from.0) {
-                return self.step(Event::Lost { number: read.number, id: read.from });
+                return self.step(Event::Lost { number: read.number, id: read.from, count: 1 });
             }
             let until = (read.from.0 + read.messages_max).min(lost.unwrap_or(self.last + 1));
             let further = self.further.remove(&read.number).unwrap_or_default();

@@ -54,7 +54,7 @@ impl ReadHandler {
         };
         let message = access.while_consuming(caller, &name, get).await?;
         let bytes: u64 = message.iter().flat_map(message_sizes).sum();
-        access.charge(caller, [bytes]);
+        access.charge(caller, [bytes.max(request.key.len() as u64)]);
         Ok(v1::GetKeyResponse { message })
     }
 
@@ -83,7 +83,7 @@ impl ReadHandler {
         let (first, found) =
             join(first, client.find_with_partitions(name, request.consistent, deadline)).await;
 
-        let OrderFindTopicResponse { topic: found, partitions: ranges, .. } = found?;
+        let OrderFindTopicResponse { topic: found, partitions: ranges, commit_time_ms, .. } = found?;
         let found = found.filter(|found| !found.is_restoring());
         if found.as_ref().is_none_or(|found| found.topic_id != topic.0) {
             self.topics.evict(name);
@@ -102,7 +102,7 @@ impl ReadHandler {
             Ok(_) | Err(_) => self.stores.find_key(&request.key, &wanted, deadline).await?,
         };
 
-        let now_ms = client.earliest_commit_time(topic).unwrap_or(0);
+        let now_ms = client.earliest_commit_time(topic).unwrap_or(commit_time_ms);
         let live = lookup
             .into_newest()
             .filter(|newest| newest.expire_time_ms().is_none_or(|end_ms| now_ms < end_ms));

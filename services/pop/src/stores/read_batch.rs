@@ -46,9 +46,9 @@ pub(crate) struct ReadBatch {
     pub(super) is_compacted: bool,
     pub(super) compacted_below: MessageId,
     pub(super) tombstones_removed_below: MessageId,
-    /// Whether message `first_id` was declared lost, here or before a restore. `messages` is then empty.
+    /// Whether the covered IDs were declared lost, here or before a restore. `messages` is then empty.
     pub(crate) lost: bool,
-    /// The record that a restore or a compaction has appended in place of that lost message, if there is one.
+    /// The record that a restore or a compaction has appended in place of the last of those, if there is one.
     pub(crate) placeholder: Option<CachedMessage>,
     /// The further ranges of [`super::StoreClient::read_ranges`], in order.
     pub(crate) further: Vec<Self>,
@@ -178,21 +178,22 @@ impl ReadBatch {
         if self.bytes + message.bytes() > range.bytes_max && self.read_count() > 0 {
             return false;
         }
-        if next < id {
-            self.gaps.push(next..id);
-            self.end = id;
-        }
         self.bytes += message.bytes();
         if range.filter.is_some_and(|filter| filtering::excludes(filter, &message)) {
             self.filtered += 1;
         } else if message.is_lost() {
-            // After other messages, a gap or an expired range, the next read reports it.
-            self.lost = id == range.from;
-            self.placeholder = self.lost.then_some(message);
+            // After other messages or an expired range, the next read reports it. The lost IDs include the gap before it, as
+            // those of a lost batch do, so that no result has only a gap.
+            if next == range.from {
+                (self.lost, self.end, self.placeholder) = (true, id.saturating_add(1), Some(message));
+            }
             return false;
         } else {
             self.has_relative_times |= message.properties().relative_times.is_some();
             self.messages.push(message);
+        }
+        if next < id {
+            self.gaps.push(next..id);
         }
         self.end = id.saturating_add(1);
         true

@@ -225,7 +225,7 @@ async fn all_fields_survive_dead_letter_redrive_and_restore() {
         cluster.call("nyc", backup_service::READ_SAVED_MESSAGES, &read, TIMEOUT).await.unwrap().messages;
     let restore = Some(v1::TopicRestore { first_id: 1, last_id: 2, ..Default::default() });
     cluster.topics.set_options(v1::TopicOptions { restore, ..Default::default() });
-    let request = v1::RestoreMessagesRequest { topic: reference("copy"), messages };
+    let request = v1::RestoreMessagesRequest { topic: reference("copy"), messages, gap_position: None };
     let restored = cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await.unwrap();
     assert_eq!(restored.next_id, 3);
     let contents = cluster.topics.bodies("copy").into_iter().map(|stored| stored.content);
@@ -251,8 +251,11 @@ async fn backup_calls_use_the_partition_that_they_name() {
     for (partition, expected) in
         [(0, Err(Code::InvalidArgument)), (2, Err(Code::FailedPrecondition)), (1, Ok(3))]
     {
-        let request =
-            v1::RestoreMessagesRequest { topic: reference("copy", partition), messages: messages.clone() };
+        let request = v1::RestoreMessagesRequest {
+            topic: reference("copy", partition),
+            messages: messages.clone(),
+            gap_position: None,
+        };
         let restored = cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await;
         assert_eq!(restored.map(|restored| restored.next_id).map_err(|error| error.code()), expected);
     }
@@ -280,8 +283,11 @@ async fn check_restored_batches(option: v1::Compression, expected: v1::Compressi
         topic_id: cluster.topics.create("t").0,
         partition: 0,
     });
-    let request =
-        v1::RestoreMessagesRequest { topic, messages: [(1, 50), (2, 50), (3, 60)].map(saved).into() };
+    let request = v1::RestoreMessagesRequest {
+        topic,
+        messages: [(1, 50), (2, 50), (3, 60)].map(saved).into(),
+        gap_position: None,
+    };
     cluster.call("nyc", backup_service::RESTORE_MESSAGES, &request, TIMEOUT).await.unwrap();
     let appends = cluster.store(&cluster.stores("nyc", "t")[0]).appends();
     let summary = |batch: StoredBatch| (batch.count, batch.verify().unwrap().compression());

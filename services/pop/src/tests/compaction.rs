@@ -3,6 +3,7 @@
 use tokio::time::sleep;
 use trunkline_api::batch::Summary;
 use trunkline_api::v1::log_service;
+use trunkline_wire::internal::RestoredRecord;
 
 use super::dead_letters::with_dead_letters;
 use super::modes::{ack, options};
@@ -60,6 +61,20 @@ async fn read_skips_gaps_and_returns_their_batches_only_on_request() {
         };
         assert_eq!(Vec::from_iter(response.messages.into_iter().map(ids)), entries);
         assert_eq!((response.next, response.compacted_below, response.expired.len()), (next, 41, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn placeholder_after_a_gap_is_reported_by_the_read_that_starts_in_the_gap() {
+    let (cluster, mut placeholder) = (cluster(1).await, stored(v1::Message::default()));
+    placeholder.properties.restored = Some(RestoredRecord { lost: true, ..Default::default() });
+    cluster.topics.push("t", 3);
+    cluster.topics.push_bodies("t", &placeholder, 1);
+    cluster.compact(0, &[1, 4]);
+    for (from, expired, next) in [(1, None, 2), (2, Some(2..5), 5)] {
+        let request = v1::ReadRequest { topic: "t".to_owned(), from, ..Default::default() };
+        let response = cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await.unwrap();
+        assert_eq!((response.expired.first().map(|ids| ids.from..ids.to), response.next), (expired, next));
     }
 }
 

@@ -31,6 +31,8 @@ fn framing_fits_beside_the_content() {
         provenance: Some(Box::default()),
         expire_time: Some(prost_types::Timestamp { seconds: i64::MAX, nanos: 999_999_999 }),
         records: Bytes::new(),
+        message_ids: Vec::new(),
+        push_times_ms: Vec::new(),
         partition: PARTITIONS_MAX,
     };
     let token = Bytes::from(vec![0; token::BYTES_MAX]);

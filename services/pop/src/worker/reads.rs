@@ -227,7 +227,8 @@ fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {
     }
     if batch.lost {
         // The lost message may follow an expired range.
-        return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id }];
+        let count = batch.next_id() - batch.first_id;
+        return vec![Event::Trimmed { earliest }, Event::Lost { number, id: first_id, count }];
     }
     let has_more = batch.next_id() <= batch.watermark;
     let messages = batch.into_entries();

@@ -71,6 +71,26 @@ fn missed_tombstone_causes_a_reload_that_keeps_the_other_keys() {
 }
 
 #[test]
+fn value_from_a_lagging_store_causes_a_reload() {
+    let mut state = State::new(&[10]);
+    apply(&mut state, 0, &page(&[(1, "kept", "1")], 10, 8));
+    apply(&mut state, 0, &page(&[(2, "deleted", "1")], 0, 0));
+    assert_eq!(apply(&mut state, 0, &page(&[(9, "last", "1")], 10, 8)), 0);
+    apply(&mut state, 0, &page(&[(1, "kept", "1"), (9, "last", "1")], 10, 8));
+    assert_eq!(contents(&state), "kept=1 last=1");
+}
+
+#[test]
+fn message_that_arrives_after_its_expiry_is_removed() {
+    let mut state = State::new(&[6]);
+    state.set_earliest(Partition::FIRST, 5);
+    state.sweep(0);
+    apply(&mut state, 0, &page(&[(4, "a", "1"), (5, "b", "1")], 0, 0));
+    state.sweep(0);
+    assert_eq!(contents(&state), "b=1");
+}
+
+#[test]
 fn latest_push_counts_among_partitions() {
     let mut state = State::new(&[1, 1]);
     apply(&mut state, 1, &page(&[(5, "a", ""), (6, "b", "new")], 0, 0));

@@ -26,11 +26,24 @@ pub(crate) struct PrefetchBuffer<M> {
     ahead: MessageId,
     /// All messages below this ID are [detached](Payload::detach).
     detached_below: MessageId,
+    /// The IDs that compaction has removed after the first message that is not detached, in ascending order.
+    gaps: VecDeque<Range<MessageId>>,
+    /// The number of IDs in `gaps`.
+    gap_ids: u64,
 }
 
 impl<M: Payload> PrefetchBuffer<M> {
     pub(super) fn new(next: MessageId) -> Self {
-        Self { messages: VecDeque::new(), bytes: 0, ahead_bytes: 0, next, ahead: next, detached_below: next }
+        Self {
+            messages: VecDeque::new(),
+            bytes: 0,
+            ahead_bytes: 0,
+            next,
+            ahead: next,
+            detached_below: next,
+            gaps: VecDeque::new(),
+            gap_ids: 0,
+        }
     }
 
     pub(crate) fn next(&self) -> MessageId {
@@ -102,12 +115,15 @@ impl<M: Payload> PrefetchBuffer<M> {
     }
 
     /// Detaches each message after which less than half of the IDs are cached. The messages of a read share its
-    /// batches, whose other bytes [`cost`] does not count.
+    /// batches, whose other bytes [`cost`] does not count. Gaps do not count, because they have no bytes.
     pub(super) fn detach_sparse(&mut self) {
         let (first, count) = (self.index_of(self.detached_below), self.messages.len());
         for (index, (id, message)) in (first..).zip(self.messages.range_mut(first..)) {
-            if self.ahead - *id <= 2 * (count - index) as u64 {
-                break;
+            while let Some(gap) = self.gaps.pop_front_if(|gap| gap.start < *id) {
+                self.gap_ids -= gap.end - gap.start;
+            }
+            if (self.ahead - *id) - self.gap_ids <= 2 * (count - index) as u64 {
+                return;
             }
             let before = cost(&*message);
             message.detach();
@@ -117,6 +133,14 @@ impl<M: Payload> PrefetchBuffer<M> {
             }
             self.detached_below = *id + 1;
         }
+        (self.gaps, self.gap_ids) = (VecDeque::new(), 0);
+    }
+
+    /// Like [`Self::skip_ahead`], for the next IDs to prefetch if compaction has removed them.
+    pub(super) fn skip_gap(&mut self, ids: Range<MessageId>) {
+        self.skip_ahead(ids.end);
+        self.gap_ids += ids.end - ids.start;
+        self.gaps.push_back(ids);
     }
 
     /// Excludes the IDs below `ahead` from prefetching.
@@ -245,6 +269,7 @@ mod tests {
         for id in [1, 1_000].into_iter().chain(2_000..2_100) {
             buffer.add_prefetched(MessageId(id), Detached(false));
         }
+        buffer.skip_gap(MessageId(2_100)..MessageId(9_000));
         buffer.detach_sparse();
         let detached = buffer.messages.iter().filter(|(_, message)| message.0).map(|(id, _)| id.0);
         assert_eq!(Vec::from_iter(detached), [1, 1_000]);

@@ -20,9 +20,10 @@ impl Payload for Entry {
     }
 }
 
-#[test]
-fn gap_beyond_the_window_is_acknowledged_as_one_range() {
-    const GAP: u64 = 1 << 40;
+const GAP: u64 = 1 << 40;
+
+/// Returns a dispatcher with a waiting Pop, and the number of its read.
+fn reading() -> (Dispatcher<Entry>, u64) {
     let (mut dispatcher, mut effects) = (Dispatcher::<Entry>::new(ownership(1, &[])), Vec::new());
     let pop = Pop {
         number: 1,
@@ -39,6 +40,24 @@ fn gap_beyond_the_window_is_acknowledged_as_one_range() {
     };
     dispatcher.step(0, Event::Pop(pop), &mut effects);
     let Some(Effect::Read(StoreRead { number, .. })) = effects.pop() else { panic!("no read has started") };
+    (dispatcher, number)
+}
+
+#[test]
+fn lost_batch_is_reported_as_one_range() {
+    let ((mut dispatcher, number), mut effects) = (reading(), Vec::new());
+    dispatcher.step(1, Event::Lost { number, id: MessageId::FIRST, count: GAP }, &mut effects);
+    dispatcher.step(500, Event::Time, &mut effects);
+    let reported = effects.into_iter().find_map(|effect| match effect {
+        Effect::Deliver { expired, .. } => Some(expired[0].range()),
+        _ => None,
+    });
+    assert_eq!(reported, Some(MessageId::range(1..GAP + 1)));
+}
+
+#[test]
+fn gap_beyond_the_window_is_acknowledged_as_one_range() {
+    let ((mut dispatcher, number), mut effects) = (reading(), Vec::new());
     let (first_id, messages) = (MessageId::FIRST, Vec::from([0, GAP, 0, 1, 0].map(Entry)));
     let read = Event::Read { number, first_id, messages, has_more: false, earliest: first_id };
     dispatcher.step(1, read, &mut effects);
