@@ -27,7 +27,7 @@ pub(crate) struct Backend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {
     pub(crate) cluster_id: String,
-    /// One per datacenter.
+    /// One per datacenter, without those that are known not to serve.
     pub(crate) brokers: Vec<Broker>,
     /// The one of `brokers` that leads every partition, coordinates every group, and is the controller.
     pub(crate) leader: Broker,

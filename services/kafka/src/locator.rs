@@ -26,7 +26,7 @@ use trunkline_wire::internal::broker_service::EXCHANGE_GATEWAYS;
 use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
 pub(crate) use self::fallback::Fallback;
-use self::leader::{BrokerState, choose};
+use self::leader::{BrokerState, choose, unavailable};
 use crate::call::ClusterView;
 use crate::options::Brokers;
 use crate::produce::SlowProducers;
@@ -196,6 +196,8 @@ impl Exchange {
             let leader =
                 choose(&states, home, self.own, u16::try_from(current.leader.node_id).unwrap_or(home));
             let mut next = view(&map, &self.brokers, home, leader, self.own);
+            let omitted: Vec<i32> = unavailable(&states, self.own).into_iter().map(i32::from).collect();
+            next.brokers.retain(|broker| *broker == next.leader || !omitted.contains(&broker.node_id));
             next.fallback_id = (is_isolated && !next.is_leader).then_some(i32::from(self.own));
             if next.leader != current.leader {
                 tracing::debug!(home = %home_name, leader, "the leader for Kafka's clients has changed");

@@ -113,7 +113,7 @@ async fn create(call: &Call, name: &str, partitions: u32, deadline: Instant) -> 
     result
 }
 
-/// Every broker is an in-sync replica of every partition, and the leader is the first.
+/// Every listed broker is an in-sync replica of every partition, and the leader is the first.
 fn existing(call: &Call, name: String, partitions: u32) -> TopicMetadata {
     let leader_id = call.view.leader.node_id;
     let mut replicas: Vec<i32> = call.view.brokers.iter().map(|broker| broker.node_id).collect();

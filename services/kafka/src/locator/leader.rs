@@ -1,4 +1,4 @@
-//! Chooses the broker that the clients of one home use.
+//! Chooses the broker that the clients of one home use, and the brokers that they are told of.
 
 use std::time::Duration;
 
@@ -36,6 +36,17 @@ pub(super) fn choose(brokers: &[BrokerState], home: u16, own: u16, current: u16)
     let is_isolated = members.iter().all(|&(id, state)| id == own || !state.responds);
     let other = members.iter().find(|(id, _)| is_isolated && *id != own);
     serving.or(other).map_or(own, |(id, _)| *id)
+}
+
+/// Returns the brokers that the broker `own` omits from its metadata because they do not serve.
+///
+/// sarama looks for a new coordinator only when the old one is no longer listed. Other clients fail over only to listed
+/// brokers, so a broker that has just started or may be cut off omits none.
+pub(super) fn unavailable(brokers: &[BrokerState], own: u16) -> Vec<u16> {
+    let stopped = (0..).zip(brokers).filter(|(_, state)| state.serving.is_zero());
+    let stopped: Vec<u16> = stopped.map(|(id, _)| id).collect();
+    let another_serves = brokers.len() - stopped.len() > 1;
+    if another_serves && brokers[usize::from(own)].serving >= STABLE_AFTER { stopped } else { Vec::new() }
 }
 
 #[cfg(test)]
@@ -89,6 +100,20 @@ mod tests {
     fn connected_brokers_that_cannot_serve_do_not_name_each_other() {
         let brokers = states(SEA, [Some(0), Some(0), None]);
         assert_eq!([NYC, MCI].map(|own| choose(&brokers, SEA, own, SEA)), [NYC, MCI]);
+    }
+
+    #[test]
+    fn only_a_stable_and_connected_broker_omits_others() {
+        for (case, serving, expected) in [
+            ("all serve", [Some(9), Some(9), Some(1)], vec![]),
+            ("one is down", [Some(9), Some(9), None], vec![SEA]),
+            ("one cannot serve", [Some(9), Some(0), Some(9)], vec![MCI]),
+            ("the cluster is starting", [Some(1), Some(1), Some(0)], vec![]),
+            ("cut off, and not aware of it yet", [Some(9), None, None], vec![]),
+            ("cannot serve itself", [Some(0), Some(9), Some(9)], vec![]),
+        ] {
+            assert_eq!(unavailable(&states(SEA, serving), NYC), expected, "{case}");
+        }
     }
 
     #[test]
