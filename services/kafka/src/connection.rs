@@ -56,7 +56,7 @@ pub(crate) trait Handlers: Send + Sync {
     /// Handles a request. The result is first polled before that of the next request.
     fn handle<'a>(&'a self, call: &'a Call, request: AnyRequest) -> BoxFuture<'a, AnyResponse>;
 
-    /// Returns whether the connection must read no further request, and close after the pending responses.
+    /// Returns whether the connection must read no further `Produce`, and close after the pending responses.
     fn must_close(&self) -> bool;
 }
 
@@ -218,6 +218,10 @@ async fn write_all(output: &mut (impl AsyncWrite + Unpin), mut slices: &mut [IoS
         IoSlice::advance_slices(&mut slices, written);
     }
     timeout(DEADLINE_MAX, output.flush()).await?
+}
+
+fn write_failed() -> Status {
+    Status::unavailable("a write has failed, so the client must resend in order")
 }
 
 /// Converts the error of a socket to a reason for [`Session::stop`].

@@ -91,7 +91,7 @@ impl Producer {
         Self { state: Mutex::new(state), stream: OnceLock::new() }
     }
 
-    /// Returns whether the connection must read no further request, and close after its pending responses.
+    /// Returns whether the connection must read no further `Produce`, and close after its pending responses.
     pub(crate) fn must_close(&self) -> bool {
         self.state().must_close || self.stream.get().is_some_and(BatchStream::has_failed)
     }

@@ -20,7 +20,7 @@ use trunkline_types::limits::{DEADLINE_MAX, REQUEST_ENTRIES_MAX};
 use super::admit::{is_administrative, reserve};
 use super::request::{AdmittedRequest, Memory};
 use super::sasl::Sasl;
-use super::{IN_FLIGHT_MAX, PendingReply, Reply, Session, socket_error};
+use super::{IN_FLIGHT_MAX, PendingReply, Reply, Session, socket_error, write_failed};
 
 /// A connection without requests is closed after this long, like with Kafka's `connections.max.idle.ms`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -86,8 +86,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let read = self.read_request(in_flight.call(), api, head, size).await;
         let (decoded, memory) =
             read.inspect_err(|error| drop(in_flight.call().finish::<()>(Err(error.clone()))))?;
-        if self.session.service.handlers.must_close() {
-            return Err(status::cancelled());
+        if api == ApiKey::Produce && self.session.service.handlers.must_close() {
+            return Err(write_failed());
         }
         let request = AdmittedRequest { api, head, decoded, in_flight, memory, permit };
         Ok(Box::pin(request.run(self.session.clone())))

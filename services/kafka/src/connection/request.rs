@@ -15,7 +15,7 @@ use trunkline_rpc::{Backpressure, CallClass, Reservation};
 use trunkline_transport::admission::InFlight;
 
 use super::admit::limits;
-use super::{GRACE, Reply, Session};
+use super::{GRACE, Reply, Session, write_failed};
 use crate::call::{Call, Outcome};
 
 /// The deadline of the native calls that do not wait. It is below the request timeout of clients, which is 30 s.
@@ -78,8 +78,10 @@ impl AdmittedRequest {
             Ok(chunks)
         });
         let chunks = chunks.inspect_err(|reason| session.stop(reason)).ok();
-        if service.handlers.must_close() {
-            session.stop(&Status::unavailable("a write has failed, so the client must resend in order"));
+        // KafkaJS asks for the leader only on this connection, so a broker that is not the leader waits for the next
+        // `Produce` before it closes.
+        if service.handlers.must_close() && service.view.borrow().is_leader {
+            session.stop(&write_failed());
         }
         let _memory = meter.reserve(chunks.iter().flatten().map(Bytes::len).sum());
         drop(memory);

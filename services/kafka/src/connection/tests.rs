@@ -248,6 +248,18 @@ async fn handler_closes_the_connection_after_the_pending_responses() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn broker_that_is_not_the_leader_answers_other_requests_after_a_failed_write() {
+    let server = Server::open();
+    server.view.send_modify(|view| Arc::make_mut(view).is_leader = false);
+    let mut client = server.client();
+    client.call(&produce("close", 0, 0)).await.unwrap();
+    client.call(&FetchRequest::default()).await.unwrap();
+    client.send(&produce("a", 0, 0)).await.unwrap();
+    assert_eq!(seconds_until_closed(&mut client).await, 0);
+    assert_eq!(server.finished.load(Ordering::Relaxed), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn throttle_delays_the_next_request() {
     let (server, started) = (Server::open(), Instant::now());
     let mut client = server.client();
