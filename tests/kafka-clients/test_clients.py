@@ -1,6 +1,6 @@
 """Kafka's client libraries, while their datacenter fails and returns.
 
-Each program takes a bootstrap address, a topic and a consumer group. With TRUNKLINE_CA and TRUNKLINE_TOKEN, it uses TLS and
+Each program takes `bootstrap.servers`, a topic and a consumer group. With TRUNKLINE_CA and TRUNKLINE_TOKEN, it uses TLS and
 SASL PLAIN. It produces each line of its input as a key and value, and consumes the topic from its start. When the input
 ends, it commits and exits. It reports these events, one per line:
 
@@ -13,7 +13,8 @@ import time
 
 import pytest
 from client import wait_until
-from cluster import Dev, Processes
+from cluster import DATACENTERS, Dev, Processes
+from kafka_api.wire import port_for
 from kafka_programs import APACHE_KAFKA, HERE, PATIENCE, Program, Tools, run
 
 TOPIC, GROUP, PARTITIONS = "orders", "billing", 3
@@ -45,7 +46,10 @@ def command(tmp_path_factory):
 
 class Application(Program):
     def __init__(self, cluster, name, command, datacenter, *settings):
-        super().__init__(cluster, name, [*command, cluster.kafka(datacenter), TOPIC, GROUP, *settings])
+        # KafkaJS reconnects only to its bootstrap addresses once it has lost all connections.
+        brokers = DATACENTERS if name == "kafkajs" else [datacenter]
+        addresses = ",".join(port_for(cluster, broker, datacenter) for broker in brokers)
+        super().__init__(cluster, name, [*command, addresses, TOPIC, GROUP, *settings])
         self.sent = []
 
     def records(self, event):

@@ -3,13 +3,16 @@ import { readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import kafkajs from "kafkajs";
 
-const [address, topic, groupId] = process.argv.slice(2);
+const [addresses, topic, groupId] = process.argv.slice(2);
 const { TRUNKLINE_CA: ca, TRUNKLINE_TOKEN: password } = process.env;
 const security = ca ? { ssl: { ca: readFileSync(ca) }, sasl: { mechanism: "plain", username: "token", password } } : {};
 // The default, five retries with a doubling delay, can end before a failover does.
 const retry = { retries: 30, maxRetryTime: 1000 };
-const kafka = new kafkajs.Kafka({ brokers: [address], retry, ...security });
-const [producer, consumer] = [kafka.producer({ retry }), kafka.consumer({ groupId, retry })];
+const kafka = new kafkajs.Kafka({ brokers: addresses.split(","), retry, ...security });
+const producer = kafka.producer({ retry });
+// A consumer retries an unreachable coordinator, with a fetch each time. Only then does it restart, as a new member that
+// waits for the session of the old one to expire.
+const consumer = kafka.consumer({ groupId, retry: { retries: 1 }, maxWaitTimeInMs: 500, sessionTimeout: 6000 });
 
 await Promise.all([producer.connect(), consumer.connect()]);
 await consumer.subscribe({ topic, fromBeginning: true });
