@@ -22,3 +22,5 @@ for await (const line of createInterface({ input: process.stdin })) {
   console.log(`produced ${sent.partition} ${sent.baseOffset} ${line}`);
 }
 await Promise.all([producer.disconnect(), consumer.disconnect()]);
+// After a failover, KafkaJS can leave a connection open, which would keep the process running.
+process.exit();
