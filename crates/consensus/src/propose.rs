@@ -137,7 +137,7 @@ async fn propose_remote(
     hops: u32,
     deadline: Instant,
 ) -> AttemptOutcome {
-    let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline) };
+    let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline), id: 0 };
     let response = member.peers().link(peer).submit(member.id(), Body::Propose(proposal));
     match tokio::time::timeout_at(deadline, response).await {
         Ok(Ok(Ok(Body::Proposed(RaftProposed { outcome: Some(outcome) })))) => match outcome {

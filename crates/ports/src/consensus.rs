@@ -6,7 +6,7 @@ use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use trunkline_types::{GroupId, NodeId};
+use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 /// A function that checks whether a proposed Raft entry can be decoded, without using any state. The error
 /// describes the defect.
@@ -96,10 +96,11 @@ pub trait Group: Send + Sync + 'static {
     /// Returns the ID of the group.
     fn id(&self) -> GroupId;
 
-    /// Proposes an entry, and resolves when the leader has applied it.
+    /// Proposes an entry, and resolves when this voter or the leader has applied it.
     ///
     /// A follower forwards the entry to the leader, through a third voter if it cannot reach the leader
-    /// directly.
+    /// directly. A follower can apply an entry before the leader does (ADR 42), so the leader's state too needs
+    /// [`Group::confirm`] to include all committed entries.
     fn propose(&self, entry: Bytes, deadline: Instant)
     -> BoxFuture<'static, Result<Committed, ProposeError>>;
 
@@ -134,6 +135,13 @@ pub trait Group: Send + Sync + 'static {
 
     /// Transfers leadership to the voter `to`. Does nothing if this node is not the leader.
     fn transfer(&self, to: NodeId);
+
+    /// Sets the datacenter to which this voter moves the leadership while it leads. `None` restores the choice of the
+    /// `placement` crate. The value is kept only in memory, and all voters must get the same one, or the leadership keeps
+    /// moving. The default does nothing, which suits an implementation that never moves leaders.
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        let _ = datacenter;
+    }
 
     /// Returns the voters according to this node's log. Empty until the group is initialized.
     fn voters(&self) -> Vec<NodeId>;

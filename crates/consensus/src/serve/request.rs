@@ -93,7 +93,8 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         Body::Confirm(request) => {
             Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
         }
-        Body::Voted(_)
+        Body::Durable(_)
+        | Body::Voted(_)
         | Body::Appended(_)
         | Body::Transferred(_)
         | Body::Proposed(_)

@@ -18,7 +18,7 @@ use crate::{entry, no_balancing, propose, three_datacenters};
 
 /// Sends a proposal to `voter` on a new stream that starts with `hello`, and returns the response.
 async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code> {
-    exchange(voter, hello, Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000 })).await
+    exchange(voter, hello, Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000, id: 0 })).await
 }
 
 async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Code> {
