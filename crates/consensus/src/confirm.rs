@@ -93,6 +93,7 @@ pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Opti
     let until = deadline.min(Instant::now() + 2 * member.timing().election_max);
     let confirmed = async {
         let round = member.read_quorum().start_round();
+        let announced = member.notices().announced();
         let linearizer = member.raft().get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
         let leader = *linearizer.read_log_id().committed_leader_id();
         // openraft's confirmation is not sufficient; see `read_quorum`. The voters come from its state, because its
@@ -107,7 +108,14 @@ pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Opti
         requested.await.ok()?;
         let membership = membership.await.ok()?;
         member.read_quorum().wait(leader, round, membership.get_joint_config()).await;
-        Some(linearizer.read_log_id().index())
+        // A follower may have committed an announced entry early. Those of earlier terms precede the linearizer's entry.
+        let Some(announced) = announced.filter(|announced| announced > linearizer.read_log_id().log_id())
+        else {
+            return Some(linearizer.read_log_id().index());
+        };
+        // The entry may also never commit, and the caller would then wait for an index that no log reaches.
+        member.applied().wait_for(|applied| *applied >= announced.index()).await.ok()?;
+        Some(announced.index())
     };
     tokio::time::timeout_at(until, confirmed).await.ok()?
 }

@@ -18,6 +18,7 @@
 //! - `balance` returns leadership to the preferred voter, and `hand_over` transfers it during a
 //!   drain. Services need not do any of this.
 //! - `confirm` serves linearizable reads, and `read_quorum` checks that their leader still leads.
+//! - `early_commit` lets a follower commit an entry without waiting for the leader's commit index.
 //! - `raft` is the only module that imports openraft.
 //! - `convert`, `entry` and `keys` define the wire and storage formats.
 //! - `rollback` keeps a voter that has lost state from voting.
@@ -26,6 +27,7 @@
 mod balance;
 mod confirm;
 mod convert;
+mod early_commit;
 mod entry;
 mod group;
 mod hand_over;

@@ -83,11 +83,11 @@ impl Link {
         receiver
     }
 
-    /// Queues a commit notification, which is an append that only advances the follower's commit index.
+    /// Queues a notification: a durability notice, or an append that only advances the follower's commit index.
     ///
     /// It gets no response and may be lost, because the next append or heartbeat repeats the commit index. A busy
     /// node holds it back until its next tick, or until it sends another request to this peer.
-    pub(crate) fn notify_commit(&self, group: GroupId, body: Body) {
+    pub(crate) fn notify(&self, group: GroupId, body: Body) {
         self.enqueue(group, body, None);
     }
 

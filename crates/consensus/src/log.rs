@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use prost::Message as _;
+use tokio::sync::watch;
 use trunkline_ports::{Batch, ConsensusError, ScanLimit, Storage, StorageError};
 use trunkline_types::GroupId;
 use trunkline_wire::convert::Malformed;
@@ -31,6 +32,7 @@ struct Shared {
     storage: Arc<dyn Storage>,
     writer: Writer,
     inner: Mutex<Inner>,
+    durable_changes: watch::Sender<()>,
 }
 
 struct Inner {
@@ -40,6 +42,15 @@ struct Inner {
     tail: Tail,
     /// Number of appends so far. It identifies the write that makes an entry durable.
     writes: u64,
+}
+
+impl Inner {
+    fn last_durable(&self) -> Option<LogId> {
+        let index = self.metadata.last_index().and_then(|last| last.checked_sub(self.tail.unsynced_len()));
+        let durable =
+            index.and_then(|index| self.metadata.leader_of(index).map(|leader| LogId::new(leader, index)));
+        durable.max(self.metadata.purged)
+    }
 }
 
 impl fmt::Debug for RaftLog {
@@ -81,7 +92,8 @@ impl RaftLog {
         }
         let next = metadata.last().map_or(0, |last| last.index() + 1);
         let inner = Inner { vote, committed, metadata, tail: Tail::new(next, tail_bytes_max), writes: 0 };
-        Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner) })))
+        let durable_changes = watch::Sender::new(());
+        Ok(Self(Arc::new(Shared { group, storage, writer, inner: Mutex::new(inner), durable_changes })))
     }
 
     /// Returns `true` if the log has no entries and none were purged.
@@ -92,11 +104,22 @@ impl RaftLog {
     /// Returns the ID of the last entry of the durable prefix, or of the last purged entry if that prefix is
     /// empty.
     pub(crate) fn last_durable(&self) -> Option<LogId> {
+        self.inner().last_durable()
+    }
+
+    /// Returns the last durable entry, if the leader in this log's vote appended it.
+    ///
+    /// The entry and the vote are read under one lock, and a vote is recorded before it is granted. The entry was thus
+    /// durable before any vote for a later leader (conditions 1 to 3 of ADR 42).
+    pub(crate) fn durable_in_term(&self) -> Option<LogId> {
         let inner = self.inner();
-        let index = inner.metadata.last_index().and_then(|last| last.checked_sub(inner.tail.unsynced_len()));
-        let durable =
-            index.and_then(|index| inner.metadata.leader_of(index).map(|leader| LogId::new(leader, index)));
-        durable.max(inner.metadata.purged)
+        let leader = inner.vote?.leader_id;
+        inner.last_durable().filter(|last| *last.committed_leader_id() == leader)
+    }
+
+    /// Returns a receiver that is notified whenever appended entries become durable.
+    pub(crate) fn durable_changes(&self) -> watch::Receiver<()> {
+        self.0.durable_changes.subscribe()
     }
 
     /// Returns whether the log has an entry with exactly this leader and index. May also be `true` for a
@@ -195,6 +218,7 @@ impl RaftLogStorage<Types> for RaftLog {
         let log = self.clone();
         let done = Box::new(move || {
             log.inner().tail.mark_durable(number);
+            log.0.durable_changes.send_replace(());
             callback.io_completed(Ok(()));
         });
         self.0.writer.queue(batch, Some(done)).await;

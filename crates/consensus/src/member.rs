@@ -20,6 +20,7 @@ use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
 use crate::convert;
+use crate::early_commit::DurabilityNotices;
 use crate::hashes::AppliedHashes;
 use crate::log::RaftLog;
 use crate::machine::{MachineAdapter, MachineContext};
@@ -69,6 +70,7 @@ pub(crate) struct Member {
     counters: Arc<Counters>,
     hashes: AppliedHashes,
     read_quorum: Arc<ReadQuorum>,
+    notices: Arc<DurabilityNotices>,
     leadership: watch::Receiver<Leadership>,
     /// When the last append or heartbeat from a leader was accepted.
     leader_contact: watch::Sender<Instant>,
@@ -126,10 +128,12 @@ impl Member {
             hashes: hashes.clone(),
             followers: Arc::default(),
             read_quorum: Arc::default(),
+            notices: Arc::default(),
             timing,
             metrics: Arc::default(),
         };
         let (metrics, read_quorum) = (network.metrics.clone(), network.read_quorum.clone());
+        let notices = network.notices.clone();
         let config = timing.config(&options).validate().map_err(failed)?;
         // Connect to the other voters now, so that an election does not have to wait for connections.
         let others = required_voters(&map, id).into_iter().filter(|voter| voter.id != node_id);
@@ -164,6 +168,7 @@ impl Member {
             counters,
             hashes,
             read_quorum,
+            notices,
             leadership,
             leader_contact,
             expects_election: AtomicBool::new(true),
@@ -212,6 +217,14 @@ impl Member {
 
     pub(crate) fn read_quorum(&self) -> &ReadQuorum {
         &self.read_quorum
+    }
+
+    pub(crate) fn notices(&self) -> &DurabilityNotices {
+        &self.notices
+    }
+
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
+        &self.counters
     }
 
     pub(crate) fn membership_lock(&self) -> &tokio::sync::Mutex<()> {

@@ -31,6 +31,11 @@ pub(crate) fn group_metrics(members: Arc<MemberRegistry>) -> Box<dyn Collector> 
             series(|member| member.leadership().borrow().term),
         )?;
         writer.counters(
+            "raft_early_commits",
+            "Times that this voter has committed entries as a follower without waiting for the leader's commit index.",
+            series(|member| member.stats().early_commits),
+        )?;
+        writer.counters(
             "raft_leader_changes",
             "Elections and leadership transfers that this voter has seen. The first leader after its start counts too.",
             series(|member| member.stats().leader_changes),

@@ -19,15 +19,16 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::raft_frame::Body;
 
 use crate::convert;
+use crate::early_commit::DurabilityNotices;
 use crate::hashes::AppliedHashes;
 use crate::link::{Link, LinkError, LinkResult};
 use crate::log::RaftLog;
 use crate::peers::PeerLinks;
 use crate::raft::{
-    AppendRequest, AppendResponse, Backoff, Metrics, NetworkError, OptionalSend, RPCError, RPCOption,
+    AppendRequest, AppendResponse, Backoff, LogId, Metrics, NetworkError, OptionalSend, RPCError, RPCOption,
     RPCTypes, RaftNetworkFactory, RaftNetworkV2, ReplicationClosed, Snapshot, SnapshotResponse,
     StreamAppendResult, StreamingError, Timeout, TransferRequest, TransferResponse, Types, Unreachable, Vote,
-    VoteRequest, VoteResponse,
+    VoteRequest, VoteResponse, WatchReceiver as _,
 };
 use crate::read_quorum::ReadQuorum;
 use crate::snapshot::{SnapshotStore, StoredSnapshot};
@@ -50,6 +51,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) hashes: AppliedHashes,
     pub(crate) followers: Arc<FollowerPositions>,
     pub(crate) read_quorum: Arc<ReadQuorum>,
+    pub(crate) notices: Arc<DurabilityNotices>,
     pub(crate) timing: Timing,
     /// Keeps a receiver of openraft's metrics alive for as long as openraft's core, which owns this factory.
     /// The core logs an error if no receiver is left, which would happen when a process is killed and the
@@ -78,7 +80,16 @@ impl PeerClient {
 
     fn notify_commit(&self, request: &AppendRequest) {
         let body = Body::Append(convert::from_append(request));
-        self.link.notify_commit(self.network.group, self.with_applied_hash(body));
+        self.link.notify(self.network.group, self.with_applied_hash(body));
+    }
+
+    /// Returns whether the peer commits `committed` early, and so needs no commit notification.
+    ///
+    /// It does so only once it knows that the latest membership is committed. `sent` is the last commit index sent to it.
+    fn commits_early(&self, committed: Option<LogId>, sent: Option<LogId>) -> bool {
+        let (Some(committed), Some(metrics)) = (committed, self.network.metrics.get()) else { return false };
+        self.network.notices.has_announced(self.link.peer(), committed)
+            && sent >= *metrics.borrow_watched().membership_config.log_id()
     }
 
     /// Adds this voter's applied hash to an append without entries, for divergence detection.

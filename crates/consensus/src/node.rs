@@ -20,6 +20,7 @@ use trunkline_rpc::process::next_multiple;
 use trunkline_types::GroupId;
 
 use crate::balance::LeaderBalancer;
+use crate::early_commit;
 use crate::group::GroupHandle;
 use crate::hand_over::hand_over;
 use crate::initialize::keep_initializing;
@@ -252,6 +253,7 @@ impl RaftNode {
             NodeResources { stopped: self.shared.0.stopped.child_token(), ..self.shared.0.as_ref().clone() };
         let member = Member::start(group, machine, shared).await?;
         self.members.insert(member.clone());
+        self.shared.0.ctx.process.spawn("raft-early-commit", early_commit::run(member.clone()));
         if !member.is_initialized() {
             self.shared.0.ctx.process.spawn("raft-initialize", keep_initializing(member.clone()));
         }

@@ -16,6 +16,8 @@ pub struct GroupStats {
     pub snapshots: u64,
     /// Number of terms in which this voter has seen a leader.
     pub leader_changes: u64,
+    /// Number of times that this voter has advanced its commit index as a follower, ahead of the leader's message.
+    pub early_commits: u64,
 }
 
 /// The live counters behind [`GroupStats`].
@@ -26,6 +28,7 @@ pub(crate) struct Counters {
     raft_bytes: AtomicU64,
     snapshots: AtomicU64,
     leader_changes: AtomicU64,
+    early_commits: AtomicU64,
 }
 
 impl Counters {
@@ -48,6 +51,10 @@ impl Counters {
         self.leader_changes.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(crate) fn record_early_commit(&self) {
+        self.early_commits.fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(crate) fn stats(&self) -> GroupStats {
         GroupStats {
             proposals: self.proposals.load(Ordering::Relaxed),
@@ -55,6 +62,7 @@ impl Counters {
             raft_bytes: self.raft_bytes.load(Ordering::Relaxed),
             snapshots: self.snapshots.load(Ordering::Relaxed),
             leader_changes: self.leader_changes.load(Ordering::Relaxed),
+            early_commits: self.early_commits.load(Ordering::Relaxed),
         }
     }
 }

@@ -199,6 +199,22 @@ async fn log_survives_restart() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn entry_is_durable_in_term_between_its_fsync_and_the_next_vote() {
+    let process = SimulatedProcess::standalone(1).process();
+    let mut log = log(&MemoryStorage::new(), &process, 100).await;
+    log.save_vote(&Vote::new_committed(2, NodeId(2))).await.unwrap();
+    append(&mut log, vec![entry(1, 0)]).await;
+    assert_eq!(log.durable_in_term(), None, "an earlier leader appended the entry");
+    let (mut changes, (on_disk, _done)) = (log.durable_changes(), Types::oneshot());
+    log.append([entry(2, 1)], Flushed::signal(on_disk)).await.unwrap();
+    assert_eq!(log.durable_in_term(), None, "the writer has not run yet");
+    changes.changed().await.unwrap();
+    assert_eq!(log.durable_in_term(), Some(entry(2, 1).log_id));
+    log.save_vote(&Vote::new(3, NodeId(3))).await.unwrap();
+    assert_eq!(log.durable_in_term(), None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_unreferenced_snapshots_are_deleted() {
     let storage = MemoryStorage::new();
     let process = SimulatedProcess::standalone(1).process();

@@ -1,5 +1,7 @@
 //! Integration tests of a Raft group on a simulated network: latency, failover, partitions and restarts.
 
+#[path = "cluster/early_commits.rs"]
+mod early_commits;
 #[path = "cluster/life.rs"]
 mod life;
 #[path = "cluster/nodes.rs"]

@@ -29,7 +29,7 @@ const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::fro
 const FRAMES_MAX: usize = 256;
 /// A message takes no more frames once it has reached this size.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The batching interval from which a commit notification waits for the next entries. With a shorter one, they rarely
+/// The batching interval from which a notification waits for the next entries. With a shorter one, they rarely
 /// arrive before the tick, so the wait would only delay the followers.
 const LINGER_INTERVAL_MIN: Duration = Duration::from_millis(4);
 

@@ -22,7 +22,7 @@ pub(crate) type LinkResult = Result<Body, LinkError>;
 /// A queued request.
 pub(crate) struct Request {
     pub(crate) frame: RaftFrame,
-    /// The channel for the response. `None` for a commit notification, which gets no response.
+    /// The channel for the response. `None` for a notification, which gets no response.
     pub(crate) reply: Option<oneshot::Sender<LinkResult>>,
 }
 
@@ -35,5 +35,5 @@ impl Request {
     }
 }
 
-/// The frame ID of a commit notification. The IDs of all other requests are higher.
+/// The frame ID of a notification. The IDs of all other requests are higher.
 pub(crate) const NO_RESPONSE_ID: u64 = 0;

@@ -27,19 +27,23 @@ type Item = Result<StreamAppendResult, Error>;
 /// A request without entries that follows another request only advances the commit index, and yields no response.
 /// openraft does not miss it, because it matches responses to requests by log ID, and the previous request ends at
 /// the same ID. For the same reason, reads need [`crate::read_quorum`]. A heartbeat or a probe is always the first
-/// request of its stream.
+/// request of its stream. The commit index is not sent at all if a durability notice has replaced it.
 pub(super) fn stream<'s, S>(client: &'s PeerClient, input: S) -> BoxStream<'s, Item>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
-    let mut is_first = true;
+    let (mut is_first, mut sent_commit) = (true, None);
     let mut pipeline = Pipeline {
         input: Some(input),
         send: move |request: AppendRequest| {
             if std::mem::take(&mut is_first) || !request.entries.is_empty() {
+                sent_commit = request.leader_commit;
                 return Some(send(client, request));
             }
-            client.notify_commit(&request);
+            if !client.commits_early(request.leader_commit, sent_commit) {
+                sent_commit = request.leader_commit;
+                client.notify_commit(&request);
+            }
             None
         },
         in_flight: FuturesOrdered::new(),

@@ -46,7 +46,7 @@ pub(super) fn handle(
     .boxed()
 }
 
-/// Executes `request` on `member`. Returns `None` if the group has stopped or the body is not a request.
+/// Executes `request` on `member`. Returns `None` if the group has stopped or the body has no response.
 async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Malformed> {
     let raft = member.raft();
     Ok(match request {
@@ -93,8 +93,12 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         Body::Confirm(request) => {
             Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))
         }
-        Body::Durable(_)
-        | Body::Voted(_)
+        Body::Durable(notice) => {
+            let last = notice.last.ok_or(Malformed("durable.last"))?;
+            member.notices().record_received(convert::to_log_id(&last)?);
+            None
+        }
+        Body::Voted(_)
         | Body::Appended(_)
         | Body::Transferred(_)
         | Body::Proposed(_)

@@ -21,7 +21,7 @@ async fn send(voter: &Voter, hello: Envelope, entry: Bytes) -> Result<Body, Code
     exchange(voter, hello, Body::Propose(RaftProposal { entry, hops: 2, wait_ms: 3_000, id: 0 })).await
 }
 
-async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Code> {
+pub(crate) async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Code> {
     let ctx = &voter.node.ctx;
     let to = Peer::new(ctx.identity.address.as_str(), TrafficClass::Consensus);
     let (sender, mut receiver) =

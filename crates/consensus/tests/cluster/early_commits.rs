@@ -1,0 +1,99 @@
+//! Followers that commit an entry before their leader does.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use trunkline_testkit::MemoryStorage;
+use trunkline_types::Role;
+use trunkline_wire::internal::raft_confirmed::Outcome;
+use trunkline_wire::internal::raft_frame::Body;
+use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftDurable, RaftLeader, RaftLogId};
+
+use crate::nodes::{Cluster, Voter, leader};
+use crate::proposals::exchange;
+use crate::{no_balancing, propose, three_datacenters};
+
+fn distant_datacenters() -> Cluster {
+    Cluster::new(three_datacenters().round_trips(150), no_balancing())
+}
+
+/// Returns the voters, with the leader first, once all have applied the leader's first entry.
+async fn start(cluster: &mut Cluster) -> Vec<Voter> {
+    let voters = cluster.start_all().await;
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(leader(&voters).await, 0);
+    voters
+}
+
+/// Waits until `voter` applies another entry, and returns its index.
+async fn next_applied(voter: &Voter) -> u64 {
+    let mut applied = voter.group.applied();
+    let before = *applied.borrow();
+    *applied.wait_for(|applied| *applied > before).await.expect("the group runs")
+}
+
+/// Returns the milliseconds from a proposal on `leader` until `follower` applies it.
+async fn apply_delay_ms(leader: &Voter, follower: &Voter) -> u128 {
+    let start = Instant::now();
+    let delay = async {
+        next_applied(follower).await;
+        start.elapsed().as_millis()
+    };
+    tokio::join!(biased; delay, propose(leader, 1)).0
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_applies_once_it_and_the_leader_have_synced() {
+    for (slow_voter, expected) in [(None, 75..100), (Some(0), 115..150), (Some(1), 115..150)] {
+        let mut cluster = distant_datacenters();
+        if let Some(slow_voter) = slow_voter {
+            let id = cluster.ids()[slow_voter];
+            cluster.disks.insert(id, MemoryStorage::new().with_sync_latency(Duration::from_millis(40)));
+        }
+        let voters = start(&mut cluster).await;
+        let delay = apply_delay_ms(&voters[0], &voters[1]).await;
+        assert!(expected.contains(&delay), "slow disk on {slow_voter:?}: {delay} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
+    let mut cluster = distant_datacenters();
+    let voters = start(&mut cluster).await;
+    let read = async {
+        let index = next_applied(&voters[1]).await;
+        assert!(*voters[0].group.applied().borrow() < index, "the leader is behind");
+        let request = Body::Confirm(RaftConfirm { hops: 0, wait_ms: 3_000 });
+        let response = exchange(&voters[0], voters[2].node.ctx.envelope(), request).await;
+        assert_eq!(response, Ok(Body::Confirmed(RaftConfirmed { outcome: Some(Outcome::Index(index)) })));
+    };
+    tokio::join!(biased; read, propose(&voters[0], 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_among_nine_voters_waits_for_the_leader_despite_a_notice() {
+    let mut cluster = Cluster::new(
+        three_datacenters().nodes(Role::MessageId, 3).voters(3).round_trips(150),
+        no_balancing(),
+    );
+    let voters = start(&mut cluster).await;
+    let (leader, home) = (&voters[0], &voters[0].node.ctx.identity.datacenter);
+    let follower = voters.iter().find(|voter| voter.node.ctx.identity.datacenter != *home).unwrap();
+    let term = leader.group.leadership().borrow().term;
+    let last = Some(RaftLogId { leader: Some(RaftLeader { term, node: leader.id.0 }), index: 1_000 });
+    exchange(follower, leader.node.ctx.envelope(), Body::Durable(RaftDurable { last })).await.unwrap();
+    let delay = apply_delay_ms(leader, follower).await;
+    assert!((225..250).contains(&delay), "{delay} ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_notices_do_not_stop_early_commits() {
+    let mut cluster = distant_datacenters();
+    let voters = start(&mut cluster).await;
+    let id = |leader| Some(RaftLogId { leader, index: 1_000 });
+    for last in [None, id(None), id(Some(RaftLeader { term: 99, node: voters[0].id.0 }))] {
+        let notice = Body::Durable(RaftDurable { last });
+        exchange(&voters[1], voters[0].node.ctx.envelope(), notice).await.unwrap();
+    }
+    assert!(apply_delay_ms(&voters[0], &voters[1]).await < 100);
+}
