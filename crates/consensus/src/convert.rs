@@ -221,7 +221,7 @@ mod tests {
         ) {
             let first = previous.map_or(0, |previous| previous.index() + 1);
             let entry = |(index, (leader, content)): (u64, (LeaderId, Vec<u8>))| {
-                let payload = crate::raft::EntryPayload::Normal(entry::command(&content));
+                let payload = crate::raft::EntryPayload::Normal(entry::command(&content, None));
                 Entry { log_id: LogId::new(leader, index), payload }
             };
             let entries = (first..).zip(contents).map(entry).collect();
@@ -251,7 +251,7 @@ mod tests {
     fn append_overhead_is_below_50_bytes() {
         let leader = LeaderId { term: 100, node_id: NodeId(u64::MAX) };
         let at = |index| LogId::new(leader, index);
-        let payload = crate::raft::EntryPayload::Normal(entry::command(&[7; 30]));
+        let payload = crate::raft::EntryPayload::Normal(entry::command(&[7; 30], None));
         let request = AppendRequest {
             vote: Vote { leader_id: leader, committed: true },
             prev_log_id: Some(at(100_000_000)),

@@ -1,9 +1,11 @@
-//! The encoding of a log entry on disk and on the wire: one tag byte, followed by the content.
+//! The encoding of a log entry on disk and on the wire: one tag byte, followed by the content. A forwarded proposal
+//! has its ID between the two, in 8 bytes (big endian).
 //!
 //! The index and the leader are not part of the encoding. On disk they are in the key and in the
 //! `LogMetadata`. A message carries them once per run of entries.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
@@ -16,18 +18,33 @@ use crate::raft::{Command, Entry, EntryPayload, LogId, Membership};
 const BLANK: u8 = 0;
 const NORMAL: u8 = 1;
 const MEMBERSHIP: u8 = 2;
+const FORWARDED: u8 = 3;
 
-/// Encodes a proposed payload as a normal entry.
-pub(crate) fn command(content: &[u8]) -> Command {
-    let mut bytes = BytesMut::with_capacity(content.len() + 1);
-    bytes.put_u8(NORMAL);
+const ID_BYTES: usize = size_of::<u64>();
+
+/// Encodes a proposed payload as a normal entry. `id` is set if a follower has forwarded it.
+pub(crate) fn command(content: &[u8], id: Option<NonZeroU64>) -> Command {
+    let mut bytes = BytesMut::with_capacity(1 + id.map_or(0, |_| ID_BYTES) + content.len());
+    match id {
+        Some(id) => {
+            bytes.put_u8(FORWARDED);
+            bytes.put_u64(id.get());
+        }
+        None => bytes.put_u8(NORMAL),
+    }
     bytes.put_slice(content);
     Command(bytes.freeze())
 }
 
-/// Returns the proposed payload, without the tag byte.
+/// Returns the proposed payload, without the tag byte and the ID.
 pub(crate) fn content(command: &Command) -> &[u8] {
-    &command.0[1..]
+    &command.0[1 + proposal_id(command).map_or(0, |_| ID_BYTES)..]
+}
+
+/// Returns the ID by which the follower that forwarded the proposal recognizes it.
+pub(crate) fn proposal_id(command: &Command) -> Option<NonZeroU64> {
+    let id = command.0.strip_prefix(&[FORWARDED])?.first_chunk::<ID_BYTES>()?;
+    NonZeroU64::new(u64::from_be_bytes(*id))
 }
 
 pub(crate) fn encode(entry: &Entry) -> Bytes {
@@ -47,6 +64,11 @@ pub(crate) fn decode(log_id: LogId, bytes: Bytes) -> Result<Entry, Malformed> {
     let payload = match bytes.first() {
         Some(&BLANK) => EntryPayload::Blank,
         Some(&NORMAL) => EntryPayload::Normal(Command(bytes)),
+        Some(&FORWARDED) => {
+            let command = Command(bytes);
+            proposal_id(&command).ok_or(Malformed("entry.id"))?;
+            EntryPayload::Normal(command)
+        }
         Some(&MEMBERSHIP) => {
             let message = internal::RaftMembership::decode(bytes.slice(1..));
             let message = message.map_err(|_| Malformed("entry.membership"))?;
@@ -98,7 +120,7 @@ mod tests {
     proptest! {
         #[test]
         fn normal_entry_has_one_byte_overhead(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            let stored = assert_round_trip(EntryPayload::Normal(command(&bytes)));
+            let stored = assert_round_trip(EntryPayload::Normal(command(&bytes, None)));
             prop_assert_eq!(stored.len(), bytes.len() + 1);
             let stored = Command(stored);
             prop_assert_eq!(content(&stored), &bytes[..]);
@@ -111,9 +133,21 @@ mod tests {
     }
 
     #[test]
+    fn forwarded_entry_has_an_id_before_its_content() {
+        let id = NonZeroU64::new(258);
+        let stored = Command(assert_round_trip(EntryPayload::Normal(command(b"ab", id))));
+        assert_eq!(stored.0[..], [3, 0, 0, 0, 0, 0, 0, 1, 2, b'a', b'b']);
+        assert_eq!((proposal_id(&stored), content(&stored)), (id, &b"ab"[..]));
+        assert_round_trip(EntryPayload::Normal(command(b"", id)));
+        for malformed in [vec![3, 1, 1, 1, 1, 1, 1, 1], vec![3, 0, 0, 0, 0, 0, 0, 0, 0, b'a']] {
+            assert_eq!(decode(log_id(), malformed.into()), Err(Malformed("entry.id")));
+        }
+    }
+
+    #[test]
     fn encoding_matches_golden_bytes() {
         assert_eq!(assert_round_trip(EntryPayload::Blank)[..], [0]);
-        assert_eq!(assert_round_trip(EntryPayload::Normal(command(b"ab")))[..], [1, b'a', b'b']);
+        assert_eq!(assert_round_trip(EntryPayload::Normal(command(b"ab", None)))[..], [1, b'a', b'b']);
         let voters = BTreeSet::from([NodeId(1)]);
         let membership =
             assert_round_trip(EntryPayload::Membership(Membership::new_with_defaults(vec![voters], [])));

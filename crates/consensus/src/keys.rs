@@ -29,7 +29,7 @@ pub(crate) enum StateKey {
 }
 
 /// Version of the storage format. It is stored in [`STATE`], under a key that no group uses.
-pub(crate) const FORMAT_VERSION: u32 = 3;
+pub(crate) const FORMAT_VERSION: u32 = 4;
 
 /// Returns the key under which [`FORMAT_VERSION`] is stored.
 pub(crate) fn format() -> Bytes {

@@ -9,7 +9,8 @@
 //! 2. `log` keeps it in memory, and `writer` persists it in one batch with the writes of other groups.
 //! 3. Meanwhile `network/pipeline` sends it to each follower over a `link`, with many appends in flight.
 //! 4. The follower's `serve/exchange` appends it to that node's `log` and responds.
-//! 5. Once it is committed, `machine` applies it, and the proposer receives the result.
+//! 5. Once it is committed, `machine` applies it, and the proposer receives the result. A follower finds the
+//!    entries that it has forwarded in `proposals`.
 //!
 //! # Other modules
 //! - `member` owns this node's state in one group, and `group` exposes it to services.
@@ -43,6 +44,7 @@ mod network;
 mod node;
 mod options;
 mod peers;
+mod proposals;
 mod propose;
 mod raft;
 mod read_quorum;

@@ -7,12 +7,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::{Notify, watch};
-use trunkline_ports::{StateMachine, StorageError};
+use trunkline_ports::{Committed, StateMachine, StorageError};
 use trunkline_rpc::Process;
 use trunkline_wire::internal::AppliedHash;
 
 use crate::entry;
 use crate::hashes::AppliedHashes;
+use crate::proposals::ForwardedProposals;
 use crate::raft::{
     Entry, EntryPayload, EntryResponder, LogId, OptionalSend, RaftSnapshotBuilder, RaftStateMachine,
     Snapshot, SnapshotMeta, StoredMembership, Types,
@@ -26,6 +27,7 @@ pub(crate) struct MachineContext {
     pub(crate) process: Process,
     pub(crate) counters: Arc<Counters>,
     pub(crate) hashes: AppliedHashes,
+    pub(crate) proposals: ForwardedProposals,
     /// Publishes the last applied index.
     pub(crate) applied: watch::Sender<u64>,
     /// Notified when `snapshot_bytes` of entries have been applied since the last snapshot.
@@ -127,15 +129,21 @@ impl RaftStateMachine<Types> for MachineAdapter {
     where
         S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let mut results = Vec::new();
+        let (mut results, mut forwarded) = (Vec::new(), Vec::new());
         while let Some((entry, responder)) = entries.try_next().await? {
             let result = self.apply_one(&entry, responder.is_some());
+            if let EntryPayload::Normal(command) = &entry.payload
+                && let Some(proposer) = self.context.proposals.take(command)
+            {
+                forwarded.push((proposer, Committed { index: entry.log_id.index(), result: result.clone() }));
+            }
             results.extend(responder.map(|responder| (responder, result)));
         }
         self.publish_applied();
         // Respond only after publishing, so that a proposer that has its result also sees the entry as
         // applied.
         results.into_iter().for_each(|(responder, result)| responder.send(result));
+        forwarded.into_iter().for_each(|(proposer, committed)| drop(proposer.send(committed)));
         Ok(())
     }
 

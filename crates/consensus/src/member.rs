@@ -26,6 +26,7 @@ use crate::machine::{MachineAdapter, MachineContext};
 use crate::network::NetworkFactory;
 use crate::options::Options;
 use crate::peers::PeerLinks;
+use crate::proposals::ForwardedProposals;
 use crate::raft::{Raft, RaftInstant as _, ServerState, WatchReceiver as _};
 use crate::read_quorum::ReadQuorum;
 use crate::route::{Route, RouteProgress, route};
@@ -79,6 +80,7 @@ pub(crate) struct Member {
     applied: watch::Receiver<u64>,
     /// Limits the bytes of in-flight proposals, in units of [`PERMIT_BYTES`].
     admission: Semaphore,
+    proposals: ForwardedProposals,
     /// Held while the leader decides on a membership change and appends it.
     membership_lock: tokio::sync::Mutex<()>,
     validate: EntryValidator,
@@ -111,11 +113,12 @@ impl Member {
             process: ctx.process.clone(),
             counters: counters.clone(),
             hashes: hashes.clone(),
+            proposals: ForwardedProposals::default(),
             applied: applied_sender,
             snapshot_due: snapshot_due.clone(),
             snapshot_bytes: options.snapshot_bytes.as_u64(),
         };
-        let validate = machine.validator();
+        let (validate, proposals) = (machine.validator(), context.proposals.clone());
         let machine = MachineAdapter::new(machine, snapshots.clone(), context);
         let network = NetworkFactory {
             group: id,
@@ -170,6 +173,7 @@ impl Member {
             freshness: Mutex::default(),
             applied,
             admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
+            proposals,
             membership_lock: tokio::sync::Mutex::default(),
             validate,
             diverged: AtomicBool::new(false),
@@ -212,6 +216,10 @@ impl Member {
 
     pub(crate) fn read_quorum(&self) -> &ReadQuorum {
         &self.read_quorum
+    }
+
+    pub(crate) fn proposals(&self) -> &ForwardedProposals {
+        &self.proposals
     }
 
     pub(crate) fn membership_lock(&self) -> &tokio::sync::Mutex<()> {

@@ -3,6 +3,8 @@
 //!
 //! A proposal is retried only if the previous attempt is known not to have appended it.
 
+use std::num::NonZeroU64;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 use trunkline_ports::{Committed, ProposeError};
@@ -42,7 +44,7 @@ enum AttemptOutcome {
     Unknown,
 }
 
-/// Proposes `entry` and waits until it is committed and applied on the leader, or until `deadline`.
+/// Proposes `entry` and waits until this voter or the leader has applied it, or until `deadline`.
 pub(crate) async fn propose(
     member: &Member,
     entry: Bytes,
@@ -60,7 +62,7 @@ pub(crate) async fn propose(
             return Err(ProposeError::ShuttingDown);
         }
         leadership.mark_unchanged();
-        match attempt(member, &entry, RouteProgress { hops: HOPS_MAX, attempts }, deadline).await {
+        match attempt(member, &entry, attempts, deadline).await {
             AttemptOutcome::Committed(committed) => return Ok(committed),
             AttemptOutcome::Unknown => return Err(ProposeError::Unknown(member.id())),
             AttemptOutcome::Overloaded => return Err(ProposeError::Overloaded(member.id())),
@@ -76,19 +78,17 @@ pub(crate) async fn propose(
 /// decides about retries.
 pub(crate) async fn propose_for_peer(
     member: &Member,
-    entry: Bytes,
-    hops: u32,
+    proposal: RaftProposal,
     deadline: Instant,
 ) -> RaftProposed {
     let hint = || RaftLeaderHint { leader: member.leader().map_or(0, |leader| leader.0) };
-    let outcome = match attempt(
-        member,
-        &entry,
-        RouteProgress { hops: hops.min(HOPS_MAX), attempts: 0 },
-        deadline,
-    )
-    .await
-    {
+    let (entry, id, hops) = (&proposal.entry, NonZeroU64::new(proposal.id), proposal.hops.min(HOPS_MAX));
+    let attempted = match member.route(RouteProgress { hops, attempts: 0 }) {
+        Route::Local => propose_local(member, entry, id, deadline).await,
+        Route::Forward(voter) => propose_remote(member, voter, entry, id, hops - 1, deadline).await,
+        Route::Unreachable => AttemptOutcome::NotProposed,
+    };
+    let outcome = match attempted {
         AttemptOutcome::Committed(Committed { index, result }) => {
             Outcome::Committed(RaftCommitted { index, result })
         }
@@ -100,27 +100,37 @@ pub(crate) async fn propose_for_peer(
     RaftProposed { outcome: Some(outcome) }
 }
 
-async fn attempt(
-    member: &Member,
-    entry: &Bytes,
-    progress: RouteProgress,
-    deadline: Instant,
-) -> AttemptOutcome {
-    match member.route(progress) {
-        Route::Local => propose_local(member, entry, deadline).await,
-        Route::Forward(voter) => propose_remote(member, voter, entry, progress.hops - 1, deadline).await,
+/// Makes one attempt at a proposal that originates on this voter, after `attempts` earlier ones.
+async fn attempt(member: &Member, entry: &Bytes, attempts: usize, deadline: Instant) -> AttemptOutcome {
+    match member.route(RouteProgress { hops: HOPS_MAX, attempts }) {
+        Route::Local => propose_local(member, entry, None, deadline).await,
+        Route::Forward(voter) => {
+            let id = NonZeroU64::new(member.ctx().process.random()).unwrap_or(NonZeroU64::MIN);
+            let registration = member.proposals().register(id, entry.clone());
+            // State machines are deterministic, so this voter's result equals the leader's.
+            tokio::select! {
+                biased;
+                committed = registration.applied() => AttemptOutcome::Committed(committed),
+                outcome = propose_remote(member, voter, entry, Some(id), HOPS_MAX - 1, deadline) => outcome,
+            }
+        }
         Route::Unreachable => AttemptOutcome::NotProposed,
     }
 }
 
-async fn propose_local(member: &Member, entry: &[u8], deadline: Instant) -> AttemptOutcome {
+async fn propose_local(
+    member: &Member,
+    entry: &[u8],
+    id: Option<NonZeroU64>,
+    deadline: Instant,
+) -> AttemptOutcome {
     if entry.len() > ENTRY_BYTES_MAX {
         return AttemptOutcome::Invalid(format!("the entry exceeds {} bytes", ENTRY_BYTES_MAX));
     }
     if let Err(reason) = member.validate(entry) {
         return AttemptOutcome::Invalid(reason);
     }
-    let written = member.raft().client_write(entry::command(entry));
+    let written = member.raft().client_write(entry::command(entry, id));
     match tokio::time::timeout_at(deadline, written).await {
         Ok(Ok(response)) => {
             AttemptOutcome::Committed(Committed { index: response.log_id.index(), result: response.data })
@@ -134,10 +144,12 @@ async fn propose_remote(
     member: &Member,
     peer: NodeId,
     entry: &Bytes,
+    id: Option<NonZeroU64>,
     hops: u32,
     deadline: Instant,
 ) -> AttemptOutcome {
-    let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline), id: 0 };
+    let id = id.map_or(0, NonZeroU64::get);
+    let proposal = RaftProposal { entry: entry.clone(), hops, wait_ms: wait_ms(deadline), id };
     let response = member.peers().link(peer).submit(member.id(), Body::Propose(proposal));
     match tokio::time::timeout_at(deadline, response).await {
         Ok(Ok(Ok(Body::Proposed(RaftProposed { outcome: Some(outcome) })))) => match outcome {

@@ -54,6 +54,7 @@ async fn machine(storage: &MemoryStorage, process: &Process) -> (MachineAdapter,
         process: process.clone(),
         counters: Arc::new(Counters::default()),
         hashes: crate::hashes::AppliedHashes::default(),
+        proposals: crate::proposals::ForwardedProposals::default(),
         applied: watch::Sender::new(0),
         snapshot_due: Arc::new(Notify::new()),
         snapshot_bytes: u64::MAX,
@@ -155,7 +156,7 @@ fn entry(term: u64, index: u64) -> Entry {
     let content = [index.to_be_bytes(), term.to_be_bytes()].concat();
     Entry {
         log_id: LogId::new(leader, index),
-        payload: EntryPayload::Normal(crate::entry::command(&content)),
+        payload: EntryPayload::Normal(crate::entry::command(&content, None)),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use trunkline_ordering::group::{ApplyResult, Entry};
 use trunkline_ports::NodeContext;
 use trunkline_types::limits::{CANCEL_IDS_MAX, RELEASE_ROUND_MESSAGES_MAX};
@@ -18,8 +18,8 @@ use crate::clocks::Clocks;
 use crate::error::{GroupError, InvalidField, TopicError};
 use crate::member::{Member, Members};
 
-/// The longest wait for the leader's time to reach that of a round. A store takes its time from the nearest voter,
-/// which can be slightly ahead.
+/// The longest wait for the leader's time, or for its state, to reach that of a round. A store takes both from the nearest
+/// voter, which can be slightly ahead.
 const ROUND_WAIT_MS_MAX: u64 = 100;
 
 /// Serves the requests about the delay logs of this node's ordering groups.
@@ -60,8 +60,14 @@ impl ReleaseServer {
         }
         let (log, mut accepted) = (TopicId(request.topic_id), false);
         let member = self.member(log)?;
-        let next_round = member.read(|state| Some(state.topics().get(log)?.releases.as_ref()?.round + 1));
-        if next_round == Some(request.number) && member.leadership().is_leader {
+        let next_round = || member.read(|state| Some(state.topics().get(log)?.releases.as_ref()?.round + 1));
+        let is_behind = || next_round().is_none_or(|next| next < request.number);
+        let mut applied = member.view().applied();
+        let caught_up = async { while is_behind() && applied.changed().await.is_ok() {} };
+        if member.leadership().is_leader {
+            let _ = timeout(Duration::from_millis(ROUND_WAIT_MS_MAX), caught_up).await;
+        }
+        if next_round() == Some(request.number) && member.leadership().is_leader {
             let round = request.round();
             let due_ms = round.cutoff.map_or(0, |cutoff| cutoff.last.due_ms);
             let early_ms = due_ms.saturating_sub(member.reached_ms(&self.clocks));

@@ -331,15 +331,12 @@ impl Topics {
 
     /// Returns a wall clock time, in milliseconds, up to which this voter's state is current.
     ///
-    /// That is the present on the leader. A follower that has a leader lags by at most the failure timeout. For a
-    /// voter without a leader, only the time of its last applied entry is known.
+    /// A voter that has a leader lags by at most the failure timeout. That includes the leader, because a follower can apply
+    /// an entry first. For a voter without a leader, only the time of its last applied entry is known.
     fn as_of_ms(&self, member: &Member) -> u64 {
         let applied_at = member.view().applied_at_ms();
         let now = self.ctx.process.wall_clock_ms();
-        let leadership = member.leadership();
-        if leadership.is_leader {
-            now
-        } else if leadership.leader.is_some() {
+        if member.leadership().leader.is_some() {
             applied_at.max(now.saturating_sub(
                 u64::try_from(self.ctx.process.failure_timeout().as_millis()).unwrap_or(u64::MAX),
             ))

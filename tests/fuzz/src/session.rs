@@ -121,8 +121,9 @@ fn entries(calls: &[Call], group: GroupId) -> Vec<Vec<u8>> {
         if let Some(raft_frame::Body::Append(append)) = frame.body
             && GroupId::from_u32(frame.group) == Some(group)
         {
-            // The first byte is Raft's own: the kind of the entry.
-            entries.extend(append.runs.iter().flat_map(|run| &run.entries).map(|entry| entry[1..].to_vec()));
+            // The first byte is Raft's own: the kind of the entry. Kind 3, a forwarded entry, then has an ID of 8 bytes.
+            let content = |entry: &Bytes| entry[if entry[0] == 3 { 9 } else { 1 }..].to_vec();
+            entries.extend(append.runs.iter().flat_map(|run| &run.entries).map(content));
         }
     }
     let mut seen = BTreeSet::new();

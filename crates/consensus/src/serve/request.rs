@@ -88,7 +88,7 @@ async fn execute(member: &Arc<Member>, request: Body) -> Result<Option<Body>, Ma
         }
         Body::Propose(request) => {
             let deadline = deadline(request.wait_ms);
-            Some(Body::Proposed(propose_for_peer(member, request.entry, request.hops, deadline).await))
+            Some(Body::Proposed(propose_for_peer(member, request, deadline).await))
         }
         Body::Confirm(request) => {
             Some(Body::Confirmed(confirm_for_peer(member, request.hops, deadline(request.wait_ms)).await))

@@ -1,6 +1,9 @@
-//! Proposals that must not enter the log.
+//! Proposals that followers forward, and proposals that must not enter the log.
+
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use trunkline_api::Code;
 use trunkline_ports::ProposeError;
 use trunkline_rpc::{CallOptions, Peer, TrafficClass};
@@ -36,6 +39,19 @@ async fn exchange(voter: &Voter, hello: Envelope, body: Body) -> Result<Body, Co
             return Ok(frame.body.expect("a response has a body"));
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn followers_answer_their_own_proposals_in_one_round_trip() {
+    let voters = Cluster::new(three_datacenters().round_trips(150), no_balancing()).start_all().await;
+    let (first, second) = (&voters[1], &voters[2]);
+    let index = propose(&voters[0], 1).await;
+    converge(&[&voters[0], first, second], index).await;
+    let start = Instant::now();
+    let (a, b) = tokio::join!(propose(first, 2), propose(second, 2));
+    assert!(start.elapsed() <= Duration::from_millis(175), "{:?}", start.elapsed());
+    assert_eq!([a.min(b), a.max(b)], [index + 1, index + 2], "equal contents are separate proposals");
+    assert!(*first.group.applied().borrow() >= a && *second.group.applied().borrow() >= b);
 }
 
 #[tokio::test(start_paused = true)]

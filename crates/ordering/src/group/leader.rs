@@ -65,7 +65,8 @@ pub enum ReportOutcome {
 /// which expire, and returns the Raft entries to propose. Its state is not replicated, so create a new one for each
 /// term.
 ///
-/// Methods that take a [`GroupState`] expect this node's applied state.
+/// Methods that take a [`GroupState`] expect this node's applied state. A store can be ahead of it, because a follower can
+/// apply an entry before the leader does.
 #[derive(Clone, Debug)]
 pub struct Leader {
     replicas: Replicas,

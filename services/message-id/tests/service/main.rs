@@ -11,6 +11,7 @@ mod entries;
 mod groups;
 mod policy;
 mod producers;
+mod releases;
 mod restore;
 mod sessions;
 mod store;

@@ -8,6 +8,7 @@ mod histories;
 mod producers;
 mod proposals;
 mod reports;
+mod store_ahead;
 mod trims;
 
 use trunkline_types::{Bucket, Incarnation, Lane, NodeId, Ordinal};
