@@ -1,4 +1,4 @@
-//! Leader balancing: returns leadership to the group's first-ranked voter once that voter is healthy and
+//! Leader balancing: returns leadership to the group's preferred voter once that voter is healthy and
 //! caught up.
 
 use std::time::Duration;

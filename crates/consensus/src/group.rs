@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{Committed, Group, Leadership, ProposeError};
-use trunkline_types::{GroupId, NodeId};
+use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 use crate::confirm::confirm;
 use crate::member::Member;
@@ -62,6 +62,10 @@ impl Group for GroupHandle {
 
     fn transfer(&self, to: NodeId) {
         self.0.transfer(to);
+    }
+
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        self.0.prefer_datacenter(datacenter);
     }
 
     fn voters(&self) -> Vec<NodeId> {

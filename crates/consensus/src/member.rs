@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use trunkline_placement::required_voters;
 use trunkline_ports::consensus::EntryValidator;
 use trunkline_ports::{ConsensusError, Leadership, NodeContext, StateMachine, Storage};
-use trunkline_types::{ByteSizeExt as _, GroupId, NodeId};
+use trunkline_types::{ByteSizeExt as _, DatacenterName, GroupId, NodeId};
 use trunkline_wire::internal::{AppliedHash, RaftLogId};
 
 use crate::balance::LeaderPlacement;
@@ -81,6 +81,8 @@ pub(crate) struct Member {
     admission: Semaphore,
     /// Held while the leader decides on a membership change and appends it.
     membership_lock: tokio::sync::Mutex<()>,
+    /// The datacenter whose voter should lead, if it is not that of the first-ranked voter.
+    preferred_datacenter: Mutex<Option<DatacenterName>>,
     validate: EntryValidator,
     diverged: AtomicBool,
     groups_diverged: Gauge,
@@ -171,6 +173,7 @@ impl Member {
             applied,
             admission: Semaphore::new(options.proposals_bytes_max.as_usize() / PERMIT_BYTES),
             membership_lock: tokio::sync::Mutex::default(),
+            preferred_datacenter: Mutex::default(),
             validate,
             diverged: AtomicBool::new(false),
             groups_diverged,
@@ -354,6 +357,11 @@ impl Member {
             .collect()
     }
 
+    /// Sets the datacenter whose voter [`Member::leader_placement`] ranks first.
+    pub(crate) fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        *self.preferred_datacenter.lock().unwrap_or_else(PoisonError::into_inner) = datacenter;
+    }
+
     /// Checks whether this voter leads the group although another voter is preferred.
     pub(crate) fn leader_placement(&self) -> LeaderPlacement {
         if !self.is_leader() {
@@ -361,7 +369,9 @@ impl Member {
         }
         let map = self.ctx.map();
         let voters = self.voters();
-        let ranked = required_voters(&map, self.id);
+        let preferred = self.preferred_datacenter.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut ranked = required_voters(&map, self.id);
+        ranked.sort_by_key(|node| Some(&node.datacenter) != preferred.as_ref());
         match ranked.into_iter().map(|node| node.id).find(|node| voters.contains(node)) {
             Some(first) if first != self.node_id => {
                 LeaderPlacement::Misplaced { to: first, is_ready: self.is_ready(first) }

@@ -203,7 +203,7 @@ impl RaftNode {
             for member in self.members.all() {
                 let balancer = balancers.entry(member.id()).or_default();
                 if let Some(to) = balancer.check(member.leader_placement(), Instant::now()) {
-                    tracing::debug!(group = %member.id(), %to, "transferring leadership to the first-ranked voter");
+                    tracing::debug!(group = %member.id(), %to, "transferring leadership to the preferred voter");
                     member.transfer(to);
                 }
             }

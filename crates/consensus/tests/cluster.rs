@@ -125,6 +125,24 @@ async fn idle_group_keeps_its_leader_while_responses_are_late() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn leadership_follows_the_preferred_datacenter() {
+    let mut cluster = Cluster::new(three_datacenters(), Options::default());
+    let voters = cluster.start_all().await;
+    for (preferred, expected) in
+        [(Some("sea"), "sea"), (None, "nyc"), (Some("mci"), "mci"), (Some("lax"), "nyc")]
+    {
+        voters.iter().for_each(|voter| voter.group.prefer_datacenter(preferred.map(Into::into)));
+        let voter = voters.iter().find(|voter| voter.name.starts_with(expected)).expect("it has a voter");
+        let mut leadership = voter.group.leadership();
+        let leads = leadership.wait_for(|current| current.is_leader);
+        let term =
+            tokio::time::timeout(Duration::from_secs(60), leads).await.expect("it moves").unwrap().term;
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert_eq!(leadership.borrow().term, term, "the leader stays in {expected}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn long_log_does_not_slow_failover() {
     let mut cluster = Cluster::new(three_datacenters().round_trips(150), no_balancing());
     let mut voters = cluster.start_all().await;

@@ -8,7 +8,7 @@ use crate::rendezvous::Subject;
 ///
 /// The first voter in the result initializes the group and is its preferred leader. It is in a datacenter with the
 /// shortest round trip to a quorum. If several datacenters qualify, the groups' preferred leaders are spread over
-/// them.
+/// them. An ordering group can prefer another datacenter (see [`LeaderChooser`](crate::LeaderChooser)).
 pub fn voters(map: &ClusterMap, group: GroupId) -> Vec<&Node> {
     voters_of(map.placement(), group)
 }

@@ -1,3 +1,4 @@
+mod leaders;
 mod planner;
 
 use std::collections::BTreeMap;

@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use trunkline_ports::{Committed, Consensus, ConsensusError, Group, Leadership, ProposeError, StateMachine};
-use trunkline_types::{ClusterMap, GroupId, NodeId};
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, NodeId};
 
 /// The logs of all groups, shared by all nodes. Cheap to clone.
 ///
@@ -44,6 +44,7 @@ struct Member {
     machine: Box<dyn StateMachine>,
     applied: watch::Sender<u64>,
     leadership: watch::Sender<Leadership>,
+    preferred_datacenter: Option<DatacenterName>,
 }
 
 impl MemoryCluster {
@@ -88,6 +89,11 @@ impl MemoryCluster {
     /// Returns the number of entries that `group` has committed.
     pub fn committed(&self, group: GroupId) -> u64 {
         self.logs().get(&group).map_or(0, |log| log.entries.len() as u64)
+    }
+
+    /// Returns the value that `node` last passed to [`Group::prefer_datacenter`]. It does not move the leader.
+    pub fn preferred_datacenter(&self, group: GroupId, node: NodeId) -> Option<DatacenterName> {
+        self.logs().get(&group)?.members.get(&node)?.preferred_datacenter.clone()
     }
 
     fn ranked_voters(&self, group: GroupId) -> Vec<NodeId> {
@@ -158,7 +164,7 @@ impl Consensus for MemoryConsensus {
             }
             let applied = watch::Sender::new(log.entries.len() as u64);
             let leadership = watch::Sender::new(Leadership::default());
-            log.members.insert(node, Member { machine, applied, leadership });
+            log.members.insert(node, Member { machine, applied, leadership, preferred_datacenter: None });
             let ranked = cluster.ranked_voters(group);
             if log.voters.is_empty() && ranked.first() == Some(&node) {
                 (log.voters, log.term, log.leader) = (ranked, log.term + 1, Some(node));
@@ -258,6 +264,14 @@ impl Group for MemoryGroup {
         self.with_log(|log| {
             if log.leader == Some(from) && log.members.contains_key(&to) {
                 log.transfer_leadership(to);
+            }
+        });
+    }
+
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        self.with_log(|log| {
+            if let Some(member) = log.members.get_mut(&self.node) {
+                member.preferred_datacenter = datacenter;
             }
         });
     }

@@ -2,6 +2,7 @@
 //! proposes the resulting entries.
 
 mod commit_clock;
+mod location;
 mod positions;
 
 use std::collections::BTreeMap;
@@ -25,10 +26,12 @@ use trunkline_wire::convert::Malformed;
 use trunkline_wire::internal::forwarded_report::Kind;
 
 use self::commit_clock::GroupClock;
+use self::location::LeaderLocation;
 use crate::clocks::Clocks;
 use crate::convert;
 use crate::member::Member;
 use crate::metrics::{GaugeContribution, Metrics};
+use crate::options::Options;
 use crate::routing::{RestartRequest, RoutedReport};
 use crate::topology::replicas;
 
@@ -72,7 +75,7 @@ enum Event {
 /// Connects the pure [`Leader`] state machine to reports, timers and Raft.
 pub(crate) struct LeaderDriver {
     ctx: NodeContext,
-    /// The value of [`crate::Options::event_history_max`].
+    /// The value of [`Options::event_history_max`].
     event_history_max: Option<usize>,
     metrics: Metrics,
     shutdown: Shutdown,
@@ -89,6 +92,7 @@ pub(crate) struct LeaderDriver {
     /// The term and the leader state, or `None` if this node is not the leader.
     leading: Option<(u64, Leader)>,
     clock: GroupClock,
+    location: LeaderLocation,
     /// This group's contribution to the gauge `message_id_logs_incomplete`.
     incomplete_logs: GaugeContribution,
     in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
@@ -107,7 +111,7 @@ impl LeaderDriver {
         ctx: NodeContext,
         member: Arc<Member>,
         clocks: Arc<Clocks>,
-        event_history_max: Option<usize>,
+        options: &Options,
         metrics: Metrics,
         shutdown: Shutdown,
     ) -> Self {
@@ -120,12 +124,13 @@ impl LeaderDriver {
             map_version: 0,
             confirmations: clocks.confirmations(),
             clock: GroupClock::new(clocks, member.id(), &metrics),
+            location: LeaderLocation::new(member.id(), options.leader_window, &metrics),
             position_query: None,
             position_query_at: Instant::now(),
             compactions: mpsc::channel(COMPACTION_QUEUE_MAX),
             incomplete_logs: GaugeContribution::new(&metrics.incomplete_logs),
             ctx,
-            event_history_max,
+            event_history_max: options.event_history_max,
             metrics,
             shutdown,
             member,
@@ -216,6 +221,7 @@ impl LeaderDriver {
                 self.event_history_max.unwrap_or(EVENT_RUNS_KEPT / usize::from(map.ordering_groups));
             let leader = Leader::new(replicas(&map, self.layout)).with_event_runs_kept(runs_kept);
             self.leading = Some((term, leader));
+            self.location.start_term();
             self.clock.resign();
             self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
             tracing::debug!(group = %self.member.id(), term, "became leader");
@@ -246,9 +252,18 @@ impl LeaderDriver {
         }
     }
 
-    /// Updates the clock and the leader state after entries were applied.
+    /// Proposes another datacenter for the leader, if that is due. The limit on proposals in flight does not apply.
+    fn propose_move(&mut self) {
+        let Some((_, leader)) = &mut self.leading else { return };
+        if let Some(proposal) = self.location.tick(&self.last_map, leader) {
+            self.submit(proposal);
+        }
+    }
+
+    /// Updates the clock, the preferred datacenter and the leader state after entries were applied.
     fn on_applied(&mut self) {
         self.clock.applied(self.member.read(GroupState::time));
+        self.location.applied(&self.member);
         if let Some((_, leader)) = &mut self.leading {
             leader.state_advanced();
         }
@@ -322,6 +337,7 @@ impl LeaderDriver {
     fn run_periodic_tasks(&mut self) {
         self.periodic_tasks_at = Instant::now() + PROGRESS_INTERVAL;
         self.propose_fence();
+        self.propose_move();
         let now = self.clock.now();
         let may_propose = self.may_propose();
         let version = self.map_version;

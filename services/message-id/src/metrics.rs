@@ -14,6 +14,8 @@ pub(crate) struct Metrics {
     /// Excludes topic creations and deletions, and Raft's overhead (one byte per entry, and under 100 bytes
     /// per append and follower).
     pub(crate) entry_bytes: Counter,
+    /// Changes of a group's preferred datacenter proposed as leader.
+    pub(crate) leader_moves: Counter,
     /// Records that were sequenced by the entries applied on this voter.
     pub(crate) records_ordered: Counter,
     /// Proposals that failed or whose outcome is unknown.
@@ -55,6 +57,11 @@ impl Metrics {
         for (name, help, counter) in [
             ("assignments", "Assignments of message IDs proposed as leader", &metrics.assignments),
             ("entry_bytes", "Bytes of entries proposed as leader", &metrics.entry_bytes),
+            (
+                "leader_moves",
+                "Changes of an ordering group's preferred datacenter proposed as leader",
+                &metrics.leader_moves,
+            ),
             (
                 "records_ordered",
                 "Records ordered by the entries that this node applied",

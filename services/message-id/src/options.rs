@@ -1,5 +1,7 @@
 //! Configuration of the message-id service.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use trunkline_types::limits::{EVENT_RUNS_MAX, TOPICS_PER_GROUP_MAX};
 
@@ -15,11 +17,21 @@ pub struct Options {
     /// that has missed more than this copies the index of message IDs from another store. Must be below
     /// 4,194,304. Default: 1,048,576 divided by the number of ordering groups.
     pub event_history_max: Option<usize>,
+    /// Length of the windows in which an ordering group's leader counts the pushes from each datacenter. The leader
+    /// moves if three consecutive windows show that another datacenter would order them faster, and moves again after twelve.
+    /// It is rounded up to whole seconds, and should be the same on all nodes. Zero returns every leader to its default
+    /// datacenter. Default: 10 s.
+    #[serde(with = "humantime_serde")]
+    pub leader_window: Duration,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { topics_per_group_max: TOPICS_PER_GROUP_MAX, event_history_max: None }
+        Self {
+            topics_per_group_max: TOPICS_PER_GROUP_MAX,
+            event_history_max: None,
+            leader_window: Duration::from_secs(10),
+        }
     }
 }
 

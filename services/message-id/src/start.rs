@@ -181,7 +181,7 @@ fn spawn_ordering_tasks(
             ctx.clone(),
             member.clone(),
             clocks.clone(),
-            options.event_history_max,
+            options,
             metrics.clone(),
             shutdown.clone(),
         );

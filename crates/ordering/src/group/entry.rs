@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::releases::{Cancellation, DueKey, Round};
-use trunkline_types::{Bucket, MessageId, NodeId, ProducerId, Sequence, TopicId};
+use trunkline_types::{Bucket, DatacenterName, MessageId, NodeId, ProducerId, Sequence, TopicId};
 
 use super::assignment::{self, Assignment};
 use super::commit_time::EntryTime;
@@ -131,6 +131,11 @@ pub enum Entry {
     },
     /// Begins or finishes the compaction of a partition, and advances the group's time.
     Compact(CompactEntry),
+    /// Sets the datacenter in which the group's leader should be. It affects only latency.
+    PreferLeader {
+        /// The datacenter, or `None` for the one that follows from the cluster map.
+        datacenter: Option<DatacenterName>,
+    },
 }
 
 /// A Raft entry with one step of a compaction. [`Leader::compaction_entry`](super::Leader::compaction_entry) creates it.
@@ -264,7 +269,7 @@ pub enum ApplyResult {
         records: u64,
     },
     /// The result of `EndIncarnations`, `CloseLogs`, `ForgetProducers`, `Trim`, `Fence`, `RestoreProducers`,
-    /// `Release` and `RequestTrim`: the number of changes that took effect.
+    /// `Release`, `RequestTrim` and `PreferLeader`: the number of changes that took effect.
     Changed(u64),
     /// The result of `ConfigureTopic`.
     Configured {

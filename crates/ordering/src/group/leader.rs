@@ -25,7 +25,7 @@ mod trims;
 use std::collections::BTreeMap;
 
 use trunkline_types::limits::EVENT_RUNS_MAX;
-use trunkline_types::{LogId, MessageId, Sequence, TopicId};
+use trunkline_types::{DatacenterName, LogId, MessageId, NodeId, Sequence, TopicId};
 
 use self::assigner::Assigner;
 use self::history_trim::HistoryTrimmer;
@@ -75,6 +75,7 @@ pub struct Leader {
     producer_expiry: ProducerExpiry,
     history_trim: HistoryTrimmer,
     in_flight: InFlight,
+    parts_by_writer: BTreeMap<NodeId, u64>,
 }
 
 impl Leader {
@@ -89,6 +90,7 @@ impl Leader {
             producer_expiry: ProducerExpiry::default(),
             history_trim: HistoryTrimmer::default(),
             in_flight: InFlight::default(),
+            parts_by_writer: BTreeMap::new(),
         }
     }
 
@@ -236,6 +238,9 @@ impl Leader {
         if logs.is_empty() {
             return None;
         }
+        for (_, (log_id, _)) in logs.iter().zip(&ends).filter(|(part, _)| !part.runs.is_empty()) {
+            *self.parts_by_writer.entry(log_id.node).or_default() += 1;
+        }
         let drop_events_through = self.history_trim.take_due(state).unwrap_or(0);
         let assignment = Assignment { map_version, time, drop_events_through, logs };
         Some(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(ends)))
@@ -302,6 +307,24 @@ impl Leader {
             .retired
             .retain(|store| state.logs().ended(*store).is_none_or(|(counter, _)| counter < u32::MAX));
         Some(self.in_flight.start(Entry::Fence(fence), kind))
+    }
+
+    /// Returns how often [`Leader::assign`] has proposed records from each store's own logs since the last call. It counts
+    /// the parts of assignments, not records, so that a producer of large batches does not outweigh all others.
+    pub fn take_parts_by_writer(&mut self) -> BTreeMap<NodeId, u64> {
+        std::mem::take(&mut self.parts_by_writer)
+    }
+
+    /// Returns the stores that currently send reports to this leader.
+    pub fn reporting_stores(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.sessions.incarnations().map(|(store, _)| store)
+    }
+
+    /// Returns an [`Entry::PreferLeader`] to propose, or `None` if one is in flight.
+    pub fn propose_preference(&mut self, datacenter: Option<DatacenterName>) -> Option<Proposal> {
+        let kind = ProposalKind::PreferLeader;
+        (!self.in_flight.contains(&kind))
+            .then(|| self.in_flight.start(Entry::PreferLeader { datacenter }, kind))
     }
 
     /// Proposes to end a store's older incarnations once a newer one has a live session.

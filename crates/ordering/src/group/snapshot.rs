@@ -6,7 +6,8 @@ use thiserror::Error;
 use trunkline_types::limits::{PEER_NUMBER_MAX, PRODUCER_SEQUENCE_MAX};
 use trunkline_types::releases::Releases;
 use trunkline_types::{
-    Bucket, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId,
+    Bucket, DatacenterName, IntervalSet, Lane, LogId, MessageId, NodeId, ProducerId, ProducerSeq, Sequence,
+    TopicId,
 };
 
 use super::commit_time::EntryTime;
@@ -25,7 +26,7 @@ use super::write_fence::LastWriter;
 use crate::closed_logs::ClosedLogs;
 
 /// The format version, which is the first byte of every snapshot.
-const FORMAT: u8 = 11;
+const FORMAT: u8 = 12;
 
 /// The reason why a Raft snapshot cannot be restored as a [`GroupState`](super::GroupState).
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -55,6 +56,7 @@ pub(super) struct Snapshot {
     pub(super) discards: DiscardTracker,
     /// (map version, Raft index)
     pub(super) fence: (u64, u64),
+    pub(super) preferred: Option<DatacenterName>,
 }
 
 impl Snapshot {

@@ -7,7 +7,7 @@ use trunkline_types::compaction::Compaction;
 use trunkline_types::limits::{ASSIGNMENT_RUNS_MAX, ENTRY_EVENT_RUNS_MAX, PEER_NUMBER_MAX};
 use trunkline_types::releases::{Cancellation, DueKey, Releases, Round};
 use trunkline_types::{
-    Bucket, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
+    Bucket, DatacenterName, MessageId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId, TopicName, hash64,
 };
 
 use super::assignment::{Assignment, LogPart, LogReference, PartRun, RunKind};
@@ -48,6 +48,7 @@ pub struct GroupState {
     history: EventHistory,
     discards: DiscardTracker,
     fence: AppliedFence,
+    preferred: Option<DatacenterName>,
 }
 
 /// The latest [`Fence`] that a group has applied. Both fields are 0 if there is none.
@@ -71,6 +72,7 @@ impl GroupState {
             history: EventHistory::default(),
             discards: DiscardTracker::default(),
             fence: AppliedFence::default(),
+            preferred: None,
         }
     }
 
@@ -81,7 +83,7 @@ impl GroupState {
     /// Returns [`InvalidSnapshot`] if the snapshot is malformed, has an unsupported format or belongs to
     /// another group.
     pub fn restore(layout: GroupLayout, snapshot: &[u8]) -> Result<Self, InvalidSnapshot> {
-        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fence } =
+        let Snapshot { layout, applied, time, topics, logs, history, producers, discards, fence, preferred } =
             Snapshot::decode(layout, snapshot)?;
         Ok(Self {
             layout,
@@ -93,12 +95,14 @@ impl GroupState {
             history: history.into(),
             discards,
             fence: AppliedFence { map_version: fence.0, index: fence.1 },
+            preferred,
         })
     }
 
     /// Encodes the whole state as a Raft snapshot.
     pub fn snapshot(&self) -> Vec<u8> {
-        let Self { layout, applied, time, topics, logs, producers, history, discards, fence } = self;
+        let Self { layout, applied, time, topics, logs, producers, history, discards, fence, preferred } =
+            self;
         let snapshot = Snapshot {
             layout: *layout,
             applied: *applied,
@@ -109,6 +113,7 @@ impl GroupState {
             producers: producers.into(),
             discards: *discards,
             fence: (fence.map_version, fence.index),
+            preferred: preferred.clone(),
         };
         snapshot.encode()
     }
@@ -167,6 +172,11 @@ impl GroupState {
     pub fn fence_event_before(&self, from: u64) -> Option<OrderEvent> {
         let AppliedFence { map_version, index } = self.fence;
         (map_version > 0 && index < from).then_some(OrderEvent::Fenced { map_version })
+    }
+
+    /// Returns the datacenter of the latest [`Entry::PreferLeader`], in which the group's leader should be.
+    pub fn preferred_datacenter(&self) -> Option<&DatacenterName> {
+        self.preferred.as_ref()
     }
 
     /// Returns the state that controls when stores may delete discarded records.
@@ -277,6 +287,10 @@ impl GroupState {
                 ApplyResult::Changed(self.topics.request_trim(*topic, *below).into())
             }
             Entry::Compact(entry) => ApplyResult::Compaction(self.compact(index, entry, &mut events)),
+            Entry::PreferLeader { datacenter } => {
+                let previous = std::mem::replace(&mut self.preferred, datacenter.clone());
+                ApplyResult::Changed((previous != *datacenter).into())
+            }
         };
         self.history.push(index, self.time.commit_ms, events);
         result

@@ -15,7 +15,7 @@ use trunkline_ordering::group::{Entry, EntryTime, GroupLayout, GroupState, LogPa
 use trunkline_ports::{
     Committed, Consensus, ConsensusError, Group, Leadership, NodeContext, ProposeError, StateMachine,
 };
-use trunkline_types::{GroupId, NodeId};
+use trunkline_types::{DatacenterName, GroupId, NodeId};
 
 use super::delay::renumber_round;
 use super::duplicates::Dedupe;
@@ -320,6 +320,10 @@ impl Group for BrokenGroup {
 
     fn transfer(&self, to: NodeId) {
         self.inner.transfer(to);
+    }
+
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
+        self.inner.prefer_datacenter(datacenter);
     }
 
     fn voters(&self) -> Vec<NodeId> {

@@ -23,10 +23,10 @@ async fn saturated_driver() -> (LeaderDriver, mpsc::Sender<RoutedReport>, mpsc::
     let group = consensus.start(GroupId::ordering(0), Box::new(machine)).await.unwrap();
     let (reports, queue) = mpsc::channel(FORWARD_QUEUE_MAX);
     let member = Arc::new(Member::new(0, group, view));
-    let (clocks, history) = (Arc::new(Clocks::new(ctx.clone())), crate::Options::default().event_history_max);
+    let (clocks, options) = (Arc::new(Clocks::new(ctx.clone())), Options::default());
     let frame = ForwardedReport::default();
     while reports.try_send(RoutedReport { path: ReturnPath::new(1).0, frame: frame.clone() }).is_ok() {}
-    (LeaderDriver::new(ctx, member, clocks, history, metrics, Shutdown::new()), reports, queue)
+    (LeaderDriver::new(ctx, member, clocks, &options, metrics, Shutdown::new()), reports, queue)
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,6 +9,7 @@ mod cluster;
 mod commit_clock;
 mod entries;
 mod groups;
+mod leader_moves;
 mod policy;
 mod producers;
 mod restore;

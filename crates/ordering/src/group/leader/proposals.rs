@@ -31,6 +31,7 @@ pub(super) enum ProposalKind {
     ForgetProducers,
     /// The fence for this map version.
     Fence(u64),
+    PreferLeader,
 }
 
 /// The proposals whose outcome is not known yet.

@@ -30,6 +30,17 @@ fn proposals_are_pipelined() {
 }
 
 #[test]
+fn parts_count_for_the_writer_of_their_log() {
+    let mut group = Group::new();
+    for store in [2, 3] {
+        group.first_report(store, 1, vec![log_report(log(1, 1, 1), 1, 5, &[(1, 4)])]);
+    }
+    group.assign_all();
+    assert_eq!(group.leader.take_parts_by_writer(), BTreeMap::from([(NodeId(1), 1)]));
+    assert_eq!(group.leader.take_parts_by_writer(), BTreeMap::new());
+}
+
+#[test]
 fn lost_proposal_is_retried() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);

@@ -3,7 +3,7 @@
 use super::*;
 
 const LAYOUT: GroupLayout = GroupLayout { group: 0, groups: 1, buckets: 4 };
-const FORMAT: u8 = 11;
+const FORMAT: u8 = 12;
 
 #[test]
 fn golden_bytes() {
@@ -19,11 +19,23 @@ fn golden_bytes() {
         vec![0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 1, 7, 6, 0, 1, 0, 3, 1, 0, 0, 0, 1, 0, 0, 0],
         vec![0, 0, 0, 2, 7, 0xff, 0xff, 0xff, 0xff, 15, 5, 9, 2, 4, 0, 3],
         vec![3, 0, 1, 0, 0x80 | bucket, 0x80, 4, 1, b'a', 1, 8, 7, 6, 0, 1, 0, 4, 0, 1, 4, 9, 2],
-        vec![5, 0, 2, 4, 7, 0xff, 0xff, 0xff, 0xff, 15, 10, 6, 0, 0, 0, 6, 5],
+        vec![5, 0, 2, 4, 7, 0xff, 0xff, 0xff, 0xff, 15, 10, 6, 0, 0, 0, 6, 5, 0],
     ]
     .concat();
     assert_eq!(state.snapshot(), expected);
     assert_eq!(GroupState::restore(LAYOUT, &expected), Ok(state));
+}
+
+#[test]
+fn preferred_datacenter_survives_a_snapshot() {
+    let mut state = GroupState::new(LAYOUT);
+    for (index, datacenter, changes) in [(1, Some("a"), 1), (2, Some("a"), 0), (3, None, 1)] {
+        let datacenter = datacenter.map(trunkline_types::DatacenterName::from);
+        let entry = Entry::PreferLeader { datacenter: datacenter.clone() };
+        assert_eq!(state.apply(index, &entry), ApplyResult::Changed(changes));
+        let restored = GroupState::restore(LAYOUT, &state.snapshot()).unwrap();
+        assert_eq!(restored.preferred_datacenter(), datacenter.as_ref());
+    }
 }
 
 #[test]
