@@ -20,6 +20,7 @@
 //! - `partitions`: bugs in topics with several partitions.
 //! - `kafka`: bugs in serving Kafka's clients and consumer groups.
 //! - `compaction`: bugs in compacted topics.
+//! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
 
 mod access;
 mod compaction;
@@ -28,6 +29,7 @@ mod delay;
 mod delivery;
 mod destroyed_disks;
 mod duplicates;
+mod early_commit;
 mod entries;
 mod full_disk;
 mod kafka;
@@ -276,6 +278,22 @@ crate::named_enum! {
         TombstonesRemovedAtOnce = "compaction: remove tombstones at once",
         /// A store's key index claims to be current, but does not follow the changes of a key.
         KeyIndexStale = "compaction: find a key in a stale index",
+        /// A leader announces an entry before its fsync.
+        CommitsBeforeLeaderSyncs = "early commits: commit before the leader's fsync",
+        /// A follower commits an announced entry before its own fsync.
+        CommitsBeforeOwnSync = "early commits: commit before the follower's fsync",
+        /// A follower commits an entry of an earlier term that it shares with the leader.
+        CommitsEarlierTerm = "early commits: commit an entry of an earlier term",
+        /// A follower commits early while its membership is joint or not committed.
+        CommitsDuringMembershipChange = "early commits: commit during a change of the voters",
+        /// A follower commits early although it and the leader are no majority.
+        CommitsWithoutMajority = "early commits: commit with two of five voters",
+        /// A learner commits early.
+        LearnerCommits = "early commits: commit as a learner",
+        /// A read index covers only the commits of which the leader knows.
+        ReadIgnoresNotices = "early commits: read without the announced entries",
+        /// A follower takes an entry with the same content for its own proposal.
+        ConfusesProposals = "early commits: confuse equal proposals",
     }
 }
 
@@ -370,7 +388,8 @@ impl MutantHooks {
             _ => leases::edits_requests(mutant)
                 .or_else(|| partitions::tamper(mutant))
                 .or_else(|| kafka::tamper(mutant))
-                .or_else(|| compaction::tamper(mutant)),
+                .or_else(|| compaction::tamper(mutant))
+                .or_else(|| early_commit::tamper(mutant)),
         };
         let (contexts, full) = (Mutex::default(), full_disk::FullDisks::default());
         Self { mutant, contexts, tamper, silence, full, destroyed }

@@ -126,6 +126,12 @@ pub(crate) const KEYS_ARE_CURRENT: Invariant = Invariant {
     name: "keys are current",
     description: "A consistent get returns the newest value of its key. Once the faults have ended, compaction removes all replaced messages.",
 };
+/// Checked by [`crate::raft`], in the scripts of [`crate::early_commits`].
+pub(crate) const COMMITS_ARE_FINAL: Invariant = Invariant {
+    id: "G21",
+    name: "commits are final",
+    description: "An applied Raft entry is durable on a quorum, keeps its index, and is covered by every later linearizable read. A proposal gets its own result.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -190,6 +196,7 @@ pub fn is_violation(finding: &str) -> bool {
         &PARTITIONS_ARE_CONSISTENT,
         &KAFKA_RECORDS_HOLD,
         &KEYS_ARE_CURRENT,
+        &COMMITS_ARE_FINAL,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

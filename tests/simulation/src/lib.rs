@@ -26,7 +26,8 @@
 //! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
 //! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
 //! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
-//! needs a dispatcher that stays, and [`stranded_writes`] needs keys that are not written again.
+//! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
+//! exact timing between Raft nodes.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -40,6 +41,7 @@ pub mod buffering_clients;
 pub mod check;
 pub mod cluster;
 pub mod cut_off;
+pub mod early_commits;
 pub mod faults;
 pub mod features;
 pub mod history;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trunkline_api::v1::AckLevel;
 use trunkline_testkit::{MapBuilder, Random};
-use trunkline_types::{ByteSize, ClusterMap, Role};
+use trunkline_types::{ByteSize, ClusterMap, Role, TopicName};
 
 use crate::faults::{Case, FaultKind, Operation};
 use crate::oracle::Mode;
@@ -25,6 +25,11 @@ const RESIZE_ONE_IN: u64 = 6;
 const MANY_STORES_ONE_IN: u64 = 6;
 const MANY_STORES: u16 = 16;
 const FEW_STORES: u16 = 5;
+/// The share of seeds in which the load moves a leader, among those in which it can.
+const MOVES_LEADER_ONE_IN: u64 = 6;
+/// In those seeds, one publisher makes enough pushes in each window for the window to count.
+const LEADER_WINDOW: Duration = Duration::from_secs(2);
+const FREQUENT_PUSH_INTERVAL: Duration = Duration::from_millis(70);
 const DATACENTERS: [&str; 3] = ["nyc", "mci", "sea"];
 
 /// Payloads larger than this are sent in chunks of `CHUNK_BYTES`.
@@ -62,6 +67,8 @@ pub struct Plan {
     pub uses_features: bool,
     /// Whether most wall clocks are wrong throughout the fault phase.
     pub skewed_clocks: bool,
+    /// Whether most pushes of one ordering group come from its leader's datacenter, so that the leader moves.
+    pub moves_leader: bool,
     /// How the operator changes the cluster, or `None` if it keeps its shape.
     pub resizing: Option<Resizing>,
 }
@@ -234,7 +241,30 @@ impl Plan {
             }
         };
         let uses_features = matches!(profile, Profile::Mixed | Profile::Resize);
+        let can_move = uses_features && plan.topology.datacenters.len() == 3 && plan.topology.voters == 1;
+        let moves_leader = can_move && random.fork("leader").one_in(MOVES_LEADER_ONE_IN);
+        let plan = if moves_leader { plan.with_uneven_load() } else { plan };
         Self { uses_features, skewed_clocks: uses_features && random.fork("skew").one_in(2), ..plan }
+    }
+
+    /// Adds a frequent publisher to the first topic, in the datacenter of that topic's leader.
+    fn with_uneven_load(mut self) -> Self {
+        let (map, topic) = (self.map(), self.topic(0));
+        let bucket = TopicName::new(topic.as_str()).expect("the name is valid").bucket(map.buckets);
+        let leader = trunkline_placement::voters(&map, map.ordering_group(bucket))[0];
+        let datacenter = self.datacenters().iter().position(|name| *name == leader.datacenter.0);
+        self.publishers.push(Publisher {
+            name: "frequent".to_owned(),
+            datacenter: datacenter.expect("the map has the plan's datacenters"),
+            topic: 0,
+            level: AckLevel::Local,
+            by_stream: false,
+            batch_size: 1,
+            interval: FREQUENT_PUSH_INTERVAL,
+            large_one_in: 1_000,
+            chunked_one_in: None,
+        });
+        Self { moves_leader: true, ..self }
     }
 
     /// Generates a plan whose clients and faults cover all datacenters, although the cluster may start with fewer.
@@ -309,6 +339,7 @@ impl Plan {
             short_retention,
             uses_features: false,
             skewed_clocks: false,
+            moves_leader: false,
             resizing: None,
         }
     }
@@ -333,6 +364,9 @@ impl Plan {
         let mut options = Options { load_percent: if self.is_busy { 100 } else { 0 }, ..Options::default() };
         options.push.inline_bytes_max = ByteSize(INLINE_BYTES_MAX);
         options.push.chunk_bytes = ByteSize(CHUNK_BYTES);
+        if self.moves_leader {
+            options.message_id.leader_window = LEADER_WINDOW;
+        }
         if self.small_limits {
             options.consensus.snapshot_entries = 100;
             options.consensus.trailing_entries = 20;
@@ -505,7 +539,7 @@ impl fmt::Display for Plan {
         let kinds: Vec<&str> = self.kinds.iter().map(|kind| kind.name()).collect();
         write!(
             f,
-            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers{}; faults: {}{}; then {}",
+            "{} × ({stores} stores, {replicas} replicas, {voters} voters), {} + {} groups, {}, jitter {} ms; {} topics, {} publishers, {} producers{}{}; faults: {}{}; then {}",
             datacenters.join(" "),
             groups.0,
             groups.1,
@@ -515,6 +549,7 @@ impl fmt::Display for Plan {
             self.publishers.len(),
             self.producers.len(),
             if self.is_busy { ", busy machines" } else { "" },
+            if self.moves_leader { ", uneven load" } else { "" },
             kinds.join(", "),
             if self.skewed_clocks { ", skewed clocks" } else { "" },
             match self.lasting_failure {

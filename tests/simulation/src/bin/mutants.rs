@@ -11,6 +11,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use trunkline_simulation::early_commits::{self, Script};
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
@@ -56,6 +57,7 @@ enum Scenario {
     BitRot,
     BufferingClients,
     CutOff,
+    EarlyCommits(Script),
     RevokedOwner,
     StrandedWrites,
     Webhooks,
@@ -132,6 +134,14 @@ impl Scenario {
             | Mutant::TwoDatacentersNeedOne
             | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
             Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
+            Mutant::CommitsBeforeLeaderSyncs => Self::EarlyCommits(Script::SlowLeaderDisk),
+            Mutant::CommitsBeforeOwnSync => Self::EarlyCommits(Script::SlowFollowerDisk),
+            Mutant::CommitsEarlierTerm => Self::EarlyCommits(Script::EarlierTerm),
+            Mutant::CommitsDuringMembershipChange => Self::EarlyCommits(Script::MembershipChange),
+            Mutant::CommitsWithoutMajority => Self::EarlyCommits(Script::FiveVoters),
+            Mutant::LearnerCommits => Self::EarlyCommits(Script::Learner),
+            Mutant::ReadIgnoresNotices => Self::EarlyCommits(Script::LaggingReader),
+            Mutant::ConfusesProposals => Self::EarlyCommits(Script::EqualProposals),
             _ => Self::Faults(Profile::Basic),
         }
     }
@@ -142,6 +152,7 @@ impl Scenario {
             Self::SlowClients => Box::pin(slow_clients::explore_with(world, hooks)).await,
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::CutOff => Box::pin(cut_off::explore_with(world, hooks)).await,
+            Self::EarlyCommits(script) => Box::pin(early_commits::explore_with(world, script, hooks)).await,
             Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
             Self::Webhooks => Box::pin(webhooks::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,

@@ -8,9 +8,10 @@ use std::time::Duration;
 use tokio::time::{Instant, interval, sleep};
 use trunkline_api::v1::{AckLevel, ReadRequest, pop_service};
 use trunkline_simulation::cluster::Cluster;
+use trunkline_simulation::services::{NoHooks, Options};
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_types::ClusterMap;
+use trunkline_types::{ClusterMap, TopicName};
 
 /// Enough topics to give each group some.
 const TOPICS: u32 = 8;
@@ -37,8 +38,9 @@ impl Latencies {
         self.0.lock().expect("the lock is not poisoned").entry(label).or_default().push(took.as_millis());
     }
 
-    /// Asserts that all samples whose label starts with `label` are within `min..=max`.
-    fn check(&self, label: &str, min: u128, max: u128) {
+    /// Asserts that all samples whose label starts with `label` are within `min..=max`, and that there are at least
+    /// `labels_min` such labels.
+    fn check(&self, label: &str, labels_min: usize, min: u128, max: u128) {
         let latencies = self.0.lock().expect("the lock is not poisoned");
         let mut found = 0;
         for (name, all) in latencies.iter().filter(|(name, _)| name.starts_with(label)) {
@@ -46,29 +48,49 @@ impl Latencies {
             assert!(*low >= min && *high <= max, "{name}: {low} to {high} ms, allowed {min} to {max}");
             found += 1;
         }
-        assert!(found >= 3, "{label} was measured in every datacenter");
+        assert!(found >= labels_min, "{label} was measured in only {found} places");
+    }
+}
+
+/// A topic, and the datacenter of its group's preferred leader.
+#[derive(Clone)]
+struct Topic {
+    name: String,
+    leader: String,
+}
+
+impl Topic {
+    fn new(map: &ClusterMap, name: String) -> Self {
+        let bucket = TopicName::new(name.as_str()).expect("the name is valid").bucket(map.buckets);
+        let leader = trunkline_placement::voters(map, map.ordering_group(bucket))[0].datacenter.to_string();
+        Self { name, leader }
+    }
+
+    fn role_of(&self, datacenter: &str) -> &'static str {
+        if datacenter == self.leader { "leader" } else { "follower" }
     }
 }
 
 /// Pushes messages whose payloads contain the origin and the send time.
-async fn publish(client: Client, topic: String, level: AckLevel, start: Instant, latencies: Latencies) {
+async fn publish(client: Client, topic: Topic, level: AckLevel, start: Instant, latencies: Latencies) {
     let mut ticks = interval(PUSH_INTERVAL);
     loop {
         ticks.tick().await;
         let at = start.elapsed();
         let payload = format!("{} {}", client.name(), at.as_micros());
-        client.push(&topic, &payload, level, PUSH_TIMEOUT).await.expect("no fault is active");
+        client.push(&topic.name, &payload, level, PUSH_TIMEOUT).await.expect("no fault is active");
         if at > WARM_UP {
-            latencies.add(format!("{level:?} at {}", client.name()), start.elapsed() - at);
+            let role = topic.role_of(client.name());
+            latencies.add(format!("{level:?} at {role} {}", client.name()), start.elapsed() - at);
         }
     }
 }
 
-async fn read(client: Client, topic: String, start: Instant, latencies: Latencies) {
+async fn read(client: Client, topic: Topic, start: Instant, latencies: Latencies) {
     let mut from = 1;
     loop {
         let wait = PUSH_TIMEOUT.try_into().ok();
-        let request = ReadRequest { topic: topic.clone(), from, wait, ..ReadRequest::default() };
+        let request = ReadRequest { topic: topic.name.clone(), from, wait, ..ReadRequest::default() };
         let response = client.call(pop_service::READ, &request).await.expect("no fault is active");
         from = response.next;
         for received in response.messages {
@@ -77,7 +99,9 @@ async fn read(client: Client, topic: String, start: Instant, latencies: Latencie
             let (origin, sent) = text.split_once(' ').expect("as it was pushed");
             let sent = Duration::from_micros(sent.parse().expect("a number"));
             if sent > WARM_UP {
-                latencies.add(format!("{origin} to {}", client.name()), start.elapsed() - sent);
+                let (reader, took) = (client.name(), start.elapsed() - sent);
+                latencies.add(format!("{origin} to {reader}"), took);
+                latencies.add(format!("{} to {}", topic.role_of(origin), topic.role_of(reader)), took);
             }
         }
     }
@@ -91,8 +115,8 @@ async fn measure(world: &World, map: &ClusterMap) -> Latencies {
     let process = cluster.clients().process();
     let mut tasks = Vec::new();
     for number in 0..TOPICS {
-        let topic = format!("topic-{number}");
-        clients[0].create_topic(&topic).await.expect("no fault is active");
+        let topic = Topic::new(map, format!("topic-{number}"));
+        clients[0].create_topic(&topic.name).await.expect("no fault is active");
         // Stagger the publishers over the push interval so that they do not wait for the same batch.
         sleep(PUSH_INTERVAL / TOPICS).await;
         let level = if number % 2 == 0 { AckLevel::Local } else { AckLevel::Ordered };
@@ -107,16 +131,24 @@ async fn measure(world: &World, map: &ClusterMap) -> Latencies {
     latencies
 }
 
-/// Measures with a round trip r of 150 ms. A message is readable 2 r after the push if the leader is outside
-/// the origin datacenter, and after 2.5 r otherwise. The leader's own datacenter can read it half a round
-/// trip earlier.
+/// Measures with a round trip of 150 ms. The budgets are those of ADR 42.
 async fn pessimistic(world: World) {
     let map = MapBuilder::three_datacenters().round_trips(150).groups(4, 2).build();
     let latencies = measure(&world, &map).await;
-    latencies.check("Local", 0, LOCAL_MS);
-    latencies.check("Ordered", 300, 300 + BATCHING_MS);
+    latencies.check("Local", 3, 0, LOCAL_MS);
+    for (label, wan_ms) in [
+        ("Ordered at follower", 150),
+        ("Ordered at leader", 300),
+        ("follower to follower", 150),
+        ("follower to leader", 225),
+        ("leader to follower", 225),
+        ("leader to leader", 300),
+    ] {
+        latencies.check(label, 1, wan_ms, wan_ms + BATCHING_MS);
+    }
+    latencies.check("Ordered", 3, 150, 300 + BATCHING_MS);
     for datacenter in ["nyc", "mci", "sea"] {
-        latencies.check(&format!("{datacenter} to"), 225, 375 + BATCHING_MS);
+        latencies.check(&format!("{datacenter} to"), 3, 150, 300 + BATCHING_MS);
     }
 }
 
@@ -126,19 +158,54 @@ fn latency_meets_budget_at_150_ms() {
 }
 
 /// Measures with the real round trips (33, 70 and 72 ms) and leaders in New York and Kansas City. The worst
-/// case is a report and a commit between those two (66 ms), plus the longest route to Seattle.
+/// case is the round trip from Seattle to a leader in Kansas City.
 async fn measured(world: World) {
     let map = MapBuilder::three_datacenters().groups(4, 2).build();
     let latencies = measure(&world, &map).await;
-    latencies.check("Local", 0, LOCAL_MS);
+    latencies.check("Local", 3, 0, LOCAL_MS);
     for datacenter in ["nyc", "mci", "sea"] {
-        latencies.check(&format!("{datacenter} to"), 33, 105 + BATCHING_MS);
+        latencies.check(&format!("{datacenter} to"), 3, 33, 72 + BATCHING_MS);
     }
 }
 
 #[test]
 fn latency_meets_budget_on_real_wan() {
     Simulation::check(1, measured);
+}
+
+/// Pushes only from the leader's datacenter, until the leader has moved away and a push takes one round trip.
+async fn single_writer(world: World) {
+    let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
+    let mut options = Options::default();
+    options.message_id.leader_window = Duration::from_secs(2);
+    let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
+    cluster.start_all().await;
+    let Topic { name, leader } = Topic::new(&map, "topic".to_owned());
+    let client = cluster.client(&leader.as_str().into(), &leader.as_str().into());
+    let push_ms = async |level| {
+        let started = Instant::now();
+        client.push(&name, "message", level, PUSH_TIMEOUT).await.expect("no fault is active");
+        started.elapsed().as_millis()
+    };
+    push_ms(AckLevel::Ordered).await;
+    assert!(push_ms(AckLevel::Ordered).await >= 300, "the leader starts in the writer's datacenter");
+    let load = async {
+        loop {
+            push_ms(AckLevel::Local).await;
+            sleep(PUSH_INTERVAL / 2).await;
+        }
+    };
+    let is_fast = async || (push_ms(AckLevel::Ordered).await <= 150 + BATCHING_MS).then_some(());
+    tokio::select! {
+        biased;
+        () = eventually(Duration::from_secs(30), "a push in one round trip", is_fast) => {}
+        () = load => {}
+    }
+}
+
+#[test]
+fn leader_moves_away_from_a_single_writer() {
+    Simulation::check(1, single_writer);
 }
 
 /// Checks how soon a new topic is listed. The cluster is idle, so no later proposal carries the commit index

@@ -7,6 +7,7 @@ mod cut_off;
 mod dead_letters;
 mod delays;
 mod drain;
+mod early_commits;
 mod features;
 mod frames;
 mod growth;

@@ -11,15 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use trunkline_api::Status;
-use trunkline_api::v1::{self, AckLevel, pop_service, topic_service};
+use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service, topic_service};
 use trunkline_simulation::cluster::Cluster;
 use trunkline_simulation::{Simulation, World};
 use trunkline_testkit::{Client, MapBuilder};
-use trunkline_types::{ClusterMap, GroupId, TopicId, TopicName};
+use trunkline_types::{ClusterMap, ConsumerGroupName, GroupId, Role, TopicId, TopicName};
 
 const ROUND_TRIP: Duration = Duration::from_millis(150);
 /// Allowance for disk writes, batching and polling. It is less than a one-way delay, so an extra hop exceeds it.
 const SLACK: Duration = Duration::from_millis(70);
+/// The smaller allowance for an ack or an offset commit that takes one round trip.
+const ACK_SLACK: Duration = Duration::from_millis(30);
 /// Number of groups of each kind. With equal round trips, each datacenter leads one of them.
 const GROUPS: u16 = 3;
 /// Time for the leaders to move to their preferred datacenters.
@@ -28,9 +30,12 @@ const WARM_UP: Duration = Duration::from_secs(20);
 const SETTLE: Duration = Duration::from_millis(1_037);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The measured times of each operation, by its name and its limit in round trips.
-#[derive(Default)]
-struct Timings(BTreeMap<(&'static str, u32), Vec<Duration>>);
+struct Timings {
+    /// The round trips of a commit from a datacenter without the leader.
+    commit: u32,
+    /// The measured times of each operation, by its name and its limit in round trips.
+    times: BTreeMap<(&'static str, u32), Vec<Duration>>,
+}
 
 impl Timings {
     async fn time<T>(
@@ -41,17 +46,19 @@ impl Timings {
     ) -> T {
         let started = Instant::now();
         let response = call.await.expect(name);
-        self.0.entry((name, round_trips_max)).or_default().push(started.elapsed());
+        self.times.entry((name, round_trips_max)).or_default().push(started.elapsed());
         response
     }
 
     fn check(&self) {
         let mut too_slow = Vec::new();
-        for (&(name, round_trips_max), times) in &self.0 {
+        for (&(name, round_trips_max), times) in &self.times {
             let (low, high) = (times.iter().min().unwrap(), times.iter().max().unwrap());
             let line = format!("{name}: {} to {} ms", low.as_millis(), high.as_millis());
             eprintln!("{line} (at most {round_trips_max} round trips)");
-            if *high > ROUND_TRIP * round_trips_max + SLACK {
+            let is_ack = matches!((name, round_trips_max), ("Ack" | "CommitOffsets", 1));
+            let slack = if is_ack { ACK_SLACK } else { SLACK };
+            if *high > ROUND_TRIP * round_trips_max + slack {
                 too_slow.push(line);
             }
         }
@@ -100,22 +107,41 @@ async fn ack(client: &Client, topic: &str, consumer: &str, token: Bytes) -> Resu
     client.call(pop_service::ACK, &request).await.map(drop)
 }
 
+async fn commit_offset(
+    client: &Client,
+    topic: &str,
+    consumer_group: &str,
+    offset: i64,
+) -> Result<(), Status> {
+    let request = v1::CommitOffsetsRequest {
+        consumer_group: consumer_group.to_owned(),
+        member: None,
+        offsets: vec![v1::CommittedOffset { topic: topic.to_owned(), offset, ..Default::default() }],
+    };
+    let response = client.call(consumer_group_service::COMMIT_OFFSETS, &request).await?;
+    assert_eq!(response.errors().collect::<Vec<_>>(), [v1::GroupError::Unspecified]);
+    Ok(())
+}
+
 /// Creates `topic` and times the calls that need no subscription. Returns the topic's ID.
-async fn time_topic(timings: &mut Timings, client: &Client, topic: &str) -> TopicId {
-    timings.time("CreateTopic", 2, client.create_topic(topic)).await;
-    timings.time("Subscribe just after CreateTopic", 2, subscribe(client, topic, "first")).await;
+async fn time_topic(timings: &mut Timings, client: &Client, topic: &str, has_leader: bool) -> TopicId {
+    let commit = timings.commit;
+    // The leader's datacenter first waits for another one to store the record.
+    let ordered = if has_leader { 2 } else { commit };
+    timings.time("CreateTopic", commit, client.create_topic(topic)).await;
+    timings.time("Subscribe just after CreateTopic", commit, subscribe(client, topic, "first")).await;
     timings.time("CreateTopic, repeated", 3, client.create_topic(topic)).await;
     timings.time("ListTopics", 0, client.list_topics()).await;
     let options = Some(v1::TopicOptions { message_bytes_max: 1_000, ..Default::default() });
     let update = v1::UpdateTopicRequest { topic: topic.to_owned(), options, ..Default::default() };
-    timings.time("UpdateTopic", 2, client.call(topic_service::UPDATE_TOPIC, &update)).await;
+    timings.time("UpdateTopic", commit, client.call(topic_service::UPDATE_TOPIC, &update)).await;
     // The first push opens the streams between the stores.
     client.push(topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();
     for (name, level, round_trips_max) in [
         ("Push, NONE", AckLevel::None, 0),
         ("Push, LOCAL", AckLevel::Local, 0),
-        ("Push, ORDERED", AckLevel::Ordered, 2),
-        ("Push, EVERYWHERE", AckLevel::Everywhere, 2),
+        ("Push, ORDERED", AckLevel::Ordered, ordered),
+        ("Push, EVERYWHERE", AckLevel::Everywhere, ordered),
     ] {
         sleep(SETTLE).await;
         timings.time(name, round_trips_max, client.push(topic, "message", level, PUSH_TIMEOUT)).await;
@@ -130,18 +156,19 @@ async fn time_topic(timings: &mut Timings, client: &Client, topic: &str) -> Topi
 
 /// Times the calls of one subscription. Its dispatcher is in the datacenter of `near`, and `far` is in another one.
 async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, topic: &str, consumer: &str) {
-    timings.time("Subscribe", 2, subscribe(near, topic, consumer)).await;
+    let commit = timings.commit;
+    timings.time("Subscribe", commit, subscribe(near, topic, consumer)).await;
     timings.time("Subscribe, repeated", 3, subscribe(near, topic, consumer)).await;
     for _ in 0..3 {
         near.push(topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
     }
     sleep(SETTLE).await;
-    let token = timings.time("Pop, no dispatcher", 2, pop(near, topic, consumer)).await;
-    timings.time("Ack", 2, ack(near, topic, consumer, token)).await;
+    let token = timings.time("Pop, no dispatcher", commit, pop(near, topic, consumer)).await;
+    timings.time("Ack", commit, ack(near, topic, consumer, token)).await;
     let token = timings.time("Pop", 0, pop(near, topic, consumer)).await;
-    timings.time("Ack", 2, ack(near, topic, consumer, token)).await;
+    timings.time("Ack", commit, ack(near, topic, consumer, token)).await;
     let token = timings.time("Pop, remote dispatcher", 1, pop(far, topic, consumer)).await;
-    timings.time("Ack, remote dispatcher", 3, ack(far, topic, consumer, token)).await;
+    timings.time("Ack, remote dispatcher", commit + 1, ack(far, topic, consumer, token)).await;
 
     let names = || (topic.to_owned(), consumer.to_owned());
     let (topic, consumer) = names();
@@ -151,10 +178,10 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
         .time("GetSubscription, remote dispatcher", 4, far.call(pop_service::GET_SUBSCRIPTION, &get))
         .await;
     for (name, client, round_trips_max) in
-        [("UpdateSubscription", near, 2), ("UpdateSubscription, remote dispatcher", far, 3)]
+        [("UpdateSubscription", near, commit), ("UpdateSubscription, remote dispatcher", far, commit + 1)]
     {
         let (topic, consumer) = names();
-        let ack_deadline = Duration::from_secs(round_trips_max.into()).try_into().ok();
+        let ack_deadline = Duration::from_secs((round_trips_max + 1).into()).try_into().ok();
         let options = Some(v1::SubscriptionOptions { ack_deadline, ..Default::default() });
         let update = v1::UpdateSubscriptionRequest { topic, consumer, options, ..Default::default() };
         timings.time(name, round_trips_max, client.call(pop_service::UPDATE_SUBSCRIPTION, &update)).await;
@@ -163,36 +190,55 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
     let (topic, consumer) = names();
     let to = Some(v1::StartPosition { at: Some(v1::start_position::At::MessageId(1)) });
     let seek = v1::SeekRequest { topic, consumer, to, ..Default::default() };
-    timings.time("Seek, remote dispatcher", 3, far.call(pop_service::SEEK, &seek)).await;
+    timings.time("Seek, remote dispatcher", commit + 1, far.call(pop_service::SEEK, &seek)).await;
     sleep(SETTLE).await;
-    timings.time("Pop, no dispatcher", 2, pop(near, &seek.topic, &seek.consumer)).await;
+    timings.time("Pop, no dispatcher", commit, pop(near, &seek.topic, &seek.consumer)).await;
     let (topic, consumer) = names();
     let delete = v1::DeleteSubscriptionRequest { topic, consumer };
     let deleted = far.call(pop_service::DELETE_SUBSCRIPTION, &delete);
     // If the dispatcher sees the deletion in the change feed first, it confirms it before it answers the notification.
-    timings.time("DeleteSubscription, remote dispatcher", 5, deleted).await;
+    timings.time("DeleteSubscription, remote dispatcher", commit + 3, deleted).await;
+}
+
+/// Times every call in a cluster with this many `voters` per datacenter, in which a commit takes `commit` round trips.
+async fn time_calls(world: World, voters: u16, commit: u32) {
+    let builder = MapBuilder::three_datacenters().round_trips(150).groups(GROUPS, GROUPS).voters(voters);
+    let map = builder.nodes(Role::MessageId, voters).nodes(Role::SubscriptionPosition, voters).build();
+    let cluster = Cluster::start(&world, &map).await;
+    let (clients, mut timings) = (cluster.clients_everywhere(), Timings { commit, times: BTreeMap::new() });
+    sleep(WARM_UP).await;
+    for (near, far) in clients.iter().zip(clients.iter().cycle().skip(1)) {
+        for ordering_group in 0..GROUPS {
+            let topic = topic_in_group(&map, near.name(), ordering_group);
+            let leader = trunkline_placement::voters(&map, GroupId::ordering(ordering_group))[0];
+            let id = time_topic(&mut timings, near, &topic, leader.datacenter.0 == near.name()).await;
+            for group in (0..GROUPS).map(GroupId::position) {
+                let consumer = find_name("c", |name| map.position_group(id, name) == group);
+                time_subscription(&mut timings, near, far, &topic, &consumer).await;
+                let name = find_name(&topic, |name| {
+                    map.position_group_of(&ConsumerGroupName::new(name).unwrap()) == group
+                });
+                commit_offset(near, &topic, &name, 1).await.unwrap();
+                timings.time("CommitOffsets", commit, commit_offset(near, &topic, &name, 2)).await;
+            }
+            let delete = v1::DeleteTopicRequest { topic: topic.clone() };
+            timings.time("DeleteTopic", commit, near.call(topic_service::DELETE_TOPIC, &delete)).await;
+            timings.time("Subscribe that creates the topic", 2 * commit, subscribe(near, &topic, "c")).await;
+        }
+    }
+    timings.check();
 }
 
 #[test]
 fn calls_stay_within_their_round_trips() {
-    Simulation::check(1, |world: World| async move {
-        let map = MapBuilder::three_datacenters().round_trips(150).groups(GROUPS, GROUPS).build();
-        let cluster = Cluster::start(&world, &map).await;
-        let (clients, mut timings) = (cluster.clients_everywhere(), Timings::default());
-        sleep(WARM_UP).await;
-        for (near, far) in clients.iter().zip(clients.iter().cycle().skip(1)) {
-            for ordering_group in 0..GROUPS {
-                let topic = topic_in_group(&map, near.name(), ordering_group);
-                let id = time_topic(&mut timings, near, &topic).await;
-                for group in (0..GROUPS).map(GroupId::position) {
-                    let consumer = find_name("c", |name| map.position_group(id, name) == group);
-                    time_subscription(&mut timings, near, far, &topic, &consumer).await;
-                }
-                let delete = v1::DeleteTopicRequest { topic: topic.clone() };
-                timings.time("DeleteTopic", 2, near.call(topic_service::DELETE_TOPIC, &delete)).await;
-                timings.time("Subscribe that creates the topic", 4, subscribe(near, &topic, "c")).await;
-            }
-        }
-        timings.check();
-    });
+    Simulation::check(1, |world| time_calls(world, 1, 1));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn commits_of_nine_voters_stay_within_two_round_trips() {
+        Simulation::check(1, |world| time_calls(world, 3, 2));
+    }
 }

@@ -1,0 +1,195 @@
+//! Checks that early commits (ADR 42) are final: on bare Raft nodes, and for the clients of a whole cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service};
+use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
+use trunkline_simulation::early_commits::{self, Script};
+use trunkline_simulation::services::NoHooks;
+use trunkline_simulation::{Simulation, World};
+use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_types::{NodeStatus, Role};
+use trunkline_wire::internal::ReplaceNode;
+use trunkline_wire::internal::change_cluster_request::Operation;
+
+const ROUND_TRIP_MS: u32 = 150;
+const CONSUMER: &str = "worker";
+const OFFSET: i64 = 7;
+const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+#[test]
+fn followers_commit_early_only_where_it_is_safe() {
+    for script in Script::ALL {
+        Simulation::check(10, |world| async move {
+            let violations = early_commits::explore_with(world, script, Arc::new(NoHooks)).await;
+            assert_eq!(violations, Vec::<String>::new(), "{script}");
+        });
+    }
+}
+
+/// A call whose response promises a commit. Each uses the topic with its own name.
+#[derive(Clone, Copy, Debug)]
+enum Write {
+    Push,
+    Ack,
+    OffsetCommit,
+}
+
+impl Write {
+    fn topic(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// Makes the call, and returns at the instant of its response, with the ID of the message that it is about.
+    async fn make(self, client: &Client) -> Option<u64> {
+        let topic = self.topic();
+        client.subscribe(&topic, CONSUMER).await.ok()?;
+        let id = client.push(&topic, "before", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()?.message_id;
+        match self {
+            Self::Push => Some(id),
+            Self::Ack => {
+                let delivery = client.pop(&topic, CONSUMER, Vec::new()).await.ok()?.deliveries.pop()?;
+                let (consumer, tokens) = (CONSUMER.to_owned(), vec![delivery.token]);
+                let request = v1::AckRequest { topic, consumer, tokens, ..Default::default() };
+                client.call(pop_service::ACK, &request).await.ok()?;
+                Some(delivery.message?.message_id)
+            }
+            Self::OffsetCommit => {
+                let request = v1::CommitOffsetsRequest {
+                    consumer_group: CONSUMER.to_owned(),
+                    member: None,
+                    offsets: vec![v1::CommittedOffset { topic, offset: OFFSET, ..Default::default() }],
+                };
+                let response = client.call(consumer_group_service::COMMIT_OFFSETS, &request).await.ok()?;
+                response.errors().eq([v1::GroupError::Unspecified]).then_some(id)
+            }
+        }
+    }
+
+    /// Asserts that the call for the message `id` is still in effect. Returns `None` if that cannot be determined yet.
+    async fn verify(self, client: &Client, id: u64) -> Option<()> {
+        let topic = self.topic();
+        let later = client.push(&topic, "after", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()?.message_id;
+        assert!(later > id, "the ID {later} was assigned after {id}");
+        match self {
+            Self::Push => {
+                let read = client.read(&topic, id).await.ok()?.messages.into_iter().next()?;
+                assert_eq!(
+                    (read.message_id, read.message.unwrap_or_default().payload),
+                    (id, "before".into())
+                );
+                Some(())
+            }
+            Self::Ack => {
+                let deliveries = client.pop(&topic, CONSUMER, Vec::new()).await.ok()?.deliveries;
+                let ids: Vec<u64> =
+                    deliveries.into_iter().filter_map(|one| Some(one.message?.message_id)).collect();
+                assert!(!ids.contains(&id), "{id} was delivered after its ack");
+                ids.iter().any(|delivered| *delivered > id).then_some(())
+            }
+            Self::OffsetCommit => {
+                let request =
+                    v1::GetOffsetsRequest { consumer_group: CONSUMER.to_owned(), ..Default::default() };
+                let offsets = client.call(consumer_group_service::GET_OFFSETS, &request).await.ok()?.offsets;
+                assert_eq!(offsets.first().map(|one| one.offset), Some(OFFSET));
+                Some(())
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Loss {
+    /// The datacenter loses its messages in flight and its unsynced writes.
+    Power,
+    /// Its voters also lose their disks, and are replaced.
+    VoterDisks,
+    /// It loses power while the groups grow to three voters per datacenter.
+    PowerDuringResize,
+}
+
+/// Makes each kind of write from another datacenter, and loses a random datacenter within a round trip of the response.
+async fn lose_datacenter_after_writes(world: World, loss: Loss) {
+    let builder = MapBuilder::three_datacenters().round_trips(ROUND_TRIP_MS).groups(1, 1);
+    let mut cluster = Cluster::start(&world, &builder.clone().build()).await;
+    let (random, admin, mut clients) = (&world.random, cluster.admin(), cluster.clients_everywhere());
+    let mut writes = [Write::Push, Write::Ack, Write::OffsetCommit];
+    let one_of_three = || usize::try_from(random.below(3)).expect("below three");
+    clients.rotate_left(one_of_three());
+    writes.rotate_left(one_of_three());
+    if loss == Loss::PowerDuringResize {
+        let grown = builder.nodes(Role::MessageId, 3).nodes(Role::SubscriptionPosition, 3).voters(3).build();
+        cluster.start_new_nodes(&grown);
+        let grow = Operation::Apply(desired_cluster(&grown, grown.placement()));
+        eventually(TIMEOUT, "the change to start", async || admin.change(grow.clone(), 0).await.ok()).await;
+        sleep(Duration::from_millis(random.below(3_000))).await;
+    }
+    for (write, origin) in writes.into_iter().zip(&clients) {
+        let id = eventually(TIMEOUT, "the write", async || write.make(origin).await).await;
+        if random.one_in(2) {
+            sleep(Duration::from_millis(random.below(ROUND_TRIP_MS.into()))).await;
+        }
+        let lost = one_of_three();
+        let (datacenter, survivor) = (clients[lost].name(), &clients[(lost + 1) % 3]);
+        world.log(format_args!("{write:?} has returned in {}", origin.name()));
+        cluster.cut_off(datacenter);
+        let names: Vec<String> =
+            cluster.names().filter(|name| name.starts_with(datacenter)).map(str::to_owned).collect();
+        names.iter().for_each(|name| cluster.crash(name));
+        eventually(TIMEOUT, "the write in a survivor", async || write.verify(survivor, id).await).await;
+
+        cluster.heal();
+        if loss == Loss::VoterDisks {
+            replace_voters(&mut cluster, &names).await;
+        }
+        cluster.start_all().await;
+        eventually(TIMEOUT, "the cluster to settle", async || admin.is_settled().await.then_some(())).await;
+        let recovered = &clients[lost];
+        eventually(TIMEOUT, "the write after the recovery", async || write.verify(recovered, id).await).await;
+    }
+    cluster.assert_alive();
+}
+
+/// Starts the stopped nodes in `names`. The voters among them get empty disks, and replace their predecessors.
+async fn replace_voters(cluster: &mut Cluster, names: &[String]) {
+    let mut replacements = Vec::new();
+    for name in names {
+        let old = cluster.node(name).clone();
+        if matches!(old.role, Role::MessageId | Role::SubscriptionPosition) {
+            replacements.push((old.id, cluster.lose_disk(name)));
+        }
+        cluster.start_node(name);
+    }
+    let admin = cluster.admin();
+    for (old, new) in replacements {
+        let request = ReplaceNode { old: old.to_string(), new: Some(node_reference(&new)) };
+        let replace = async || {
+            // The map shows the outcome, also of a call whose response was lost.
+            let _ = admin.change(Operation::ReplaceNode(request.clone()), 0).await;
+            matches!(admin.map().node_status(old), NodeStatus::Replaced(_)).then_some(())
+        };
+        eventually(TIMEOUT, "the replacement", replace).await;
+    }
+}
+
+#[test]
+fn confirmed_writes_survive_the_loss_of_a_datacenter() {
+    Simulation::check(30, |world| lose_datacenter_after_writes(world, Loss::Power));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn confirmed_writes_survive_the_loss_of_voter_disks() {
+        Simulation::check(10, |world| lose_datacenter_after_writes(world, Loss::VoterDisks));
+    }
+
+    #[test]
+    fn confirmed_writes_survive_a_loss_during_a_resize() {
+        Simulation::check(5, |world| lose_datacenter_after_writes(world, Loss::PowerDuringResize));
+    }
+}
