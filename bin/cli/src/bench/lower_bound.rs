@@ -40,8 +40,8 @@ impl WanDelays {
 
     /// Returns the minimum time from a push in `origin` until the message is readable in `reader`.
     ///
-    /// Wherever the leader is, it needs reports from the origin and from a second datacenter, then a round
-    /// trip to another voter to commit, and then it must notify the reader's datacenter.
+    /// Wherever the leader is, it needs reports from the origin and from a second datacenter. Its entry must then
+    /// reach another voter, which is the first that can know of the commit, and from there the reader's datacenter.
     pub(super) fn visible_min(&self, origin: &str, reader: &str) -> Duration {
         let names: BTreeSet<&str> = self.0.keys().map(|(from, _)| from.as_str()).collect();
         let ordered = names.iter().filter_map(|leader| {
@@ -52,9 +52,9 @@ impl WanDelays {
                 .min()?;
             let voter = others(leader)
                 .into_iter()
-                .map(|voter| self.between(leader, voter) + self.between(voter, leader))
+                .map(|voter| self.between(leader, voter) + self.between(voter, reader))
                 .min()?;
-            Some(second.max(self.between(origin, leader)) + voter + self.between(leader, reader))
+            Some(second.max(self.between(origin, leader)) + voter)
         });
         ordered.min().unwrap_or_default().max(self.between(origin, reader))
     }
@@ -76,14 +76,14 @@ mod tests {
         let real = distances(&[("nyc", "mci", 17), ("nyc", "sea", 35), ("mci", "sea", 36)]);
         let two = distances(&[("nyc", "mci", 10)]);
         for (distances, from, to, ms) in [
-            // One way to the leader, which is also the second replica, plus a round trip for the commit.
-            (&even, "nyc", "mci", 225),
-            // One more hop back to the origin.
-            (&even, "nyc", "nyc", 300),
+            // One way to the leader, which is also the second replica, and one way to the reader's voter.
+            (&even, "nyc", "mci", 150),
+            (&even, "nyc", "nyc", 150),
+            // The leader is in the datacenter of the origin or of the reader.
             (&real, "nyc", "mci", 17 + 34),
-            // The leader is in nyc, which has a nearby second voter.
-            (&real, "sea", "nyc", 35 + 34),
-            (&real, "nyc", "sea", 17 + 34 + 36),
+            // The leader is in mci.
+            (&real, "sea", "nyc", 36 + 17),
+            (&real, "nyc", "sea", 17 + 36),
             (&two, "nyc", "mci", 30),
             (&WanDelays::default(), "nyc", "mci", 0),
         ] {
