@@ -105,6 +105,8 @@ fn predict(
     load.retention = Term::new("retention", 1.0, Unit::Time);
     // The test machine has the disk that was measured, not an HDD.
     inputs.hdd = inputs.ssd.clone();
+    // `trunkline dev` has one voter per datacenter.
+    inputs.wans.iter_mut().for_each(|(_, wan)| wan.set_voters(1.0));
     // The load runs on `trunkline dev`, so the CPU constants of that shape apply. They include the idle cost.
     let mut measured = measured.clone();
     measured.idle_cores = Term::number(0.0);
@@ -162,6 +164,6 @@ mod tests {
         ];
         assert_eq!(shown, ["1", "8.31 Mb/s", "3.28 MB/s", "99 kB/s"]);
         let times = [plan.push_time, plan.pop_time, plan.visible_time].map(|time| Unit::Time.show(time));
-        assert_eq!(times, ["55 ms", "27 ms", "238 ms"]);
+        assert_eq!(times, ["55 ms", "27 ms", "205 ms"]);
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-/// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips.
-pub(crate) const WAN_IN_VISIBLE_TIME: f64 = 0.105;
+/// The WAN delay in seconds that is included in `visible-time` of `measured.toml`, at the real round trips and with one
+/// voter per datacenter.
+pub(crate) const WAN_IN_VISIBLE_TIME: f64 = 0.072;
 /// The WAN delay in seconds that is included in `ordered-time`, at round trips of 150 ms.
 pub(crate) const WAN_IN_ORDERED_TIME: f64 = 0.3;
 
@@ -12,6 +13,8 @@ pub(crate) const WAN_IN_ORDERED_TIME: f64 = 0.3;
 pub(crate) struct Wan {
     datacenters: usize,
     trips: BTreeMap<(usize, usize), f64>,
+    /// Whether a follower and the leader are a majority, so that the follower commits an entry when it has it (ADR 42).
+    commits_early: bool,
 }
 
 /// The sequential WAN delays of ordering a message, in seconds.
@@ -19,7 +22,7 @@ pub(crate) struct Wan {
 pub(crate) struct OrderingDelay {
     /// Time until the leader learns that the message is durable in two datacenters.
     pub(crate) replication: f64,
-    /// Time until a majority has the Raft entry.
+    /// Time until the leader knows that a majority has the Raft entry. Zero if the waiting datacenter commits early.
     pub(crate) commit: f64,
     /// Time until the waiting datacenter learns of the commit.
     pub(crate) notify: f64,
@@ -37,7 +40,12 @@ impl OrderingDelay {
 
 impl Wan {
     pub(crate) const fn new(datacenters: usize, trips: BTreeMap<(usize, usize), f64>) -> Self {
-        Self { datacenters, trips }
+        Self { datacenters, trips, commits_early: false }
+    }
+
+    /// Sets the number of voters that each Raft group has in each datacenter.
+    pub(crate) fn set_voters(&mut self, voters: f64) {
+        self.commits_early = voters * self.datacenters as f64 <= 3.0;
     }
 
     /// Returns the round-trip time in seconds between two datacenters.
@@ -60,6 +68,11 @@ impl Wan {
         trips.get(trips.len() / 2).copied().unwrap_or_default()
     }
 
+    /// Returns the part of the commit of `leader` that the datacenter `waiting` has to wait for.
+    fn awaited_commit(&self, leader: usize, waiting: usize) -> f64 {
+        if self.commits_early && waiting != leader { 0.0 } else { self.commit(leader) }
+    }
+
     /// Returns the datacenters with the fastest commit, where `trunkline-placement` puts the leaders.
     fn leaders(&self) -> Vec<usize> {
         let fastest = self.all().map(|leader| self.commit(leader)).fold(f64::INFINITY, f64::min);
@@ -77,13 +90,18 @@ impl Wan {
         }
     }
 
-    fn slowest_order(&self, notify: impl Fn(usize, usize) -> f64) -> OrderingDelay {
+    /// Returns the worst case of all leaders, and of the pairs of an origin and a waiting datacenter that `counts` accepts.
+    fn slowest_order(&self, counts: impl Fn(usize, usize) -> bool) -> OrderingDelay {
         let mut slowest = OrderingDelay::default();
         for leader in self.leaders() {
             for origin in self.all() {
-                let (replication, commit) = (self.replication(origin, leader), self.commit(leader));
-                slowest =
-                    slowest.slower(OrderingDelay { replication, commit, notify: notify(origin, leader) });
+                for waiting in self.all().filter(|waiting| counts(origin, *waiting)) {
+                    slowest = slowest.slower(OrderingDelay {
+                        replication: self.replication(origin, leader),
+                        commit: self.awaited_commit(leader, waiting),
+                        notify: self.trip(leader, waiting) / 2.0,
+                    });
+                }
             }
         }
         slowest
@@ -91,20 +109,19 @@ impl Wan {
 
     /// Returns the delays of an ORDERED push for the worst origin and leader.
     pub(crate) fn ordered(&self) -> OrderingDelay {
-        self.slowest_order(|origin, leader| self.trip(leader, origin) / 2.0)
+        self.slowest_order(|origin, waiting| origin == waiting)
     }
 
     /// Returns the worst-case delays until every datacenter can read a message.
     pub(crate) fn visible(&self) -> OrderingDelay {
-        self.slowest_order(|_, leader| self.all().map(|to| self.trip(leader, to) / 2.0).fold(0.0, f64::max))
+        self.slowest_order(|_, _| true)
     }
 
     /// Returns the worst-case delays of moving a dispatcher: the round trip to the leader, and the commit.
     pub(crate) fn acquire(&self) -> (f64, f64) {
-        let all = self
-            .leaders()
-            .into_iter()
-            .flat_map(|leader| self.all().map(move |from| (self.trip(from, leader), self.commit(leader))));
+        let all = self.leaders().into_iter().flat_map(|leader| {
+            self.all().map(move |from| (self.trip(from, leader), self.awaited_commit(leader, from)))
+        });
         all.fold(
             (0.0, 0.0),
             |slowest, next| {
@@ -123,16 +140,30 @@ mod tests {
         Wan::new(3, pairs.flat_map(|((a, b), trip)| [((a, b), trip), ((b, a), trip)]).collect())
     }
 
-    /// An ORDERED push takes 2 round trips, and a message is readable everywhere after 2.5.
+    /// A push in the leader's datacenter is the worst case, and takes 2 round trips.
+    #[test]
+    fn followers_commit_early_with_one_voter_per_datacenter() {
+        let (mut flat, mut real) = (wan([150.0; 3]), wan([33.0, 70.0, 72.0]));
+        flat.set_voters(1.0);
+        real.set_voters(1.0);
+        assert_eq!(flat.ordered().total(), WAN_IN_ORDERED_TIME * 1e3);
+        assert_eq!(flat.visible().total(), 300.0);
+        assert_eq!(flat.acquire(), (0.0, 150.0));
+        assert_eq!(real.visible().total(), WAN_IN_VISIBLE_TIME * 1e3);
+        assert_eq!(real.ordered().total(), 72.0);
+    }
+
+    /// With more voters, an ORDERED push takes 2 round trips, and a message is readable everywhere after 2.5.
     #[test]
     fn budgets_match_design() {
-        let flat = wan([150.0; 3]);
-        assert_eq!(flat.ordered().total(), WAN_IN_ORDERED_TIME * 1e3);
+        let mut flat = wan([150.0; 3]);
+        flat.set_voters(3.0);
+        assert_eq!(flat.ordered().total(), 300.0);
         assert_eq!(flat.visible().total(), 375.0);
         assert_eq!(flat.acquire(), (150.0, 150.0));
         let real = wan([33.0, 70.0, 72.0]);
         assert_eq!(real.leaders(), [0, 1]);
-        assert_eq!(real.visible().total(), WAN_IN_VISIBLE_TIME * 1e3);
+        assert_eq!(real.visible().total(), 105.0);
         assert_eq!(real.ordered().total(), 105.0);
     }
 }

@@ -189,6 +189,13 @@ fn planned_latency_covers_measurements() {
     }
 }
 
+/// The slowest message is pushed and read in the leader's datacenter, which saves half a round trip.
+#[test]
+fn one_voter_per_datacenter_makes_messages_visible_sooner() {
+    let plan = plan(&["trunkline.voters=1".to_owned()]);
+    assert_eq!(shown(&plan.trunkline, "visible everywhere, exercise round trips"), "476 ms ≤ 1 s");
+}
+
 /// The upload takes 96 rounds of 4 chunks, replication takes 48 rounds of 8, and each disk write takes 0.8 s.
 #[test]
 fn largest_message_exceeds_freshness_target() {
