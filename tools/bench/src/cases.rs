@@ -30,6 +30,10 @@ pub(crate) enum Scenario {
     Load(Workload),
     /// Stops all nodes of one datacenter for the second half of the load.
     Outage(Workload),
+    /// Applies the load from all datacenters and from each one alone, and measures the latency in each.
+    Ordered(Workload),
+    /// Measures Kafka's client on Trunkline and on one broker per datacenter. It uses only the WAN of the workload.
+    Stretched(Workload),
     /// Applies the load to a secured cluster and to a plaintext one.
     Security(Workload),
     /// Applies the load alone, and during four concurrent pushes of 100 MB.
@@ -140,6 +144,10 @@ const PEAK: Workload = Workload {
 /// A load that does not saturate a small machine.
 const LIGHT: Workload = Workload { rate: Some(200), ..PEAK };
 const SATURATED: Workload = Workload { rate: None, ..PEAK };
+/// A load whose latency is almost entirely that of the WAN.
+const SPARSE: Workload =
+    Workload { rate: Some(60), sizes: PayloadSizes::Fixed(100), level: AckLevel::Ordered, topics: 8, ..PEAK };
+const SPARSE_150MS: Workload = Workload { wan: "150ms", ..SPARSE };
 /// The load that fills the stores.
 pub(crate) const FILL: Workload = Workload { subscribers: Subscribers::Eager(0), ..SATURATED };
 /// The peak rate with the planned topics and subscriptions: 7,230 messages popped per second, about nine per pop.
@@ -211,6 +219,8 @@ pub(crate) const GATEWAY: &str = "gateway";
 pub(crate) const WITH_FSYNC: &str = "with fsync";
 pub(crate) const UNCOMPRESSED: &str = "uncompressed";
 pub(crate) const ZSTD: &str = "zstd";
+pub(crate) const ALL_PUSH: &str = "all datacenters push";
+pub(crate) const ONE_PUSHES: &str = "one datacenter pushes";
 
 /// A name in the API of every server that stores batches.
 pub(crate) const BATCH_API: &str = "EncodedBatch";
@@ -315,6 +325,18 @@ static CASES: &[Case] = &[
         Workload { wan: "150ms", level: AckLevel::Ordered, ..PEAK },
         60,
     ),
+    Case::new(
+        "wan-150ms",
+        "60 `ordered` pushes/s of 100 B, 8 topics, 150 ms WAN",
+        Scenario::Ordered(SPARSE_150MS),
+        15,
+    ),
+    Case::new(
+        "wan-real",
+        "60 `ordered` pushes/s of 100 B, 8 topics, real WAN",
+        Scenario::Ordered(SPARSE),
+        15,
+    ),
     Case::load("light", "200 pushes/s of 5 kB, 3 subscribers, real WAN", LIGHT, 30),
     Case::load(
         "light-unpopped",
@@ -368,6 +390,13 @@ static CASES: &[Case] = &[
         5,
     )
     .repeated(),
+    Case::new(
+        "stretched-150ms",
+        "librdkafka, 8 partitions, 150 ms WAN",
+        Scenario::Stretched(SPARSE_150MS),
+        30,
+    ),
+    Case::new("stretched-real", "librdkafka, 8 partitions, real WAN", Scenario::Stretched(SPARSE), 30),
     Case::new(
         "partitions",
         "one topic with 1, 256 or 1,024 partitions, no WAN delay",

@@ -8,6 +8,10 @@ pub(crate) type Values = BTreeMap<String, f64>;
 
 pub(crate) const PUSH_P50: &str = "push p50, ms";
 pub(crate) const PUSH_P99: &str = "push p99, ms";
+pub(crate) const PUSH_MEAN_P50: &str = "push p50, ms: mean of the datacenters";
+pub(crate) const PUSH_MIDDLE_P50: &str = "push p50, ms: second slowest datacenter";
+pub(crate) const VISIBLE_REMOTE_P50: &str = "visible p50, ms: slowest pair of different datacenters";
+pub(crate) const CONSUMER_ACK_P50: &str = "consumer's ack p50, ms";
 pub(crate) const POP_P99: &str = "pop p99, ms";
 pub(crate) const VISIBLE_P99: &str = "visible p99, ms";
 pub(crate) const VISIBLE_REMAINING_P99: &str = "visible p99 in the remaining datacenters, ms";
@@ -38,6 +42,12 @@ pub(crate) const RECEIVE_P99: &str = "receive p99, ms";
 pub(crate) const RECEIVED_RATE: &str = "received per second";
 pub(crate) const SERVER_CORES: &str = "server cores";
 pub(crate) const SERVER_MEMORY: &str = "server memory, MB";
+pub(crate) const OFFSET_COMMIT_P50: &str = "offset commit p50, ms";
+
+/// Returns the name of `metric` for the clients of one datacenter.
+pub(crate) fn in_datacenter(metric: &str, datacenter: &str) -> String {
+    format!("{metric}: {datacenter}")
+}
 
 /// Collects `pairs`, without the values that are missing or not finite.
 pub(crate) fn values<'a, V: Into<Option<f64>>>(pairs: impl IntoIterator<Item = (&'a str, V)>) -> Values {

@@ -72,7 +72,10 @@ impl<'a> Runner<'a> {
         let needs_generator = |case: &&Case| {
             matches!(
                 case.scenario,
-                Scenario::Comparison { .. } | Scenario::Compaction { .. } | Scenario::Deployed
+                Scenario::Comparison { .. }
+                    | Scenario::Compaction { .. }
+                    | Scenario::Stretched(_)
+                    | Scenario::Deployed
             )
         };
         if options.generator.is_none() && cases.iter().any(needs_generator) {
@@ -130,7 +133,7 @@ impl<'a> Runner<'a> {
 fn peers(case: &Case) -> &'static [Peer] {
     match case.scenario {
         Scenario::Comparison { peers, .. } => peers,
-        Scenario::Compaction { .. } => &[Peer::Kafka],
+        Scenario::Compaction { .. } | Scenario::Stretched(_) => &[Peer::Kafka],
         _ => &[],
     }
 }

@@ -3,13 +3,16 @@
 mod compaction;
 mod comparison;
 mod compression;
+mod delay_proxy;
 mod filter;
 mod interference;
 mod kafka;
 mod load;
 mod nats;
+mod ordered;
 mod plan;
 mod restart;
+mod stretched;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -101,6 +104,9 @@ pub(crate) async fn measure(
         Scenario::Compression { bytes } => return compression::measure(run, &fixtures.log, bytes).await,
         Scenario::Compaction { keys } if peer.is_some() => compaction::peer(run, generator, keys).await,
         Scenario::Compaction { keys } => compaction::trunkline(run, generator, keys).await,
+        Scenario::Ordered(workload) => return ordered::measure(run, workload).await,
+        Scenario::Stretched(workload) if peer.is_some() => stretched::peer(run, generator, workload).await,
+        Scenario::Stretched(workload) => stretched::trunkline(run, generator, workload).await,
         Scenario::Deployed => comparison::deployed(run, generator).await,
         Scenario::Security(workload) => return load::security(run, workload).await,
         Scenario::Plan => return plan::measure(run).await,

@@ -1,8 +1,11 @@
 //! The performance targets: limits on a measured value, or on its ratio to that of another system or variant.
 
+use trunkline_launcher::DATACENTERS;
+
 use crate::cases::{
-    BATCHES, Case, GATEWAY, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, MOST_PARTITIONS, NEARLY_IDLE,
-    PARTITIONED_BATCHES, PARTITIONED_MESSAGES, SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED, WITH_FSYNC, ZSTD,
+    ALL_PUSH, BATCHES, Case, GATEWAY, LARGE_AT_PEAK, LARGE_SATURATED, MESSAGES, MOST_PARTITIONS, NEARLY_IDLE,
+    ONE_PUSHES, PARTITIONED_BATCHES, PARTITIONED_MESSAGES, SMALL_LIGHT, SMALL_SATURATED, UNCOMPRESSED,
+    WITH_FSYNC, ZSTD,
 };
 use crate::metric::*;
 use crate::results::{CaseResult, TRUNKLINE};
@@ -54,7 +57,20 @@ pub(crate) fn of(case: &Case) -> Vec<Target> {
         reference,
         limit,
     };
+    let everywhere = |metric: &str, variant: &'static str, limit_ms: f64| {
+        DATACENTERS.map(|name| target(&in_datacenter(metric, name), variant, None, AtMost(limit_ms)))
+    };
     match case.name {
+        "wan-150ms" => [
+            target(PUSH_MIDDLE_P50, ALL_PUSH, None, AtMost(175.0)),
+            target(VISIBLE_REMOTE_P50, ALL_PUSH, None, AtMost(250.0)),
+        ]
+        .into_iter()
+        .chain(everywhere(PUSH_P50, ONE_PUSHES, 175.0))
+        .chain(everywhere(CONSUMER_ACK_P50, ALL_PUSH, 180.0))
+        .collect(),
+        "wan-real" => vec![target(PUSH_MEAN_P50, ALL_PUSH, None, AtMost(62.0))],
+        "stretched-150ms" => everywhere(OFFSET_COMMIT_P50, "", 180.0).into(),
         "full-real" => vec![
             target(CPU_PER_MESSAGE, "", Some((BEFORE_BATCHES, "")), AtMost(0.6)),
             target(PEAK_MEMORY, "", Some((BEFORE_BATCHES, "")), AtMost(0.5)),

@@ -60,25 +60,45 @@ pub(super) async fn start(run: &Run<'_>) -> Result<Cluster> {
     let controllers = [2, 102, 202].map(|offset| cluster.ports().address(offset));
     let voters = [0, 1, 2].map(|id: usize| format!("{id}@{}", controllers[id])).join(",");
     for (id, name) in DATACENTERS.into_iter().enumerate() {
-        let config = format!(
-            "{SETTINGS}\
-             node.id={id}\n\
-             controller.quorum.voters={voters}\n\
-             listeners=PLAINTEXT://{},CONTROLLER://{}\n\
-             log.dirs={}\n",
-            cluster.address(name, "clients"),
+        let clients = cluster.address(name, "clients");
+        let network = format!(
+            "controller.quorum.voters={voters}\nlisteners=PLAINTEXT://{clients},CONTROLLER://{}\n",
             controllers[id],
-            cluster.data(name).display(),
         );
-        let path = cluster.directory().join(format!("{name}.properties"));
-        fs::write(&path, config)?;
-        let mut storage = java(run.binary);
-        storage.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "kafka.tools.StorageTool"]);
-        output(storage.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(&path))?;
-        let mut broker = java(run.binary);
-        broker.args(JVM_OPTIONS).arg("kafka.Kafka").arg(path);
-        cluster.define(name, broker);
+        define(run, &mut cluster, id, &network, &[])?;
     }
+    start_defined(&mut cluster).await?;
+    Ok(cluster)
+}
+
+/// Formats the storage of the broker of the datacenter with the index `id`, and adds its process to `cluster`. `network`
+/// has the settings for its listeners and voters, each on its own line.
+pub(super) fn define(
+    run: &Run<'_>,
+    cluster: &mut Cluster,
+    id: usize,
+    network: &str,
+    jvm_options: &[String],
+) -> Result<()> {
+    let name = DATACENTERS[id];
+    let path = cluster.directory().join(format!("{name}.properties"));
+    fs::write(
+        &path,
+        format!("{SETTINGS}{network}node.id={id}\nlog.dirs={}\n", cluster.data(name).display()),
+    )?;
+    let mut storage = java(run.binary);
+    storage
+        .args(jvm_options)
+        .args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "kafka.tools.StorageTool"]);
+    output(storage.args(["format", "--cluster-id", CLUSTER_ID, "--config"]).arg(&path))?;
+    let mut broker = java(run.binary);
+    broker.args(JVM_OPTIONS).args(jvm_options).arg("kafka.Kafka").arg(path);
+    cluster.define(name, broker);
+    Ok(())
+}
+
+/// Starts the brokers of `cluster`, and waits until they accept connections at their client addresses.
+pub(super) async fn start_defined(cluster: &mut Cluster) -> Result<()> {
     for name in DATACENTERS {
         cluster.spawn(name)?;
     }
@@ -86,7 +106,7 @@ pub(super) async fn start(run: &Run<'_>) -> Result<Cluster> {
         let address = cluster.address(name, "clients");
         cluster.child(name).wait_until("a broker to listen", || TcpStream::connect(&address).is_ok()).await?;
     }
-    Ok(cluster)
+    Ok(())
 }
 
 fn java(jars: &Path) -> Command {
