@@ -107,10 +107,15 @@ async fn commit_early(member: &Member) {
         let notice = *notices.borrow_and_update();
         let target = notice.and_then(|notice| durable_on_both(notice, member.log().durable_in_term()?));
         let mut is_blocked = false;
-        if let Some(target) = target.filter(|target| Some(*target) > committed) {
+        // The last notice stays after the group has outgrown early commits, but its entry is then applied.
+        let applied_index = *applied.borrow_and_update();
+        if let Some(target) =
+            target.filter(|target| Some(*target) > committed && target.index() > applied_index)
+        {
             match commit_request(member, target).await {
                 Some(request) => {
                     committed = Some(target);
+                    member.record_lease_renewal();
                     append.set(member.raft().append_entries(request).fuse());
                 }
                 None => is_blocked = true,

@@ -73,7 +73,7 @@ pub(crate) struct Member {
     read_quorum: Arc<ReadQuorum>,
     notices: Arc<DurabilityNotices>,
     leadership: watch::Receiver<Leadership>,
-    /// When the last append or heartbeat from a leader was accepted.
+    /// When the last append or heartbeat from a leader was accepted, or an early commit stood in for one.
     leader_contact: watch::Sender<Instant>,
     /// Whether no leader has contacted this voter since it started, or since a leadership transfer began. No lease
     /// delays an election then.
@@ -137,15 +137,12 @@ impl Member {
             timing,
             metrics: Arc::default(),
         };
-        let (metrics, read_quorum) = (network.metrics.clone(), network.read_quorum.clone());
-        let notices = network.notices.clone();
-        let config = timing.config(&options).validate().map_err(failed)?;
+        let config = Arc::new(timing.config(&options).validate().map_err(failed)?);
         // Connect to the other voters now, so that an election does not have to wait for connections.
         let others = required_voters(&map, id).into_iter().filter(|voter| voter.id != node_id);
         others.for_each(|voter| drop(peers.link(voter.id)));
-        let raft =
-            Raft::new(node_id, Arc::new(config), network, log.clone(), machine).await.map_err(failed)?;
-        let _first = metrics.set(raft.metrics());
+        let raft = Raft::new(node_id, config, network.clone(), log.clone(), machine).await.map_err(failed)?;
+        let _first = network.metrics.set(raft.metrics());
         let (leadership_sender, leadership) = watch::channel(Leadership::default());
         let (leader_contact, leader_contact_receiver) = watch::channel(Instant::now());
         let monitor = LeadershipMonitor {
@@ -172,8 +169,8 @@ impl Member {
             timing,
             counters,
             hashes,
-            read_quorum,
-            notices,
+            read_quorum: network.read_quorum,
+            notices: network.notices,
             leadership,
             leader_contact,
             expects_election: AtomicBool::new(true),
@@ -281,6 +278,11 @@ impl Member {
         self.leader_contact.send_replace(now);
         self.expects_election.store(false, Ordering::Relaxed);
         self.freshness().record(committed, applied, now);
+    }
+
+    /// Records that an early commit renews the leader's lease, as every append does in openraft.
+    pub(crate) fn record_lease_renewal(&self) {
+        self.leader_contact.send_replace(Instant::now());
     }
 
     /// Records that the leader is giving up its leadership.

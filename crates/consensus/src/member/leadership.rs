@@ -112,7 +112,8 @@ impl LeadershipMonitor {
         }
     }
 
-    /// Resolves when the connection to `leader` has been down for a full lease plus a random stagger.
+    /// Resolves when the connection to `leader` has been down for a full lease plus a random stagger, and the lease has
+    /// not been renewed for as long.
     ///
     /// A crashed process closes its connections, so there is no need to wait for an election timeout on top
     /// of the lease.
@@ -129,9 +130,15 @@ impl LeadershipMonitor {
             // A broken link then has the length of the lease to reconnect before the election.
             self.peers.probe_all();
             let stagger = u64::try_from(STAGGER.as_millis()).unwrap_or(1);
-            let wait = self.lease + Duration::from_millis(self.process.random() % stagger);
-            if tokio::time::timeout(wait, is_up.wait_for(|is_up| *is_up)).await.is_err() {
-                return;
+            let stagger = Duration::from_millis(self.process.random() % stagger);
+            let mut until = Instant::now() + self.lease + stagger;
+            while tokio::time::timeout_at(until, is_up.wait_for(|is_up| *is_up)).await.is_err() {
+                // An early commit can follow the leader's crash, and openraft ignores an election during the lease.
+                let expires_at = *self.leader_contact.borrow() + self.lease;
+                if expires_at < Instant::now() {
+                    return;
+                }
+                until = expires_at + stagger + Duration::from_millis(1);
             }
         }
     }

@@ -9,9 +9,9 @@ use trunkline_wire::internal::raft_confirmed::Outcome;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftDurable, RaftLeader, RaftLogId};
 
-use crate::nodes::{Cluster, Voter, leader};
+use crate::nodes::{Cluster, Voter, leader, within};
 use crate::proposals::exchange;
-use crate::{no_balancing, propose, three_datacenters};
+use crate::{entry, no_balancing, propose, three_datacenters};
 
 fn distant_datacenters() -> Cluster {
     Cluster::new(three_datacenters().round_trips(150), no_balancing())
@@ -84,6 +84,29 @@ async fn follower_among_nine_voters_waits_for_the_leader_despite_a_notice() {
     exchange(follower, leader.node.ctx.envelope(), Body::Durable(RaftDurable { last })).await.unwrap();
     let delay = apply_delay_ms(leader, follower).await;
     assert!((225..250).contains(&delay), "{delay} ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_commit_after_the_leaders_crash_does_not_suppress_the_election() {
+    let mut cluster = Cluster::new(three_datacenters(), no_balancing());
+    for id in cluster.ids().into_iter().skip(1) {
+        cluster.disks.insert(id, MemoryStorage::new().with_sync_latency(Duration::from_millis(80)));
+    }
+    let voters = start(&mut cluster).await;
+    let (mut first, mut second) = (voters[1].group.leadership(), voters[2].group.leadership());
+    let (term, start) = (first.borrow().term, Instant::now());
+    // After 40 ms, both followers have the entry and the notice, but have not finished their fsync.
+    voters[0].group.propose(entry(1), within(40)).await.expect_err("no follower has responded");
+    voters[0].node.process.crash();
+    next_applied(&voters[1]).await;
+    assert_eq!(first.borrow().term, term, "the follower has committed early");
+    tokio::select! {
+        biased;
+        _ = first.wait_for(|current| current.term > term) => {}
+        _ = second.wait_for(|current| current.term > term) => {}
+    }
+    // openraft's timer needs the fsync, the lease of 430 ms, a timeout of 215 ms, and a pre-vote.
+    assert!(start.elapsed() < Duration::from_millis(760), "{:?}", start.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
