@@ -10,7 +10,7 @@ use trunkline_types::{ClusterMap, DatacenterName, GroupId};
 
 use crate::groups::voters;
 
-/// A window with fewer pushes is too small a sample. It neither extends nor ends a streak.
+/// A window with fewer pushes is too small a sample, so it becomes a part of the next one.
 const PUSHES_MIN: u64 = 20;
 /// A datacenter whose latency is at most this multiple of the lowest is as good as the best one.
 const NEAR_BEST: f64 = 1.1;
@@ -38,6 +38,8 @@ pub struct LeaderMove {
 pub struct LeaderChooser {
     /// The preference that the latest windows have selected, and the number of those windows.
     streak: Option<(Option<DatacenterName>, u32)>,
+    /// The pushes of the windows that were too small so far, by their datacenter.
+    sample: BTreeMap<DatacenterName, u64>,
 }
 
 impl LeaderChooser {
@@ -54,11 +56,14 @@ impl LeaderChooser {
         pushes: &BTreeMap<DatacenterName, u64>,
         reachable: &BTreeSet<DatacenterName>,
     ) -> Option<LeaderMove> {
-        if pushes.values().sum::<u64>() < PUSHES_MIN {
+        for (origin, count) in pushes {
+            *self.sample.entry(origin.clone()).or_default() += count;
+        }
+        if self.sample.values().sum::<u64>() < PUSHES_MIN {
             return None;
         }
-        let streak = self.streak.take();
-        let selected = select(map, group, preferred, pushes, reachable)?;
+        let (streak, sample) = (self.streak.take(), std::mem::take(&mut self.sample));
+        let selected = select(map, group, preferred, &sample, reachable)?;
         let windows = match streak {
             Some((previous, windows)) if previous == selected.preferred => windows + 1,
             _ => 1,
@@ -107,12 +112,18 @@ fn select(
         Some(preferred) => ranked.iter().position(|datacenter| *datacenter == preferred)?,
         None => 0,
     };
-    let should_move = latencies[current] > lowest.mul_f64(TOO_SLOW)
+    let latency_before = if is_reachable(&current) {
+        latencies[current]
+    } else {
+        // Any other datacenter may have won the election.
+        reachable_ranks().map(|rank| latencies[rank]).max()?
+    };
+    let should_move = latency_before > lowest.mul_f64(TOO_SLOW)
         || (preferred.is_some() && !is_reachable(&current))
         || target < current;
     should_move.then(|| LeaderMove {
         preferred: (target > 0).then(|| ranked[target].clone()),
-        latency_before: latencies[current],
+        latency_before,
         latency_after: latencies[target],
     })
 }

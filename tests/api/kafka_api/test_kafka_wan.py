@@ -78,8 +78,9 @@ def write_time(producer, topic, count):
 def test_larger_batches_raise_the_rate(wan, broker, topic, library):
     assert broker.create(topic) == "NONE"
     times = []
+    # From sea, a write takes about 70 ms wherever the leader has moved.
     for size in (16_384, 1_000_000):
-        with Producer(library, wan.kafka(), enable_idempotence=True, batch_size=size, linger_ms=20) as producer:
+        with Producer(library, wan.kafka("sea"), enable_idempotence=True, batch_size=size, linger_ms=20) as producer:
             times.append(write_time(producer, topic, 2000))
     print(f"{library}: {2000 / times[0]:.0f} records/s with batches of 16 kB, {2000 / times[1]:.0f} with 1 MB")
     assert times[1] < times[0] / 2

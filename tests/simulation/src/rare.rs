@@ -25,6 +25,8 @@ trunkline_testkit::named_enum! {
         StragglerOrdered = "backlog ordered after newer messages",
         /// A leader stepped down with proposals in flight.
         LeaderChangedInFlight = "leader changed with proposals in flight",
+        /// A leader proposed another datacenter for itself, because of the load.
+        LeaderMoved = "leader moved away from its writers",
         /// A subscription changed dispatchers with unacknowledged deliveries.
         DispatcherMoved = "dispatcher moved with deliveries outstanding",
         /// Reports reached the leader through a third datacenter.
@@ -94,6 +96,7 @@ impl RareStates {
             "stepped down as leader" => {
                 (event.number("in_flight") > 0).then_some(RareState::LeaderChangedInFlight)
             }
+            "moving the leader" => Some(RareState::LeaderMoved),
             "a log's source has changed" => classify_source_change(event, cluster),
             "the index was copied" => {
                 let copy = (event.at, event.node.clone(), event.number("repeated"));

@@ -76,7 +76,6 @@ pub struct Leader {
     producer_expiry: ProducerExpiry,
     history_trim: HistoryTrimmer,
     in_flight: InFlight,
-    parts_by_writer: BTreeMap<NodeId, u64>,
 }
 
 impl Leader {
@@ -91,7 +90,6 @@ impl Leader {
             producer_expiry: ProducerExpiry::default(),
             history_trim: HistoryTrimmer::default(),
             in_flight: InFlight::default(),
-            parts_by_writer: BTreeMap::new(),
         }
     }
 
@@ -239,9 +237,6 @@ impl Leader {
         if logs.is_empty() {
             return None;
         }
-        for (_, (log_id, _)) in logs.iter().zip(&ends).filter(|(part, _)| !part.runs.is_empty()) {
-            *self.parts_by_writer.entry(log_id.node).or_default() += 1;
-        }
         let drop_events_through = self.history_trim.take_due(state).unwrap_or(0);
         let assignment = Assignment { map_version, time, drop_events_through, logs };
         Some(self.in_flight.start(Entry::Assign(assignment), ProposalKind::Assignment(ends)))
@@ -312,8 +307,11 @@ impl Leader {
 
     /// Returns how often [`Leader::assign`] has proposed records from each store's own logs since the last call. It counts
     /// the parts of assignments, not records, so that a producer of large batches does not outweigh all others.
+    ///
+    /// Copies of delayed or compacted messages do not count. A store near the leader writes them, so the leader could never
+    /// move away from them.
     pub fn take_parts_by_writer(&mut self) -> BTreeMap<NodeId, u64> {
-        std::mem::take(&mut self.parts_by_writer)
+        self.assigner.take_parts_by_writer()
     }
 
     /// Returns the stores that currently send reports to this leader.

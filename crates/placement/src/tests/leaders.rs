@@ -65,8 +65,8 @@ fn move_needs_consecutive_windows() {
     let first = |loads: &[[u64; 3]]| first_move(&equidistant(150), None, loads, &ALL);
     assert_eq!(first(&[FROM_NYC, FROM_NYC, EVEN]), None);
     assert_eq!(first(&[FROM_NYC, [100, 100, 0]]), None, "the windows select different datacenters");
-    assert_eq!(first(&[[19, 0, 0]]), None);
-    assert_eq!(first(&[FROM_NYC, [0, 19, 0]]), moves(5, "mci"), "small windows do not count");
+    assert_eq!(first(&[[5, 0, 0]]), moves(12, "mci"), "small windows add up");
+    assert_eq!(first(&[FROM_NYC, [0, 0, 0]]), moves(5, "mci"), "idle windows do not count");
 }
 
 #[test]
@@ -75,6 +75,7 @@ fn leader_avoids_an_unreachable_datacenter() {
     assert_eq!(first_move(&far, None, &[FROM_NYC], &["nyc", "sea"]), moves(3, "sea"));
     assert_eq!(first_move(&far, Some("mci"), &[FROM_NYC], &["nyc", "sea"]), moves(12, "sea"));
     assert_eq!(first_move(&far, None, &[[0, 100, 100]], &["mci", "sea"]), None, "it returns to nyc later");
+    assert_eq!(first_move(&far, None, &[[0, 100, 0]], &["mci", "sea"]), moves(3, "sea"), "mci may lead");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Measures pushes over the emulated WAN. ORDERED takes two round trips, and LOCAL takes none.
+//! Measures pushes over the emulated WAN. In mci, which does not have the leader, ORDERED takes one round trip and LOCAL takes none.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn times(dev: &TestCluster, level: AckLevel) -> Vec<Duration> {
     let mut times = Vec::new();
     for number in 0..PUSHES {
         let start = Instant::now();
-        let pushed = dev.at("nyc").push("far", &number.to_string(), level, PUSH_TIMEOUT).await;
+        let pushed = dev.at("mci").push("far", &number.to_string(), level, PUSH_TIMEOUT).await;
         pushed.expect("pushed");
         times.push(start.elapsed());
     }
@@ -26,7 +26,7 @@ async fn times(dev: &TestCluster, level: AckLevel) -> Vec<Duration> {
 async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
     let mut dev = TestCluster::dev(wan).await;
     eventually(Duration::from_secs(60), "a first message with an ID", async || {
-        dev.at("nyc").push("far", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
+        dev.at("mci").push("far", "first", AckLevel::Ordered, PUSH_TIMEOUT).await.ok()
     })
     .await;
     let local = times(&dev, AckLevel::Local).await;
@@ -39,7 +39,8 @@ async fn measure(wan: &'static str) -> (Vec<Duration>, Vec<Duration>) {
 async fn only_ordered_push_crosses_wan() {
     let (local_near, _) = measure("none").await;
     let (local_far, ordered_far) = measure("150ms").await;
-    assert!(ordered_far[0] >= Duration::from_millis(295), "the fastest ORDERED took {:?}", ordered_far[0]);
+    let fastest = ordered_far[0];
+    assert!((145..295).contains(&fastest.as_millis()), "the fastest ORDERED took {fastest:?}");
     assert!(
         ordered_far[PUSHES / 2] < Duration::from_secs(1),
         "the median ORDERED took {:?}",

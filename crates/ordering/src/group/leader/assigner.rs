@@ -7,7 +7,7 @@ use trunkline_types::limits::{
     ASSIGNMENT_RUNS_MAX, BATCH_MESSAGES_MAX, OPEN_LOGS_PER_GROUP_MAX, PEER_NUMBER_MAX,
     REPORT_RUNS_PER_LOG_MAX,
 };
-use trunkline_types::{LogId, Sequence};
+use trunkline_types::{LogId, NodeId, Sequence};
 
 use super::reported_runs::ReportedRuns;
 use crate::group::assignment::{LogPart, LogReference, PartRun, ProducerReference, RunKind};
@@ -53,6 +53,8 @@ pub(super) struct Assigner {
     queue: VecDeque<LogId>,
     /// Logs that wait for a topic's creation or for their predecessor.
     blocked: BTreeSet<LogId>,
+    /// The number of parts with pushed records, by the writer of their log.
+    parts_by_writer: BTreeMap<NodeId, u64>,
 }
 
 impl Assigner {
@@ -145,6 +147,11 @@ impl Assigner {
         (parts, ends)
     }
 
+    /// See [`Leader::take_parts_by_writer`](super::Leader::take_parts_by_writer).
+    pub(super) fn take_parts_by_writer(&mut self) -> BTreeMap<NodeId, u64> {
+        std::mem::take(&mut self.parts_by_writer)
+    }
+
     /// Returns the part that orders one log's next records below `upto`, and the part's exclusive end.
     fn next_part(
         &mut self,
@@ -180,6 +187,9 @@ impl Assigner {
         log.proposed = from + runs.iter().map(|run| run.count).sum::<u64>();
         let end = log.proposed;
         log.last = Some((end, last_run.last()));
+        if reported[..known_topics].iter().any(is_pushed) {
+            *self.parts_by_writer.entry(log_id.node).or_default() += 1;
+        }
         if is_full {
             self.enqueue(log_id);
         }
@@ -239,6 +249,11 @@ impl PendingLog {
         let ordered = || state.logs().find(log_id).filter(|open| open.first_unordered == from)?.last;
         proposed.or_else(ordered)
     }
+}
+
+/// Returns whether a client has pushed the records of `run`.
+fn is_pushed(run: &Run) -> bool {
+    run.producer_seq.is_none_or(|producer_seq| !producer_seq.producer.is_reserved())
 }
 
 /// Returns the leading runs that form whole batches. `runs` starts with a batch.

@@ -35,6 +35,17 @@ fn producer_kind(producer: ProducerReference, sequence: u64) -> RunKind {
 }
 
 #[test]
+fn copies_do_not_count_as_pushes() {
+    let mut group = Group::new();
+    let copy = Run::single(TOPIC, Some(ProducerSeq { producer: ProducerId::RELEASE, sequence: 1 }));
+    for store in [1, 3] {
+        group.first_report(store, 1, vec![log_report_of(log(1, 1, 1), 1, &[copy])]);
+    }
+    assert_eq!(kinds(&group.assign()).len(), 1);
+    assert!(group.leader.take_parts_by_writer().is_empty());
+}
+
+#[test]
 fn producer_uses_shortest_encoding() {
     let mut group = Group::new();
     let log = log(1, 1, 1);
