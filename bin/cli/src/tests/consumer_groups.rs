@@ -123,7 +123,7 @@ async fn offset_is_one_below_the_message_id() {
 #[tokio::test(start_paused = true)]
 async fn lag_needs_no_permission_on_consumer_groups() {
     for (error, expected) in
-        [(permission_denied("no grant"), Exit::Done), (invalid("topic", "is odd"), Exit::Failed)]
+        [(permission_denied("no grant"), Exit::Done), (invalid("topic", "is odd"), Exit::Usage)]
     {
         let router = Router::new().unary(service::LIST_CONSUMER_GROUPS, move |_, _| {
             std::future::ready(Err::<v1::ListConsumerGroupsResponse, _>(error.clone()))

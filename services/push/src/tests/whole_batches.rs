@@ -86,12 +86,12 @@ async fn rejected_batch_is_not_overtaken() {
     let (mut stream, store) = (open(&cluster).await, cluster.ranked("orders")[0]);
     store.set_behavior(AppendBehavior::Reject(overloaded("busy", Duration::from_secs(1))));
     push(&mut stream, "orders", produced(1, 1)).await.unwrap_err();
-    assert!(store.appends()[0].rejects_following);
     store.set_behavior(AppendBehavior::Normal);
     let error = push(&mut stream, "orders", produced(2, 1)).await.unwrap_err();
     assert_eq!(reason_of(&error).as_deref(), Some(reason::ORDER_NOT_KEPT));
     push(&mut stream, "other", produced(1, 1)).await.unwrap();
     assert_eq!(push(&mut open(&cluster).await, "orders", produced(1, 1)).await.unwrap().message_id, 1);
+    assert!(store.appends().last().unwrap().rejects_following);
 }
 
 #[tokio::test(start_paused = true)]

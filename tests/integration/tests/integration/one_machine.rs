@@ -54,9 +54,9 @@ fn succeed(command: &mut Command) {
 fn install_file(cluster: &Cluster, name: &str) -> String {
     let directory = cluster.directory().display().to_string();
     let text = fs::read_to_string(Path::new("../../deploy/systemd").join(name)).expect("it is shipped");
-    let mut text = text.replace("/etc/trunkline", &directory);
+    let mut text = text.replace("/etc/trunkline", &directory).replace(":9092", ":7140");
     for (datacenter, index) in DATACENTERS.iter().zip(0..) {
-        // The hundreds of a port identify the datacenter: nyc uses 71xx, mci uses 72xx.
+        // The hundreds of a port identify the datacenter: nyc uses 71xx (also for Kafka, after the line above), mci uses 72xx.
         let (hundreds, own) = (71 + index, cluster.ports().base() / 100 + index);
         text = text.replace(&format!("{datacenter}.trunkline.example:"), "127.0.0.1:");
         text = text.replace(&format!("127.0.0.1:{hundreds}"), &format!("127.0.0.1:{own}"));

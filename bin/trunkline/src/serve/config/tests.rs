@@ -212,14 +212,16 @@ fn systemd_configs_match_maps() {
 /// Returns the configuration of a Compose node, with the overrides that `nyc.yml` applies.
 fn compose(role: Role) -> Config {
     let file = format!("../../deploy/compose/config/{role}.toml");
-    let set = ["node.datacenter=nyc".to_owned(), format!("advertise.{role}=nyc-{role}-1:1")];
+    let mut set = vec!["node.datacenter=nyc".to_owned(), format!("advertise.{role}=nyc-{role}-1:1")];
+    set.extend((role == Role::Pop).then(|| "advertise.push=nyc-pop-1:2".to_owned()));
     read_file(Path::new(&file), &set).expect("a valid file")
 }
 
 #[test]
 fn compose_configs_are_valid() {
     for role in Role::ALL {
-        assert_eq!(compose(role).validate(&[role]), Ok(()), "{role}");
+        let roles = if role == Role::Pop { vec![Role::Push, role] } else { vec![role] };
+        assert_eq!(compose(role).validate(&roles), Ok(()), "{role}");
     }
 }
 

@@ -31,7 +31,7 @@ pub(crate) struct ConsumerGroupLag {
 impl ConsumerGroupLag {
     /// The consumer group comes last, so that no part of its name can be mistaken for one of the other labels.
     fn labels(&self) -> [(&'static str, String); 3] {
-        let name = self.consumer_group.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+        let name = self.consumer_group.to_string();
         [("topic", self.topic.clone()), ("active", self.is_active.to_string()), ("consumer_group", name)]
     }
 }
