@@ -73,6 +73,7 @@ backup restore --from NAME-backups --topic NAME-new --as NAME-restored
 !backup restore --from NAME-backups --no-acls
 backup prune --from NAME-backups --keep 1
 subscriptions delete NAME NAME-c --yes
+topics trim NAME --below 2 --yes
 topics delete NAME --yes
 acl grant NAME push --prefix NAME.
 acl list

@@ -36,7 +36,7 @@ INVALID = [
     ("CreateTopic", "options.message_bytes_max", {"options": {"message_bytes_max": 100_000_001}}),
     ("CreateTopic", "options.labels", {"options": {"labels": TOO_MANY_PAIRS}}),
     ("CreateTopic", "options.labels", {"options": {"labels": TOO_LARGE_PAIR}}),
-    ("CreateTopic", "options.compression", {"options": {"compression": 3}}),
+    ("CreateTopic", "options.compression", {"options": {"compression": 5}}),
     ("CreateTopic", "options.partitions", {"options": {"partitions": 1025}}),
     ("CreateTopic", "options.partitions_lost_below", {"options": {"partitions": 2, "partitions_lost_below": {2: 1}}}),
     ("CreateTopic", "options.default_ttl", {"options": {"default_ttl": seconds(0.9)}}),

@@ -76,6 +76,7 @@ def test_large_payload_round_trips(web, size, is_chunked):
     payload = os.urandom(size)
     assert web.push(iter([payload]) if is_chunked else payload, key="k")["messageId"] == "1"
     downloaded = web.call("GET", "messages/1", wait="20s")
+    assert downloaded.status == 200, downloaded.headers
     assert downloaded.body == payload and downloaded.headers["Content-Length"] == str(size)
     [message] = web.ok("GET", "messages")["messages"]
     assert (message["key"], "large" in message) == ("k", size > MIB)

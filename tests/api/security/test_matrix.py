@@ -219,9 +219,9 @@ def test_principal_without_grants_is_rejected(matrix, principal):
     matrix.assert_rejected(matrix.cluster.principal(principal), for_principal_without_grants)
 
 
-def test_probe_can_only_list_foreign_subscriptions(matrix):
+def test_probe_can_only_list_foreign_subscriptions_and_consumer_groups(matrix):
     def expected(name, listener):
-        is_allowed = (name, listener) == ("PopService/ListSubscriptions", "clients")
+        is_allowed = listener == "clients" and name in ("PopService/ListSubscriptions", "ConsumerGroupService/ListConsumerGroups")
         return None if is_allowed else for_principal_without_permission(name, listener)
 
     matrix.assert_rejected(matrix.cluster.principal("system:probe"), expected)

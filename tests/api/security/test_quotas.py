@@ -109,8 +109,10 @@ def test_cli_makes_progress_under_a_rate_quota(secured, tenant):
     user, lines = limited_user(tenant, "--messages-per-second 50"), [str(number) for number in range(150)]
     user.subscribe()
     start = time.monotonic()
-    secured.cli("push", user.topic, "--lines", "--ack", "ordered", input="\n".join(lines), credential=user.credential)
-    secured.cli("push", user.topic, "last", "--ack", "ordered", credential=user.credential)
+    # Each push server counts the rate on its own, so both commands must use the same one.
+    push = ["push", user.topic, "--ack", "ordered", "--dc", "nyc"]
+    secured.cli(*push, "--lines", input="\n".join(lines), credential=user.credential)
+    secured.cli(*push, "last", credential=user.credential)
     assert time.monotonic() - start > 1.5
     assert payloads(tenant.admin.read(151)) == [line.encode() for line in [*lines, "last"]]
     assert len(secured.cli("consume", user.topic, "c", "--max", "151", "--json", credential=user.credential).stdout.splitlines()) == 151

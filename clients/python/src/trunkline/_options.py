@@ -6,7 +6,6 @@ An option has the name and the meaning of its field in the protos, unless `_PATH
 from collections.abc import Mapping
 from typing import Any, Literal, TypedDict
 
-from ._batch import Compression
 from ._producer import AckLevel
 from ._proto import Position, Seconds, get_field, message_class, set_field
 
@@ -43,7 +42,7 @@ class TopicOptions(TypedDict, total=False):
     declared_lost_below: int | None
     partitions_lost_below: Mapping[int, int] | None
     default_ttl: Seconds | None
-    compression: Compression | Literal["gzip", "snappy"] | None
+    compression: Literal["lz4", "zstd", "gzip", "snappy"] | None
     kafka_local_acks: bool | None
     kafka_settings: Mapping[str, str] | None
 
