@@ -25,12 +25,16 @@ pub(super) struct Destination {
 }
 
 impl Destination {
-    /// Returns the error of a batch that was not sent. As in Kafka, a missing partition takes precedence over the size, and
-    /// over an earlier failure. Only the push server can confirm that it is missing, so this alone rejects no batch.
+    /// Returns the error of a batch that was not sent. As in Kafka, a missing partition takes precedence over the size, the
+    /// codec and an earlier failure. Only the push server can confirm that it is missing, so this alone rejects no batch.
     pub(super) fn refine(self, partition: i32, failure: Failure) -> Failure {
         let is_missing = i64::from(partition) >= i64::from(self.partitions);
-        if is_missing && matches!(failure.code, ErrorCode::MESSAGE_TOO_LARGE | ErrorCode::NOT_ENOUGH_REPLICAS)
-        {
+        let later = [
+            ErrorCode::MESSAGE_TOO_LARGE,
+            ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
+            ErrorCode::NOT_ENOUGH_REPLICAS,
+        ];
+        if is_missing && later.contains(&failure.code) {
             let message =
                 format!("partition is {partition}, but the topic has {} partitions", self.partitions);
             return Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, message);
