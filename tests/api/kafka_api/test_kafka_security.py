@@ -150,6 +150,9 @@ def test_changes_and_denials_are_audited(processes):
         done = [app.commit("app.g", "app.t", 1), app.grow("app.t", 2), app.alter("app.t", {"retention.ms": "60000"})]
         done += [app.trim("app.t", 1).error_code, app.DeleteGroups(groups_names=["app.g"]).results[0].error_code, app.delete("app.t")]
         assert done == ["NONE"] * len(done)
+        member = dict(session_timeout_ms=60_000, rebalance_timeout_ms=60_000, member_id="", protocol_type="consumer")
+        assert app.JoinGroup(version=3, group_id="app.busy", protocols=[{"name": "range", "metadata": b""}], **member).error_code == "NONE"
+        assert app.DeleteGroups(groups_names=["app.busy"]).results[0].error_code == "NON_EMPTY_GROUP"
         assert app.fetch("foreign").error_code == "TOPIC_AUTHORIZATION_FAILED"
 
     def records():
@@ -157,6 +160,7 @@ def test_changes_and_denials_are_audited(processes):
 
     expected = [("CreateTopics", "app.t"), ("CreateTopic", "app.automatic"), ("CreatePartitions", "app.t")]
     expected += [("IncrementalAlterConfigs", "app.t"), ("DeleteRecords", "app.t"), ("DeleteGroups", "app.g"), ("DeleteTopics", "app.t")]
+    expected += [("DeleteGroups", "rejected=app.busy")]
     expected = [(*one, "Ok") for one in expected] + [("Fetch", "foreign", "PermissionDenied")]
     wait_until(lambda: any(one["action"].endswith("Fetch") for one in records()))
     assert [(one["action"].split("/")[-1], one["outcome"]) for one in records()] == [(action, outcome) for action, _, outcome in expected]

@@ -9,6 +9,7 @@ use trunkline_api::v1::{self, GroupError};
 use trunkline_cluster::guard::ClientGuard;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Budget, Caller, Cost, Guard as _};
 use trunkline_types::limits::{
     CONSUMER_GROUP_OVERHEAD_BYTES, OFFSET_METADATA_BYTES_MAX, OFFSET_OVERHEAD_BYTES, OFFSETS_BYTES_MAX,
@@ -193,12 +194,16 @@ impl OffsetHandler {
             return Ok(v1::DeleteOffsetsResponse { error: response.error, errors: Vec::new() });
         }
         let subscribed = BTreeSet::from_iter(response.subscribed_topic_ids);
-        let errors = resolved.into_iter().map(|result| match result {
+        let errors = Vec::from_iter(resolved.into_iter().map(|result| match result {
             Ok(id) if subscribed.contains(&id.0) => GroupError::GroupSubscribedToTopic,
             Ok(_) => GroupError::Unspecified,
             Err(error) => error,
-        });
-        Ok(v1::DeleteOffsetsResponse { errors: errors.map(i32::from).collect(), ..Default::default() })
+        }));
+        if errors.iter().any(|error| *error != GroupError::Unspecified) {
+            record_rejection(caller, name);
+        }
+        let errors = errors.into_iter().map(i32::from).collect();
+        Ok(v1::DeleteOffsetsResponse { errors, ..Default::default() })
     }
 
     pub(super) async fn delete_consumer_group(
@@ -225,12 +230,21 @@ impl OffsetHandler {
         let response = self.client.change(name, principal_tag(caller), change, deadline).await?;
         match response.outcome() {
             ConsumerGroupOutcome::Done => Ok(response),
-            ConsumerGroupOutcome::Rejected if response.error() != GroupError::Unspecified => Ok(response),
+            ConsumerGroupOutcome::Rejected if response.error() != GroupError::Unspecified => {
+                record_rejection(caller, name);
+                Ok(response)
+            }
             ConsumerGroupOutcome::NotFound => Err(PopError::NoConsumerGroup(name.clone())),
             ConsumerGroupOutcome::Full => Err(PopError::ConsumerGroupsFull),
             _ => Err(PopError::MalformedResponse("outcome")),
         }
     }
+}
+
+/// Adds to the call's audit record that a change was rejected, wholly or in part. Its outcome does not show that, because
+/// the error is a field of a successful response.
+fn record_rejection(caller: &Caller, name: &ConsumerGroupName) {
+    caller.add_to_record(|| target("rejected", name.as_str()));
 }
 
 fn to_stored(topic: TopicId, offset: v1::CommittedOffset) -> StoredOffset {
