@@ -290,8 +290,8 @@ impl Restorer {
             topic,
             compression: match found.topic.options.as_ref().map(v1::TopicOptions::compression) {
                 // The producers may have compressed the messages. Without compression, they could exceed the disk, or
-                // expire by `retention_bytes`.
-                None | Some(v1::Compression::Unspecified) => v1::Compression::Zstd,
+                // expire by `retention_bytes`. gzip is the only codec that all of Kafka's clients can read.
+                None | Some(v1::Compression::Unspecified) => v1::Compression::Gzip,
                 Some(compression) => compression,
             },
             principal: None,

@@ -262,7 +262,7 @@ async fn backup_calls_use_the_partition_that_they_name() {
 #[tokio::test(start_paused = true)]
 async fn restored_batch_has_one_due_time_and_is_compressed() {
     check_restored_batches(v1::Compression::Lz4, v1::Compression::Lz4).await;
-    check_restored_batches(v1::Compression::Unspecified, v1::Compression::Zstd).await;
+    check_restored_batches(v1::Compression::Unspecified, v1::Compression::Gzip).await;
 }
 
 async fn check_restored_batches(option: v1::Compression, expected: v1::Compression) {
