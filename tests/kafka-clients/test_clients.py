@@ -7,14 +7,17 @@ ends, it commits and exits. It reports these events, one per line:
     produced PARTITION OFFSET VALUE, received PARTITION OFFSET VALUE
 """
 
+import contextlib
 import functools
 import shutil
+import signal
 import time
 
 import pytest
 from client import wait_until
 from cluster import DATACENTERS, Dev, Processes
-from kafka_api.wire import port_for
+from kafka_api.libraries import LIBRARIES, Consumer, Producer
+from kafka_api.wire import connect, port_for
 from kafka_programs import APACHE_KAFKA, HERE, PATIENCE, Program, Tools, run
 
 TOPIC, GROUP, PARTITIONS = "orders", "billing", 3
@@ -45,11 +48,11 @@ def command(tmp_path_factory):
 
 
 class Application(Program):
-    def __init__(self, cluster, name, command, datacenter, *settings):
+    def __init__(self, cluster, name, command, datacenter, *settings, topic=TOPIC, group=GROUP):
         # KafkaJS reconnects only to its bootstrap addresses once it has lost all connections.
         brokers = DATACENTERS if name == "kafkajs" else [datacenter]
         addresses = ",".join(port_for(cluster, broker, datacenter) for broker in brokers)
-        super().__init__(cluster, name, [*command, addresses, TOPIC, GROUP, *settings])
+        super().__init__(cluster, name, [*command, addresses, topic, group, *settings])
         self.sent = []
 
     def records(self, event):
@@ -146,3 +149,56 @@ def test_static_member_moves_to_another_datacenter_without_a_rebalance(command, 
     moved.wait_for(lambda: moved.records("received") and len(moved.records("received") + other.records("received")) == 20)
     assert moved.find(r"assigned (\d+)") == ["1"]
     assert other.find(r"assigned (\d+)") == assignments
+
+
+def seconds_until(conditions, timeout):
+    """Returns the time from now at which each condition first holds, or None if it has not by `timeout`."""
+    began, times = time.monotonic(), dict.fromkeys(conditions)
+
+    def is_done():
+        times.update({name: round(time.monotonic() - began) for name, holds in conditions.items() if times[name] is None and holds()})
+        return None not in times.values() or time.monotonic() - began > timeout
+
+    wait_until(is_done, timeout + PATIENCE)
+    return times
+
+
+@pytest.mark.parametrize("is_tuned", [False, True], ids=["defaults", "suggested"])
+def test_timeouts_of_a_silent_broker_and_a_dead_member(command, processes, is_tuned, capsys):
+    """Prints the figures of "Timeouts" in docs/guides/kafka.md."""
+    java, conditions = command("java"), {}
+    with connect(processes.launch(kafka=True)) as nyc, contextlib.ExitStack() as stack:
+        assert {nyc.create(topic, 2) for topic in ("java", "members", *LIBRARIES)} == {"NONE"}
+        settings = ["request.timeout.ms=10000", "session.timeout.ms=20000"] * is_tuned
+        program = Application(processes, "java", java, "sea", *settings, topic="java", group="java")
+        dead, survivor = (Application(processes, name, java, "nyc", *settings, topic="members") for name in ("dead", "survivor"))
+        clients, writer = {}, stack.enter_context(Producer("librdkafka", processes.kafka("nyc")))
+        for name in LIBRARIES:
+            timeout = {"socket_timeout_ms" if name == "librdkafka" else "request_timeout_ms": 10_000} if is_tuned else {}
+            producer = stack.enter_context(Producer(name, processes.kafka("sea"), **timeout, **{"enable_idempotence": True} if is_tuned else {}))
+            session = {"session_timeout_ms": 9_000 if name == "kafka-python" else 20_000} if is_tuned else {}
+            clients[name] = producer, stack.enter_context(Consumer(name, processes.kafka("sea"), name, **timeout, **session))
+            producer.write(name, b"before")
+            clients[name][1].read(1)
+        program.send(1)
+        program.wait_for_all()
+        survivor.wait_for(lambda: survivor.find(r"assigned (\d+)")[-1:] == dead.find(r"assigned (\d+)")[-1:] == ["1"])
+
+        dead.process.kill()
+        for name in processes.nodes_in("sea"):
+            processes.signal(name, signal.SIGSTOP)
+            stack.callback(processes.signal, name, signal.SIGCONT)
+        program.send(1)
+        conditions["dead member"] = lambda: survivor.find(r"assigned (\d+)")[-1] == "2"
+        conditions["java writes"] = lambda: len(program.records("produced")) == 2
+        conditions["java reads"] = lambda: len({*program.records("received")}) == 2
+        for name, (producer, consumer) in clients.items():
+            result = producer.send(name, b"after")
+            conditions[f"{name} writes"] = lambda result=result: result.done() and not result.exception()
+            conditions[f"{name} reads"] = lambda consumer=consumer: any(one.value != b"before" for one in consumer.records)
+            # This record does not depend on the producer above.
+            writer.send(name, b"from nyc")
+        times = seconds_until(conditions, 150)
+    with capsys.disabled():
+        print(f"\nseconds, with the {'suggested' if is_tuned else 'default'} timeouts: {times}")
+    assert not is_tuned or None not in times.values()
