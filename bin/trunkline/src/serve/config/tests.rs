@@ -213,7 +213,9 @@ fn systemd_configs_match_maps() {
 fn compose(role: Role) -> Config {
     let file = format!("../../deploy/compose/config/{role}.toml");
     let mut set = vec!["node.datacenter=nyc".to_owned(), format!("advertise.{role}=nyc-{role}-1:1")];
-    set.extend((role == Role::Pop).then(|| "advertise.push=nyc-pop-1:2".to_owned()));
+    if role == Role::Pop {
+        set.extend(["advertise.push=nyc-pop-1:2", "kafka.brokers=nyc=127.0.0.1:9092"].map(str::to_owned));
+    }
     read_file(Path::new(&file), &set).expect("a valid file")
 }
 
