@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use trunkline_api::Code;
 use trunkline_kafka_wire::ErrorCode;
 use trunkline_kafka_wire::messages::{
     AlterConfigsRequest, AlterConfigsResponse, ConfigChange, ConfigQuery, ConfigSynonym,
@@ -180,7 +181,12 @@ async fn alter(call: &Call, topics: &Topics, changes: ResourceChanges, mode: Mod
         return reject(ErrorCode::INVALID_REQUEST, "only the settings of topics can be changed in Trunkline");
     }
     let _lock = topics.lock(call, &changes.resource_name).await?;
-    let old = Settings::of(&options_to_change(call, &changes.resource_name).await?);
+    let options = options_to_change(call, &changes.resource_name).await;
+    // As in Kafka, an invalid setting takes precedence over a missing topic.
+    if options.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
+        changed(Settings::default(), &changes.configs)?;
+    }
+    let old = Settings::of(&options?);
     let new = changed(if mode.replaces_all { Settings::default() } else { old.clone() }, &changes.configs)?;
     let paths = new.update_mask(&old);
     if !mode.validate_only && !paths.is_empty() {
