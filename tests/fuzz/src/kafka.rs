@@ -46,7 +46,7 @@ pub(crate) fn request(input: &mut Input<'_>) {
     APIS[input.below(APIS.len())](input);
 }
 
-/// Checks that a request has no more array elements than bytes, which bounds its memory, and that its encoding is stable.
+/// Checks that a decoded request has at most one array element per input byte, and survives encoding and decoding unchanged.
 fn round_trip<Q: Request>(input: &mut Input<'_>) {
     let version = input.pick(Q::KEY.versions()).expect("an API has a version");
     let decode = |bytes: &[u8]| decode_request::<Q>(version, Bytes::copy_from_slice(bytes), ENTRIES_MAX);

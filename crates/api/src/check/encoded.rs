@@ -46,8 +46,8 @@ pub fn whole_batch(batch: &EncodedBatch, inline_max: u64) -> Result<(RecordBatch
     Ok((parsed, records))
 }
 
-/// Returns the only record of a batch if its value has more than `inline_max` bytes, and it has no more headers than any
-/// record may have.
+/// Returns the record of a batch that has exactly one, with a value of more than `inline_max` bytes. Returns `None` for
+/// other batches, and if the record exceeds the limit on headers.
 pub fn large_record(records: &Records, inline_max: u64) -> Option<Message> {
     let record = records.get(0);
     let is_large = records.count() == 1 && record.value?.len() as u64 > inline_max;

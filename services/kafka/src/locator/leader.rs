@@ -1,4 +1,4 @@
-//! Chooses the broker that the clients of one home use, and the brokers that they are told of.
+//! Chooses the leader for the clients of one home datacenter, and the brokers that Metadata lists.
 
 use std::time::Duration;
 

@@ -37,7 +37,7 @@ const CONTESTED_AFTER: u32 = 2;
 /// group's name.
 type Takeover = (Option<u64>, u64);
 
-/// What a scan found for a consumer group whose group coordinator is a live server in another datacenter.
+/// The last seen fencing token of a consumer group that another datacenter coordinates. Used to detect a contested one.
 #[derive(Clone, Copy)]
 struct Observation {
     token: u64,

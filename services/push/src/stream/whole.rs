@@ -17,7 +17,7 @@ use crate::progress::MessageResult;
 /// Once this many partitions of a stream are stopped, all are.
 const STOPPED_MAX: usize = 1_024;
 
-/// The partitions in which a stream stores no more batches. Clones share them.
+/// The partitions in which a stream's later batches are rejected, to keep their order. Clones share the set.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoppedPartitions(Arc<Mutex<BTreeSet<(TopicName, u32)>>>);
 

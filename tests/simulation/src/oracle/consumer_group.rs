@@ -46,7 +46,7 @@ pub struct OffsetRead {
     pub commit: Option<usize>,
 }
 
-/// What a member has learned about a group generation.
+/// One member's view of a group generation.
 #[derive(Clone, Debug)]
 pub struct GenerationSeen {
     /// The group generation.

@@ -170,7 +170,7 @@ impl Response {
         (0..self.cursors.len()).filter_map(|index| self.wanted_of(index)).collect()
     }
 
-    /// Returns up to `count_max` reads that need not wait, but no more than can fill the response.
+    /// Returns up to `count_max` reads that can be served at once. Stops early when they would fill the response.
     pub(super) fn next_reads(&self, count_max: usize) -> Vec<Wanted> {
         let (mut reads, mut bytes) = (Vec::new(), 0_u64);
         for (index, cursor) in self.cursors.iter().enumerate() {
