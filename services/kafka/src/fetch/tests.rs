@@ -3,7 +3,7 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use trunkline_api::batch::{BatchError, header_timestamp_ms};
+use trunkline_api::batch::{BatchError, RecordBatch, header_timestamp_ms};
 use trunkline_api::v1::pop_service;
 use trunkline_rpc::{Receiver, Responder, Router};
 

@@ -577,6 +577,11 @@ mod tests {
         let value = runs_value(&[plain, producer_seq]);
         assert_eq!(value[..], [&[2, 7, 2, 0, 1, 5, 0xac, 2, 1, 1][..], &[7; 16], &[9, 0, 0]].concat());
         assert_eq!(decode_runs(&value), Some(vec![plain, producer_seq]));
+    }
+
+    #[test]
+    fn golden_bytes_of_large_payloads() {
+        let incarnation = Incarnation { counter: 3, random: 4 };
         let (number, next) = (PayloadNo::new(incarnation, 7), PayloadNo::new(incarnation, 8));
         assert_eq!(chunk_key(number, 5)[..], [0, 0, 0, 3, 0, 0, 0, 7, 0, 0, 0, 5]);
         assert_eq!(chunks_end_key(number), chunk_key(next, 0));
