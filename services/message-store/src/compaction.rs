@@ -145,7 +145,7 @@ impl Supervisor {
         let corrupt_blocks = rpc.scrubber.take_corrupt_key_blocks();
         let (mut unused, mut bytes, mut lag, mut waiting) =
             (BTreeSet::from_iter(tasks.keys().copied()), 0, 0, Duration::ZERO);
-        for (topic, readable_end, compaction) in listed {
+        for (topic, readable_end, compaction, options_version) in listed {
             unused.remove(&topic);
             let start = || {
                 let partition =
@@ -159,7 +159,7 @@ impl Supervisor {
             let partition = lock(&self.partitions).entry(topic).or_insert_with(start).clone();
             let index = partition.index();
             corrupt_blocks.iter().for_each(|key| index.on_corrupt_block(key));
-            partition.update(readable_end, compaction);
+            partition.update(readable_end, compaction, options_version);
             bytes += index.disk_bytes();
             lag += readable_end.saturating_since(index.totals().end);
             waiting = waiting.max(partition.waiting());

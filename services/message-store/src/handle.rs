@@ -13,7 +13,7 @@ use crate::catchup::input::CatchUpInput;
 use crate::change::input::ChangeInput;
 use crate::delay::input::IndexWrite;
 use crate::error::WorkerStopped;
-use crate::read::input::{DescribeInput, MeasureInput, ReadInput};
+use crate::read::input::{DescribeInput, MeasureInput, ReadInput, SizeInput};
 use crate::repair::input::RepairInput;
 
 use crate::replication::input::ReplicationInput;
@@ -43,6 +43,7 @@ pub(crate) enum Input {
     Repair(RepairInput),
     Replication(ReplicationInput),
     Sequencing(SequencingInput),
+    Size(SizeInput),
 }
 
 macro_rules! impl_from {
@@ -66,7 +67,8 @@ impl_from!(
     Read(ReadInput),
     Repair(RepairInput),
     Replication(ReplicationInput),
-    Sequencing(SequencingInput)
+    Sequencing(SequencingInput),
+    Size(SizeInput)
 );
 
 /// Sends input to the worker. Cheap to clone.

@@ -277,6 +277,9 @@ impl Worker {
             Input::Read(input) => {
                 self.readers.on_input(store, &|group| self.catch_up.is_copying(group), input)
             }
+            Input::Size(input) => {
+                let _ = input.reply.send(self.sizes.bytes_from(store, input.topic, input.from));
+            }
             Input::Repair(input) => repair::on_input(store, input),
             Input::Replication(input) => self.replication.on_input(store, blobs, input),
             Input::Sequencing(input) => {

@@ -109,13 +109,14 @@ fn to_response(
     let is_delayed = receipt.topic.is_delay_log();
     let state = match status.sequenced {
         _ if status.duplicate => ReceiptState::Duplicate,
+        // A replica that has forgotten a discarded fenced push reports it as expired.
+        None if status.never_stored => ReceiptState::NeverStored,
         // A delay log is trimmed only after its messages have got their IDs in the topic, or were cancelled.
         _ if status.expired && is_delayed => ReceiptState::Released,
         _ if status.expired => ReceiptState::Expired,
         Some(id) if id.0 == 0 => ReceiptState::TopicDeleted,
         Some(_) if is_delayed => ReceiptState::Scheduled,
         Some(_) => ReceiptState::Ordered,
-        None if status.never_stored => ReceiptState::NeverStored,
         // A replica that did not respond may know the ID. A record that is on any disk will get one in any
         // case.
         None if !status.on_disk.is_empty() || status.responded == status.queried => ReceiptState::Pending,
@@ -192,6 +193,10 @@ mod tests {
             (
                 RecordStatus { expired: true, sequenced: Some(MessageId(7)), responded: 1, ..none.clone() },
                 Some(ReceiptState::Expired),
+            ),
+            (
+                RecordStatus { never_stored: true, expired: true, ..none.clone() },
+                Some(ReceiptState::NeverStored),
             ),
             (RecordStatus { never_stored: true, responded: 1, ..none }, Some(ReceiptState::NeverStored)),
         ];

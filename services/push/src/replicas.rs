@@ -304,6 +304,14 @@ mod tests {
         }
     }
 
+    /// The record may be that of a discarded fenced push.
+    #[test]
+    fn expired_record_without_an_id_is_no_success() {
+        let mut status = RecordStatus::default();
+        status.merge("nyc".into(), &ResolveResponse { expired: true, ..ResolveResponse::default() });
+        assert!(outcomes(&status, AckLevel::Ordered, 3).is_none());
+    }
+
     #[test]
     fn discarded_record_ends_the_poll_as_not_stored() {
         let mut status = RecordStatus::default();

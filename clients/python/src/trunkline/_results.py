@@ -109,7 +109,10 @@ class CancelResult:
 
 @dataclass(frozen=True)
 class Receipt:
-    """The state of a pushed message, its partition, its ID if it is known, and the datacenters that store it."""
+    """The state of a pushed message, its partition, its ID if it is known, and the datacenters that store it.
+
+    On a compacted topic, "expired" without an ID does not prove that the push succeeded.
+    """
 
     state: Literal[
         "pending", "ordered", "topic-deleted", "never-stored", "duplicate", "expired", "scheduled", "released"

@@ -15,6 +15,8 @@ use super::topics::{Topic, TopicTable};
 
 /// Another store may replace an unfinished compaction that has made no progress for this many milliseconds.
 const TAKEOVER_AFTER_MS: u64 = 60_000;
+/// The number of compactions that can be abandoned in a row before [`CompactionState::retry_at_ms`] delays the next one.
+const PROMPT_RETRIES: u64 = 3;
 /// The record numbers of a compaction start at its serial number, shifted left by this many bits.
 const NUMBER_SHIFT: u32 = 32;
 /// The highest serial number whose record numbers are valid producer sequence numbers.
@@ -127,6 +129,19 @@ impl CompactionState {
         self.serial <= SERIAL_MAX
     }
 
+    /// Returns the retention time before which no store may begin. Abandoned copies that follow the current compaction stay
+    /// until another one finishes. The delay therefore doubles with each attempt, which allows about 25 in a year.
+    fn retry_at_ms(&self) -> u64 {
+        let Some((current, last)) = self.current.zip(self.unfinished) else { return 0 };
+        let attempts = self.serial.saturating_sub(self.finished_number >> NUMBER_SHIFT);
+        match attempts.checked_sub(PROMPT_RETRIES + 1) {
+            Some(doublings) if last.first_position > current.end_position => {
+                last.active_ms.saturating_add(TAKEOVER_AFTER_MS << doublings.min(32))
+            }
+            _ => 0,
+        }
+    }
+
     /// Returns the number of `finishes` whose tombstones may be removed at `now_ms`.
     fn old_finishes(&self, policy: CompactionPolicy, now_ms: u64) -> usize {
         self.finishes.partition_point(|(_, at_ms)| at_ms.saturating_add(policy.tombstone_ms) <= now_ms)
@@ -149,7 +164,8 @@ impl Topic {
     /// Returns the bounds of a compaction that `store` begins at retention time `now_ms`, if every datacenter has the IDs
     /// below `replicated_below`.
     ///
-    /// Returns `None` if the partition is not compacted, no message can be covered, or another store is compacting it.
+    /// Returns `None` if the partition is not compacted, no message can be covered, another store is compacting it, or
+    /// several attempts have failed recently.
     pub fn plan_compaction(
         &self,
         store: NodeId,
@@ -158,6 +174,9 @@ impl Topic {
     ) -> Option<CompactionBounds> {
         let (policy, none) = (self.retention.compaction?, CompactionState::default());
         let state = self.compaction.as_deref().unwrap_or(&none);
+        if now_ms < state.retry_at_ms() {
+            return None;
+        }
         let is_taken = state.unfinished.is_some_and(|other| {
             other.store != store && now_ms < other.active_ms.saturating_add(TAKEOVER_AFTER_MS)
         });

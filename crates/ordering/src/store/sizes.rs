@@ -155,6 +155,15 @@ impl SizeTracker {
         scale(self.bytes.saturating_sub(expired), ids.end.saturating_since(ids.start), counted)
     }
 
+    /// Returns the size in bytes of the chunks that start at `from` or later. It never exceeds the size of those messages,
+    /// and is therefore 0 if the topic has no retention size, or needs a recount.
+    pub fn bytes_from(&self, from: MessageId) -> u64 {
+        if self.limit == 0 || self.needs_recount() {
+            return 0;
+        }
+        self.chunks.iter().filter(|chunk| chunk.first >= from).map(|chunk| chunk.bytes).sum()
+    }
+
     /// Stops tracking the messages with IDs below `below`, because they have expired. Sizes are summed in chunks of
     /// consecutive messages, and a chunk is dropped only once all its messages have expired.
     pub fn trim(&mut self, below: MessageId) {
@@ -203,6 +212,7 @@ mod tests {
         (0..2_000).for_each(|_| sizes.add(1, KIB));
         let oldest = sizes.take_unsaved()[0];
         assert_eq!((oldest.first, oldest.end, oldest.bytes), (MessageId(5), MessageId(21), 16 * KIB));
+        assert_eq!([5, 6].map(|from| sizes.bytes_from(MessageId(from))), [2_000 * KIB, 1_984 * KIB]);
         let excess_below = sizes.excess_below();
         let kept = (MessageId(2_005) - excess_below) * KIB;
         assert!((1 << 20..(1 << 20) + 17 * KIB).contains(&kept), "{kept} bytes are kept");

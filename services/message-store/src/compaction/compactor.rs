@@ -40,8 +40,14 @@ const SLOW_SCAN: Duration = Duration::from_secs(10);
 const FINISH_DELAY_MIN: Duration = Duration::from_millis(20);
 /// The shortest pause after a failure before `begin`.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// A partition is compacted when it exceeds `retention_bytes` by the limit divided by this number. A lower slack would
+/// copy a full partition more often.
+const SIZE_SLACK_DIVISOR: u64 = 4;
 /// The longest pause after a failed copy.
 const BACKOFF_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// A partition's `retention_bytes`, its first ID that has not expired, and its first ID that is not readable.
+type SizeState = (u64, MessageId, MessageId);
 
 struct Compactor<'a> {
     partition: &'a Partition,
@@ -54,10 +60,10 @@ struct Compactor<'a> {
     backoff: Duration,
     /// The duration of the last scan.
     scan_took: Duration,
-    /// The topic's `retention_bytes` at the last step, or `u64::MAX` for no limit.
-    bytes_limit: u64,
-    /// Whether that limit has been lowered since the compaction.
-    is_limit_lowered: bool,
+    /// The state in which the partition was last found above its size limit.
+    oversized: Option<SizeState>,
+    /// The value of `oversized` before the last compaction. A further one in the same state would free nothing.
+    settled: Option<SizeState>,
 }
 
 /// Runs until the partition's task is stopped.
@@ -82,31 +88,36 @@ impl<'a> Compactor<'a> {
             scan_wanted_at: None,
             backoff: Duration::ZERO,
             scan_took: Duration::ZERO,
-            bytes_limit: 0,
-            is_limit_lowered: false,
+            oversized: None,
+            settled: None,
         }
     }
 
     async fn step(&mut self) -> Result<(), CompactionError> {
         let partition = self.partition;
+        let revision = partition.revision();
+        let now =
+            Observed { at: Instant::now(), totals: partition.index().totals(), is_idle: partition.is_idle() };
+        if !self.trigger.wants_view(now, revision) {
+            return Ok(());
+        }
         let view = self.view().await?;
         if end_position(view.compaction) != self.after {
-            *self =
-                Self { bytes_limit: self.bytes_limit, ..Self::new(partition, end_position(view.compaction)) };
+            *self = Self { settled: self.oversized, ..Self::new(partition, end_position(view.compaction)) };
             partition.set_due(false);
-        }
-        let limit = if view.options.retention_bytes == 0 { u64::MAX } else { view.options.retention_bytes };
-        if limit < std::mem::replace(&mut self.bytes_limit, limit) && view.compaction.is_some() {
-            // Only a compaction applies the limit to the compacted part.
-            (self.trigger, self.is_limit_lowered) = (Trigger::default(), true);
         }
         if !is_current(&partition.index(), view.compaction) {
             return Ok(());
         }
-        let now =
-            Observed { at: Instant::now(), totals: partition.index().totals(), is_idle: partition.is_idle() };
+        // The index may have been replaced meanwhile.
+        let now = Observed { totals: partition.index().totals(), ..now };
+        let is_oversized = self.check_size(&view).await?;
+        if is_oversized {
+            self.trigger = Trigger::default();
+        }
         let lag_max = view.options.compaction_lag_max.and_then(to_std).unwrap_or(Duration::MAX);
         let interval = lag_max.min(view.options.tombstone_age()).min(PLAN_INTERVAL_MAX);
+        self.trigger.on_view(revision, interval);
         if !self.trigger.wants_plan(now, interval) {
             return Ok(());
         }
@@ -126,15 +137,15 @@ impl<'a> Compactor<'a> {
             sleep_until(turn_at).await;
             return Ok(());
         }
-        let expired = self.expired_copies(view.compaction).await?;
+        let unused = self.unused_copies(view.compaction).await?;
         let index = self.index_at(plan.below).await?;
         let turn = partition.context.index_turns.take().await;
         let (started, snapshot) = (Instant::now(), index.snapshot());
         let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
         let mut estimate = Estimate::scan(&snapshot, plan, compacted_below).await?;
         drop((turn, snapshot, index));
-        estimate.add_expired(expired);
-        estimate.is_required |= self.is_limit_lowered && estimate.kept_bytes > limit;
+        estimate.add_expired(unused);
+        estimate.is_required |= is_oversized;
         let (took, is_due) = (started.elapsed(), estimate.is_due(now.is_idle));
         self.scan_took = took;
         partition.set_due(is_due);
@@ -146,11 +157,28 @@ impl<'a> Compactor<'a> {
         Ok(())
     }
 
-    /// Returns the number of messages that `compaction` has kept, and that have expired since.
-    async fn expired_copies(&self, compaction: Option<Compaction>) -> Result<u64, StoreError> {
+    /// Returns whether the partition needs a compaction, because only that applies the size limit to its compacted part.
+    async fn check_size(&mut self, view: &PartitionView) -> Result<bool, StoreError> {
+        let limit = view.options.retention_bytes;
+        let state = Some((limit, view.earliest, view.readable_end));
+        if limit == 0 || view.compaction.is_none() || state == self.settled {
+            return Ok(false);
+        }
+        let bytes = self.partition.context.rpc.bytes_from(self.partition.topic, MessageId(0)).await?;
+        let is_oversized = bytes.saturating_sub(limit) > limit / SIZE_SLACK_DIVISOR;
+        self.oversized = state.filter(|_| is_oversized);
+        Ok(is_oversized)
+    }
+
+    /// Returns the number of copies that only another compaction frees: those of `compaction` that have expired, and those
+    /// of abandoned compactions after it.
+    async fn unused_copies(&self, compaction: Option<Compaction>) -> Result<u64, StoreError> {
         let Some(compaction) = compaction else { return Ok(0) };
-        let log = CompactedLog::new(&self.partition.context.rpc, self.partition.topic, compaction);
-        Ok(log.position_of(compaction.earliest).await?.saturating_since(compaction.first_position))
+        let (rpc, topic) = (&self.partition.context.rpc, self.partition.topic);
+        let unexpired = CompactedLog::new(rpc, topic, compaction).position_of(compaction.earliest).await?;
+        let log = rpc.partition(topic.compacted_log()).await?;
+        let abandoned = log.map_or(0, |log| log.readable_end.saturating_since(compaction.end_position));
+        Ok(unexpired.saturating_since(compaction.first_position) + abandoned)
     }
 
     /// Compacts the partition. With `early`, it selects the messages by these bounds, before it begins.

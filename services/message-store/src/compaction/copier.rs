@@ -85,10 +85,15 @@ pub(super) async fn copy(
         return Err(CompactionError::Outdated);
     }
     writer.drain().await?;
+    // The later messages count toward the size limit too. A limit of 0 would mean none.
+    let limit = match options.retention_bytes {
+        0 => 0,
+        limit => limit.saturating_sub(partition.context.rpc.bytes_from(partition.topic, below).await?).max(1),
+    };
     let finish = FinishCompaction {
         first_number: plan.first_number,
         count: writer.next_number - plan.first_number,
-        excess_below: writer.boundaries.excess_below(options.retention_bytes).0,
+        excess_below: writer.boundaries.excess_below(limit).0,
         bytes_limit: options.retention_bytes,
     };
     Ok((finish, removed))

@@ -34,6 +34,8 @@ struct State {
     written_at: Instant,
     compaction: Option<Compaction>,
     due_since: Option<Instant>,
+    options_version: u64,
+    revision: u64,
 }
 
 /// A compacted partition. [`Self::follow`] and [`Self::maintain`] must run in the same task.
@@ -74,7 +76,15 @@ impl Partition {
         Self {
             context,
             topic,
-            state: Mutex::new(State { index, readable_end, written_at, compaction, due_since: None }),
+            state: Mutex::new(State {
+                index,
+                readable_end,
+                written_at,
+                compaction,
+                due_since: None,
+                options_version: 0,
+                revision: 0,
+            }),
             follow_wanted: Notify::new(),
             maintenance_wanted: Notify::new(),
             advanced: watch::Sender::new(()),
@@ -83,6 +93,11 @@ impl Partition {
 
     pub(super) fn index(&self) -> Arc<KeyIndex> {
         lock(&self.state).index.clone()
+    }
+
+    /// Returns a number that changes with the partition's readable IDs, its compaction and its options.
+    pub(super) fn revision(&self) -> u64 {
+        lock(&self.state).revision
     }
 
     pub(super) fn is_idle(&self) -> bool {
@@ -101,9 +116,20 @@ impl Partition {
     }
 
     /// Takes the partition's latest state, and wakes the parts of its task that have work.
-    pub(super) fn update(&self, readable_end: MessageId, compaction: Option<Compaction>) {
+    pub(super) fn update(
+        &self,
+        readable_end: MessageId,
+        compaction: Option<Compaction>,
+        options_version: u64,
+    ) {
         {
             let mut state = lock(&self.state);
+            if (state.readable_end, state.compaction, state.options_version)
+                != (readable_end, compaction, options_version)
+            {
+                state.revision += 1;
+            }
+            state.options_version = options_version;
             if std::mem::replace(&mut state.readable_end, readable_end) != readable_end {
                 state.written_at = Instant::now();
             }

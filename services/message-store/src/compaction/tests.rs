@@ -205,6 +205,9 @@ async fn trigger_scans_again_only_after_a_relevant_change() {
     }
     let minute = Duration::from_secs(60);
     assert!(!trigger.wants_plan(idle, minute) && trigger.wants_plan(later, minute));
+    trigger.on_view(7, minute);
+    let views = [(idle, 7), (idle, 8), (later, 7)].map(|(now, revision)| trigger.wants_view(now, revision));
+    assert_eq!(views, [false, true, true]);
 }
 
 #[test]

@@ -32,11 +32,23 @@ struct Scan {
 /// The plans and scans of one partition since its last compaction.
 #[derive(Debug, Default)]
 pub(super) struct Trigger {
+    /// The partition's revision when its state was last read, and the interval between plans that its options gave.
+    viewed: Option<(u64, Duration)>,
     planned: Option<Observed>,
     scan: Option<Scan>,
 }
 
 impl Trigger {
+    /// Returns whether to read the partition's state. An idle partition does so only before a plan.
+    pub(super) fn wants_view(&self, now: Observed, revision: u64) -> bool {
+        self.viewed.is_none_or(|(viewed, interval)| viewed != revision || self.wants_plan(now, interval))
+    }
+
+    /// Records that the partition's state was read at `revision`.
+    pub(super) fn on_view(&mut self, revision: u64, interval: Duration) {
+        self.viewed = Some((revision, interval));
+    }
+
     /// Returns whether to ask for a plan, which is needed at least once per `interval`.
     pub(super) fn wants_plan(&self, now: Observed, interval: Duration) -> bool {
         let Some(planned) = self.planned else { return true };

@@ -16,7 +16,7 @@ use trunkline_wire::internal::{ReadRequest, ReadResponse};
 pub(crate) use self::log::CompactedLog;
 pub(crate) use self::spans::BatchSpans;
 use crate::error::StoreError;
-use crate::read::input::ReadInput;
+use crate::read::input::{ReadInput, SizeInput};
 use crate::rpc_context::RpcContext;
 use crate::state::StoreState;
 
@@ -31,8 +31,8 @@ pub(crate) struct PartitionView {
     pub(crate) options: TopicOptions,
 }
 
-/// A partition, its first ID that is not readable, and its latest compaction.
-pub(crate) type CompactedPartition = (TopicId, MessageId, Option<Compaction>);
+/// A partition, its first ID that is not readable, its latest compaction, and a number that changes with its options.
+pub(crate) type CompactedPartition = (TopicId, MessageId, Option<Compaction>, u64);
 
 impl RpcContext {
     /// Returns `None` if the partition is unknown or deleted, or if this store is not one of its replicas.
@@ -49,6 +49,11 @@ impl RpcContext {
     /// being restored.
     pub(crate) async fn compacted_partitions(&self) -> Result<Vec<CompactedPartition>, StoreError> {
         Ok(self.handle.request(|reply| ReadInput::CompactedPartitions { reply }).await?)
+    }
+
+    /// Returns the size that [`SizeInput`] describes.
+    pub(crate) async fn bytes_from(&self, topic: TopicId, from: MessageId) -> Result<u64, StoreError> {
+        Ok(self.handle.request(|reply| SizeInput { topic, from, reply }).await?)
     }
 
     /// Reads as the `Read` RPC does. Ignores the request's envelope.
@@ -107,8 +112,10 @@ impl CompactedTopics {
             self.ids = compacted.map(|(id, _)| id).collect();
             self.version = Some(topics.options_version());
         }
-        let describe =
-            |&id: &TopicId| served(store, id).map(|topic| (id, topic.watermark() + 1, topic.compaction));
+        let describe = |&id: &TopicId| {
+            served(store, id)
+                .map(|topic| (id, topic.watermark() + 1, topic.compaction, topics.options_version()))
+        };
         self.ids.iter().filter_map(describe).collect()
     }
 }

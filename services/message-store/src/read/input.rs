@@ -58,6 +58,15 @@ pub(crate) enum ReadInput {
     },
 }
 
+/// Asks for the stored bytes of a partition that has a retention size, from the ID `from` on. If that ID precedes the
+/// partition's own log, the result includes an estimate for the whole compacted part. Otherwise it is never too high.
+#[derive(Debug)]
+pub(crate) struct SizeInput {
+    pub(crate) topic: TopicId,
+    pub(crate) from: MessageId,
+    pub(crate) reply: oneshot::Sender<u64>,
+}
+
 /// A request to measure the topics of some buckets for the storage quotas.
 #[derive(Debug)]
 pub(crate) struct MeasureInput {

@@ -143,11 +143,7 @@ impl TopicSizes {
 
     /// Returns the topic's current size and rates, or `None` if its saved sizes are still being loaded.
     pub(crate) fn stats(&mut self, store: &mut StoreState, id: TopicId) -> Option<TopicStats> {
-        for id in [id.compacted_log(), id] {
-            if store.catalog.topic(id).is_some_and(|topic| self.needs_update(id, topic)) {
-                self.update(store, id);
-            }
-        }
+        self.refresh(store, id);
         self.usage.stats(id)
     }
 
@@ -164,6 +160,22 @@ impl TopicSizes {
             return None;
         }
         Some(retained? + self.compacted(store, id).bytes + store.uncounted.bytes(id))
+    }
+
+    /// Handles [`SizeInput`](crate::read::input::SizeInput).
+    pub(crate) fn bytes_from(&mut self, store: &mut StoreState, id: TopicId, from: MessageId) -> u64 {
+        self.refresh(store, id);
+        let Some((state, topic)) = self.topics.get(&id).zip(store.catalog.topic(id)) else { return 0 };
+        let compacted = if from < topic.earliest() { self.compacted(store, id).bytes } else { 0 };
+        compacted + state.sizes.bytes_from(from.max(topic.earliest()))
+    }
+
+    fn refresh(&mut self, store: &mut StoreState, id: TopicId) {
+        for id in [id.compacted_log(), id] {
+            if store.catalog.topic(id).is_some_and(|topic| self.needs_update(id, topic)) {
+                self.update(store, id);
+            }
+        }
     }
 
     /// Returns the size of the readable messages and the largest topic of each bucket that has topics.

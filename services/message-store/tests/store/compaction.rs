@@ -145,3 +145,18 @@ async fn lowered_size_limit_frees_compacted_messages() {
     assert_eq!(compaction.earliest.0, 4);
     assert_eq!(get(&cluster, NYC, topic, "c").await, Some((4, value)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn size_limit_counts_both_parts() {
+    let value = "x".repeat(40_000);
+    let (cluster, topic) = cluster_with(&["a", "a", "b", "c"].map(|key| (key, value.as_str()))).await;
+    cluster.orderer.configure(topic, options(150_000));
+    eventually(TURNS, "the first compaction", async || cluster.orderer.compaction(topic)).await;
+    // No key is replaced, and neither part exceeds the limit alone.
+    push(&cluster, topic, &["d", "e", "f"].map(|key| (key, value.as_str()))).await;
+    let compaction = eventually(TURNS, "a compacted log of four messages", async || {
+        cluster.orderer.compaction(topic).filter(|new| new.end_position - new.first_position == 4)
+    })
+    .await;
+    assert_eq!((compaction.earliest.0, compaction.below.0), (4, 8));
+}

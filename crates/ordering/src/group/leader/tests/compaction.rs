@@ -169,6 +169,25 @@ fn replaced_writer_gets_no_positions() {
 }
 
 #[test]
+fn repeated_failures_are_delayed_and_their_copies_are_trimmed() {
+    let mut fixture = Fixture::new(POLICY);
+    fixture.compact();
+    for delay_ms in [0, 0, 0, 60_000, 120_000] {
+        let (_, number) = fixture.begin(1).unwrap();
+        fixture.copy(ProducerId::COMPACTION, number, 2);
+        fixture.report(&[1, 3]);
+        if delay_ms > 0 {
+            fixture.now_ms += delay_ms - 1;
+            assert_eq!(fixture.begin(1), None);
+            fixture.now_ms += 1;
+        }
+    }
+    fixture.compact();
+    assert_eq!(fixture.ids(), [1, 11, 14, 17]);
+    assert!(fixture.begin(1).is_some());
+}
+
+#[test]
 fn minimum_lag_bounds_a_compaction() {
     let policy = CompactionPolicy { lag_min_ms: 10_000, ..POLICY };
     let mut fixture = Fixture::new(policy);
