@@ -53,14 +53,32 @@ fn messages_below(topic: &GetTopicResponse, partition: usize, end: u64) -> u64 {
     end.min(watermark + 1).saturating_sub(earliest.max(1))
 }
 
+/// Returns the prefix for a number of messages that was computed from IDs, which compaction leaves unused.
+fn at_most(topic: &GetTopicResponse) -> &'static str {
+    if topic.partitions.iter().any(|info| info.compacted_below > 0) { "at most " } else { "" }
+}
+
+/// Returns the number of the retained messages of all partitions, or an upper bound if there are no statistics.
+fn message_count(topic: &GetTopicResponse) -> u64 {
+    match topic.stats {
+        Some(stats) if !at_most(topic).is_empty() => stats.retained_messages,
+        _ => (0..topic.partitions.len().max(1))
+            .map(|partition| messages_below(topic, partition, u64::MAX))
+            .sum(),
+    }
+}
+
 /// Formats the number of the retained messages of all partitions.
 fn all_messages(topic: &GetTopicResponse) -> String {
-    if let Some(stats) = topic.stats.filter(|_| topic.partitions.iter().any(|info| info.compacted_below > 0))
-    {
-        return count(stats.retained_messages, "message");
-    }
-    let partitions = 0..topic.partitions.len().max(1);
-    count(partitions.map(|partition| messages_below(topic, partition, u64::MAX)).sum(), "message")
+    let prefix = if topic.stats.is_some() { "" } else { at_most(topic) };
+    format!("{prefix}{}", count(message_count(topic), "message"))
+}
+
+/// Formats the number of messages in a range of `ids` IDs as a part of all messages.
+fn part_of_messages(topic: &GetTopicResponse, ids: u64) -> String {
+    let prefix = at_most(topic);
+    let messages = if prefix.is_empty() { ids } else { ids.min(message_count(topic)) };
+    format!("{prefix}{messages} of {}", all_messages(topic))
 }
 
 /// Describes the deletion of a topic.
@@ -202,7 +220,7 @@ pub(crate) async fn of_update(
         .message_ids_by_partition(topic, StartAt::Earliest, StartAt::Ago(limit))
         .await
     {
-        Ok(older) => format!("{} of {total}", older.iter().map(|ids| ids.end - ids.start).sum::<u64>()),
+        Ok(older) => part_of_messages(&found, older.iter().map(|ids| ids.end - ids.start).sum()),
         Err(_) => format!("an unknown part of {total}"),
     };
     let mut lines = Vec::new();
@@ -249,10 +267,10 @@ pub(crate) async fn of_update(
     }
     if paths.contains(&"declared_lost_below") {
         lines.extend(raised_declarations(&old, new).map(|(partition, id)| {
-            let below = messages_below(&found, partition as usize, id);
+            let below = part_of_messages(&found, messages_below(&found, partition as usize, id));
             let id = output::message_id(partition, id);
             format!(
-                "This lets consumers of {topic} skip each message below ID {id} ({below} of {total}) that is corrupt on \
+                "This lets consumers of {topic} skip each message below ID {id} ({below}) that is corrupt on \
                  every replica. Intact messages are still delivered."
             )
         }));

@@ -55,7 +55,7 @@ const OBJECT_MESSAGES_MAX: usize = 50_000;
 /// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
 const ENTRY_BYTES: usize = 64;
 /// The number of compactions that may overtake the copy of a partition while it gets no closer to the end.
-const COPY_ATTEMPTS: usize = 10;
+pub(crate) const COPY_ATTEMPTS: usize = 10;
 
 /// The options of [`create`].
 #[derive(Clone, Debug)]

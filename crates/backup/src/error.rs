@@ -96,9 +96,10 @@ pub enum Error {
         /// The ID of the message.
         message_id: PartitionedId,
     },
-    /// A compaction has covered messages that an export had yet to read, or the export's last ID.
+    /// A compaction has passed the requested last ID of an export, compactions keep overtaking the export, or compaction
+    /// was turned on during it.
     #[error(
-        "a compaction has changed topic {0} during the export, or has passed its last ID; export it again"
+        "compaction has overtaken the export of topic {0}; export it again without a last ID, or raise its compaction lags"
     )]
     Compacted(String),
     /// The input of an import is not a complete export.

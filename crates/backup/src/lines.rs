@@ -1,6 +1,7 @@
 //! Exports a topic as JSON Lines, and imports it.
 
 mod json;
+mod spool;
 
 use std::fmt::Display;
 use std::io::{BufRead, Read as _, Write};
@@ -14,6 +15,7 @@ use trunkline_types::PartitionedId;
 use trunkline_types::limits::PAYLOAD_BYTES_MAX;
 
 use self::json::{Header, Line, MessageLine};
+use self::spool::Spool;
 use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{FORMAT, IdRange, id_of, partitioned, placeholder};
@@ -50,6 +52,9 @@ pub struct ImportReport {
 /// a line with `"lost":true`. Delayed messages that have no ID yet are omitted, as are the IDs that compaction has
 /// removed.
 ///
+/// A compacted topic is first copied to a temporary file. If a compaction overtakes that copy, the partition's range grows
+/// to its new end. If messages expire before they are read, the range starts after them.
+///
 /// # Errors
 /// [`Error::Compacted`], [`Error::Cluster`], [`Error::Stalled`] and [`Error::Io`]. [`import`] rejects the incomplete output.
 pub async fn export(
@@ -71,36 +76,35 @@ pub async fn export(
     let further = further_ranges(cluster, &topic).await?;
     let (mut partitions, compacted_below): (Vec<IdRange>, Vec<u64>) =
         [first].into_iter().chain(further).unzip();
+    let mut id_limits = vec![u64::MAX; partitions.len()];
     for last in last_ids {
         let partition =
             named("the partition of a last ID", Some(last.partition.get()), topic.partition_count())?;
-        let range = &mut partitions[partition.index()];
-        range.last_id = last.id.0.max(range.first_id.saturating_sub(1)).min(range.last_id);
+        let (range, limit) = (&mut partitions[partition.index()], &mut id_limits[partition.index()]);
+        *limit = last.id.0.max(range.first_id.saturating_sub(1)).min(*limit);
+        range.last_id = range.last_id.min(*limit);
     }
     let (transfer, mut expired) = (Transfer::start(Stage::Copy, 0, None, progress), 0);
-    let reader = |partition: u32, first_id: u64, last_id: u64| {
-        Reader::new(cluster, &transfer, reference_to(&topic, partition), first_id, last_id)
-            .with_uncompacted_id(compacted_below[partition as usize])
-    };
-    // The header has the number of compacted messages, so they are read twice.
-    for ((partition, range), &below) in (0_u32..).zip(&mut partitions).zip(&compacted_below) {
-        let mut compacted = reader(partition, range.first_id, range.last_id.min(below.saturating_sub(1)));
-        let mut finder = GapFinder::new(range.first_id);
-        while let Some(item) = compacted.next().await? {
-            let Item::Message(message, _) = item else { return Err(Error::Compacted(topic.name.clone())) };
-            finder.add(id_of(&message));
+    let is_compacted = topic.options.as_ref().is_some_and(v1::TopicOptions::is_compacted);
+    if is_compacted || compacted_below.iter().any(|&below| below > 0) {
+        let mut spool = Spool::create()?;
+        for ((partition, range), limit) in (0_u32..).zip(&mut partitions).zip(id_limits) {
+            *range = spool.add(cluster, &transfer, &reference_to(&topic, partition), *range, limit).await?;
         }
-        range.compacted = finder.compacted();
-    }
-    write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
-
-    let readers = (0_u32..)
-        .zip(&partitions)
-        .map(|(partition, &range)| (partition, range, reader(partition, range.first_id, range.last_id)));
-    // Each new reader reports its messages, so the progress starts with their total.
-    for (partition, range, reader) in Vec::from_iter(readers) {
-        let count = export_partition(partition, range, reader, &mut output).await?;
-        expired += count.ok_or_else(|| Error::Compacted(topic.name.clone()))?;
+        write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
+        spool.copy_to(&mut output)?;
+    } else {
+        write_line(&mut output, &Line::Topic(Header::new(found.cluster_id, &topic, &partitions)))?;
+        let readers = (0_u32..).zip(&partitions).map(|(partition, range)| {
+            let reference = reference_to(&topic, partition);
+            let reader = Reader::new(cluster, &transfer, reference, range.first_id, range.last_id);
+            (partition, reader.with_uncompacted_id(0))
+        });
+        // Each new reader reports its messages, so the progress starts with their total.
+        for (partition, reader) in Vec::from_iter(readers) {
+            let count = export_partition(partition, reader, &mut output).await?;
+            expired += count.ok_or_else(|| Error::Compacted(topic.name.clone()))?;
+        }
     }
     output.flush()?;
     Ok(ExportReport { topic: SavedTopic { name: topic.name, topic_id: topic.topic_id, partitions }, expired })
@@ -121,30 +125,25 @@ async fn further_ranges(cluster: &impl Cluster, topic: &v1::Topic) -> Result<Vec
 }
 
 /// Writes the lines of one partition, and returns the number of its messages that have expired meanwhile. Returns `None`
-/// if its gaps are no longer those of `range`.
+/// if a compaction has overtaken the reader.
 async fn export_partition<C: Cluster>(
     partition: u32,
-    range: IdRange,
     mut reader: Reader<'_, C>,
     output: &mut impl Write,
 ) -> Result<Option<u64>, Error> {
-    let mut finder = GapFinder::new(range.first_id);
     // An expired message gets the time of its predecessor, so that commit times never decrease.
     let (mut commit_time, mut expired) = (None, 0);
     while let Some(item) = reader.next().await? {
         match item {
             Item::Message(message, payload) => {
-                finder.add(id_of(&message));
                 commit_time = message.commit_time;
                 let payload = payload.as_ref().map(|payload| &payload.content[..]);
                 write_line(output, &Line::Message(MessageLine::new(partition, *message, payload)))?;
             }
             Item::Overtaken { .. } => return Ok(None),
-            Item::Expired(ids) if ids.start < range.consecutive_from() => return Ok(None),
             Item::Expired(ids) => {
                 expired += ids.end - ids.start;
                 for id in ids {
-                    finder.add(id);
                     write_line(
                         output,
                         &Line::Message(MessageLine::new(partition, placeholder(id, commit_time), None)),
@@ -153,7 +152,7 @@ async fn export_partition<C: Cluster>(
             }
         }
     }
-    Ok((finder.compacted() == range.compacted).then_some(expired))
+    Ok(Some(expired))
 }
 
 fn write_line(output: &mut impl Write, line: &Line) -> std::io::Result<()> {

@@ -42,7 +42,7 @@ pub(crate) struct Reader<'a, C> {
     last_id: u64,
     /// The highest `compacted_below` at which the reader still reads compacted messages.
     compacted_below_max: u64,
-    /// Below this ID, only messages that a compaction had kept were read. `None` before the first response.
+    /// The lowest `compacted_below` of the responses. `None` before the first one.
     compacted_below: Option<u64>,
     /// The next messages.
     page: VecDeque<v1::SavedMessage>,
@@ -101,11 +101,9 @@ impl<'a, C: Cluster> Reader<'a, C> {
             };
             let response = self.cluster.read_saved_messages(request).await?;
             // A store that lags behind returns messages that a later compaction has removed.
-            let kept_below = self.compacted_below.get_or_insert(response.compacted_below);
-            if from < *kept_below {
-                *kept_below = response.compacted_below.min(*kept_below);
-            }
-            let missed_tombstones = response.tombstones_removed_below > from.max(*kept_below);
+            let kept_below = self.compacted_below.unwrap_or(u64::MAX).min(response.compacted_below);
+            self.compacted_below = Some(kept_below);
+            let missed_tombstones = response.tombstones_removed_below > from.max(kept_below);
             if missed_tombstones || response.compacted_below > from.max(self.compacted_below_max) {
                 return Ok(Some(self.stop(missed_tombstones).await));
             }

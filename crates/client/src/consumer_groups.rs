@@ -16,14 +16,13 @@ impl Client {
         &self,
         request: &v1::ListConsumerGroupsRequest,
     ) -> Result<v1::ListConsumerGroupsResponse, Status> {
-        let mut request = request.clone();
-        loop {
-            let page = self.call_idempotent(consumer_group_service::LIST_CONSUMER_GROUPS, &request).await?;
-            if !page.consumer_groups.is_empty() || page.next_page_token.is_empty() {
-                return Ok(page);
-            }
-            request.page_token = page.next_page_token;
-        }
+        self.skip_empty_pages(
+            consumer_group_service::LIST_CONSUMER_GROUPS,
+            request,
+            |request| &mut request.page_token,
+            |page| (page.consumer_groups.len(), &page.next_page_token),
+        )
+        .await
     }
 
     /// Returns the state and the members of a consumer group.

@@ -107,15 +107,18 @@ pub struct SeekPreview {
     pub acknowledged: u64,
     /// The number of the topic's delayed messages that are still scheduled. No seek skips them.
     pub delayed: u64,
+    /// Whether compaction may have removed messages between `from` and `to`.
+    pub has_gaps: bool,
 }
 
 impl fmt::Display for SeekPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (low, high) = (self.from.min(self.to), self.from.max(self.to));
+        let at_most = at_most(self.has_gaps);
         let messages = match high - low {
             0 => String::new(),
-            1 => format!("1 message (ID {low})"),
-            count => format!("{count} messages (IDs {low} to {})", high - 1),
+            1 => format!("{at_most}1 message (ID {low})"),
+            count => format!("{at_most}{count} messages (IDs {low} to {})", high - 1),
         };
         match self.to.cmp(&self.from) {
             Ordering::Equal => write!(f, "The subscription is already at message {low}.")?,
@@ -154,10 +157,11 @@ impl SeekPreview {
         // The position can be above the watermark if this datacenter is behind.
         let end = from.max(retained.end);
         // The lag does not count compacted messages, so they would appear to be acknowledged.
-        let has_gaps =
-            topic.partitions.get(partition.index()).is_some_and(|info| from < info.compacted_below);
-        let acknowledged = lag.filter(|_| !has_gaps).map_or(0, |lag| (end - from).saturating_sub(lag));
-        Self { from, to: to.clamp(retained.start, end), acknowledged, delayed }
+        let compacted_below = topic.partitions.get(partition.index()).map_or(0, |info| info.compacted_below);
+        let acknowledged =
+            lag.filter(|_| from >= compacted_below).map_or(0, |lag| (end - from).saturating_sub(lag));
+        let to = to.clamp(retained.start, end);
+        Self { from, to, acknowledged, delayed, has_gaps: from != to && from.min(to) < compacted_below }
     }
 }
 
@@ -173,11 +177,15 @@ pub struct TopicSeekPreview {
     pub acknowledged: u64,
     /// As in [`SeekPreview::delayed`].
     pub delayed: u64,
+    /// Whether `skipped` and `replayed` may include messages that compaction has removed.
+    pub has_gaps: bool,
 }
 
 impl fmt::Display for TopicSeekPreview {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { skipped, replayed, acknowledged, delayed } = *self;
+        let Self { skipped, replayed, acknowledged, delayed, has_gaps } = *self;
+        let [skipped, replayed] =
+            [skipped, replayed].map(|count| format!("{}{count}", at_most(has_gaps && count > 0)));
         write!(
             f,
             "Messages that the subscription will skip: {skipped}. Messages that it will receive again: {replayed}."
@@ -188,6 +196,10 @@ impl fmt::Display for TopicSeekPreview {
         }
         write_delayed(f, delayed)
     }
+}
+
+fn at_most(has_gaps: bool) -> &'static str {
+    if has_gaps { "at most " } else { "" }
 }
 
 fn write_delayed(f: &mut fmt::Formatter<'_>, delayed: u64) -> fmt::Result {
@@ -249,11 +261,12 @@ impl Client {
         let mut total =
             TopicSeekPreview { delayed: delayed_messages(&described), ..TopicSeekPreview::default() };
         for ((partition, retained), to) in retained_ids(&described).into_iter().zip(targets) {
-            let SeekPreview { from, to, acknowledged, .. } =
+            let SeekPreview { from, to, acknowledged, has_gaps, .. } =
                 SeekPreview::new(&described, &found, partition, &retained, to, 0);
             total.skipped += to.saturating_sub(from);
             total.replayed += from.saturating_sub(to);
             total.acknowledged += acknowledged;
+            total.has_gaps |= has_gaps;
         }
         Ok(total)
     }
@@ -330,15 +343,33 @@ mod tests {
     }
 
     #[test]
+    fn preview_of_a_compacted_range_is_an_upper_bound() {
+        let info = trunkline_api::v1::PartitionInfo { compacted_below: 5, ..Default::default() };
+        let topic = GetTopicResponse { partitions: vec![info], ..Default::default() };
+        let subscription = Some(trunkline_api::v1::Subscription { position: 7, ..Default::default() });
+        let found = GetSubscriptionResponse { subscription, ..Default::default() };
+        for (to, expected) in [(2, "receive at most 6 messages"), (5, "receive 3 messages")] {
+            let text = SeekPreview::new(&topic, &found, Partition::FIRST, &(1..10), to, 0).to_string();
+            assert!(text.contains(expected), "{text}");
+        }
+        let all = TopicSeekPreview { replayed: 6, has_gaps: true, ..Default::default() }.to_string();
+        assert!(all.contains("skip: 0.") && all.contains("again: at most 6."), "{all}");
+    }
+
+    #[test]
     fn preview_counts_the_affected_messages() {
         for (to, expected) in [
             (11, "The subscription will skip 3 messages (IDs 8 to 10)."),
             (7, "The subscription will receive 1 message (ID 7) again."),
             (8, "The subscription is already at message 8."),
         ] {
-            assert_eq!(SeekPreview { from: 8, to, acknowledged: 0, delayed: 0 }.to_string(), expected);
+            assert_eq!(
+                SeekPreview { from: 8, to, acknowledged: 0, delayed: 0, has_gaps: false }.to_string(),
+                expected
+            );
         }
-        let behind_stuck_message = SeekPreview { from: 8, to: 8, acknowledged: 90, delayed: 2 }.to_string();
+        let behind_stuck_message =
+            SeekPreview { from: 8, to: 8, acknowledged: 90, delayed: 2, has_gaps: false }.to_string();
         assert!(behind_stuck_message.contains("stay scheduled: 2."));
         assert!(behind_stuck_message.contains("has acknowledged 90 of the messages after ID 8"));
     }

@@ -313,14 +313,13 @@ impl Client {
         &self,
         request: &ListDeadLettersRequest,
     ) -> Result<ListDeadLettersResponse, Status> {
-        let mut request = request.clone();
-        loop {
-            let page = self.call_idempotent(pop_service::LIST_DEAD_LETTERS, &request).await?;
-            if !page.dead_letters.is_empty() || page.next_page_token.is_empty() {
-                return Ok(page);
-            }
-            request.page_token = page.next_page_token;
-        }
+        self.skip_empty_pages(
+            pop_service::LIST_DEAD_LETTERS,
+            request,
+            |request| &mut request.page_token,
+            |page| (page.dead_letters.len(), &page.next_page_token),
+        )
+        .await
     }
 
     /// Returns the dead letters in `request.ids`, which may be any number, to the subscription in which they failed.

@@ -178,6 +178,26 @@ impl Client {
         .await
     }
 
+    /// Repeats a list call until a page has items or is the last one. `contents` returns a page's number of items and its
+    /// `next_page_token`.
+    pub(crate) async fn skip_empty_pages<Q: Message + Clone, A: Message + Default>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+        page_token: fn(&mut Q) -> &mut String,
+        contents: fn(&A) -> (usize, &String),
+    ) -> Result<A, Status> {
+        let mut request = request.clone();
+        loop {
+            let page = self.call_idempotent(method, &request).await?;
+            let (items, next_page_token) = contents(&page);
+            if items > 0 || next_page_token.is_empty() {
+                return Ok(page);
+            }
+            page_token(&mut request).clone_from(next_page_token);
+        }
+    }
+
     /// Returns the next delayed messages that are waiting, by partition and then in the order of their arrival. The page
     /// is empty only if it is the last one.
     ///
@@ -187,14 +207,13 @@ impl Client {
         &self,
         request: &ListDelayedMessagesRequest,
     ) -> Result<ListDelayedMessagesResponse, Status> {
-        let mut request = request.clone();
-        loop {
-            let page = self.call_idempotent(pop_service::LIST_DELAYED_MESSAGES, &request).await?;
-            if !page.messages.is_empty() || page.next_page_token.is_empty() {
-                return Ok(page);
-            }
-            request.page_token = page.next_page_token;
-        }
+        self.skip_empty_pages(
+            pop_service::LIST_DELAYED_MESSAGES,
+            request,
+            |request| &mut request.page_token,
+            |page| (page.messages.len(), &page.next_page_token),
+        )
+        .await
     }
 
     /// Cancels the delayed messages with these delay IDs, which may be any number. It is safe to repeat the call.

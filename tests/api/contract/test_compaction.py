@@ -78,6 +78,12 @@ def test_console_finds_a_key_and_steps_over_gaps(shared, compacted):
     assert console.get("/message", topic=topic, id=1).link("Next").endswith("id=4")
 
 
+def test_prompts_give_upper_bounds(shared, compacted):
+    refused = shared.cli("topics", "update", compacted.topic, "--cleanup-policy", "delete", "--retention-age", "1d", check=False)
+    assert refused.returncode == 2 and "from forever" in refused.stderr and "Older than that: at most 0 of" in refused.stderr
+    assert "at most 5 messages" in Console(shared.admins["nyc"]).get("/topic/delete", topic=compacted.topic).text
+
+
 def test_risky_changes_are_confirmed_or_warned_of(shared, nyc, topic):
     assert "stranded" in shared.cli("topics", "create", topic, "--cleanup-policy", "compact,delete", "--ack", "local").stderr
     assert outcome(lambda: nyc.update_topic(partitions=2)) == "FAILED_PRECONDITION"

@@ -84,9 +84,55 @@ async fn removed_tombstone_discards_the_earlier_objects() {
 }
 
 #[tokio::test]
-async fn export_fails_if_a_compaction_overtakes_it() {
+async fn lagging_store_does_not_bring_a_deleted_key_back() {
+    let (cluster, location, mut reads) = (FakeCluster::new(1), Location::in_memory(), 0_usize);
+    push(&cluster, "orders", 20);
+    // Message 19 deletes the key of message 5.
+    let behind = cluster.topic("orders").clone();
+    cluster.topic("orders").compact(&[5, 19], 20);
+    let current = cluster.topic("orders").clone();
+    cluster.before_calls(move |cluster, method| {
+        reads += usize::from(method == "read");
+        *cluster.topic("orders") = if method == "read" && reads == 2 { &behind } else { &current }.clone();
+        Ok(())
+    });
+    back_up(&cluster, &location).await.unwrap();
+    assert_eq!(restored_ids(&location).await, Vec::from_iter((1..=20).filter(|id| ![5, 19].contains(id))));
+}
+
+/// Returns a cluster in which `change` happens to a compacted topic of 8 messages before the second read.
+fn changing_source(change: fn(&FakeCluster)) -> FakeCluster {
     let cluster = source();
-    cluster.before("read", 2, |cluster| cluster.topic("orders").compact(&[7], 0));
-    let result = export(&cluster, "orders", &[], Vec::new(), QUIET).await;
+    cluster.topic("orders").options.set_cleanup_policy(v1::CleanupPolicy::CompactAndDelete);
+    cluster.before("read", 2, change);
+    cluster
+}
+
+fn replace_message_7(cluster: &FakeCluster) {
+    push(cluster, "orders", 1);
+    cluster.topic("orders").compact(&[7], 0);
+}
+
+#[tokio::test]
+async fn export_continues_after_a_compaction_or_an_expiry() {
+    let delete_message_1 = |cluster: &FakeCluster| {
+        push(cluster, "orders", 2);
+        cluster.topic("orders").compact(&[1, 9], 10);
+    };
+    let changes: [fn(&FakeCluster); 3] =
+        [replace_message_7, delete_message_1, |cluster| cluster.topic("orders").trim(5)];
+    for change in changes {
+        let (cluster, target) = (changing_source(change), FakeCluster::new(2));
+        import(&target, "orders", exported(&cluster, None).await.as_bytes(), QUIET).await.unwrap();
+        let ids =
+            |cluster: &FakeCluster| Vec::from_iter(cluster.topic("orders").content.messages.keys().copied());
+        assert_eq!(ids(&target), ids(&cluster));
+    }
+}
+
+#[tokio::test]
+async fn export_fails_if_a_compaction_passes_its_last_id() {
+    let cluster = changing_source(replace_message_7);
+    let result = export(&cluster, "orders", &[partitioned(0, 8)], Vec::new(), QUIET).await;
     assert!(matches!(result, Err(Error::Compacted(_))), "{result:?}");
 }

@@ -1,6 +1,7 @@
 //! Tests of endpoint selection, failover and retries for unary calls.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,7 +9,11 @@ use trunkline_api::Code;
 use trunkline_api::status::{
     failed_precondition, is_not_stored, not_stored, overloaded, reason, reason_of, unavailable,
 };
-use trunkline_api::v1::{AckLevel, ListTopicsRequest, Message, StartPosition};
+use trunkline_api::v1::{
+    AckLevel, DeadLetter, ListDeadLettersRequest, ListDeadLettersResponse, ListTopicsRequest, Message,
+    StartPosition, pop_service,
+};
+use trunkline_rpc::Router;
 
 use super::{Fixture, sleep_ms};
 use crate::{StreamOptions, TraceContext};
@@ -314,4 +319,25 @@ async fn retry_pause_grows_to_a_second_with_jitter() {
     assert!(early.iter().all(|pause| pause.as_millis() < 500), "{early:?}");
     assert!(late.iter().all(|pause| (500..=1_000).contains(&pause.as_millis())), "{late:?}");
     assert!(late.iter().any(|pause| *pause != late[0]), "{late:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn listing_skips_empty_pages_except_the_last() {
+    let router = Router::new().unary(pop_service::LIST_DEAD_LETTERS, |_, request| {
+        let (count, next) = match request.page_token.as_str() {
+            "" => (0, "a"),
+            "a" => (1, "b"),
+            "b" => (0, "c"),
+            _ => (0, ""),
+        };
+        let (dead_letters, next_page_token) = (vec![DeadLetter::default(); count], next.to_owned());
+        ready(Ok(ListDeadLettersResponse { dead_letters, next_page_token, ..Default::default() }))
+    });
+    let fixture = Fixture::new();
+    fixture.server("nyc").add_routes(&fixture.network, router);
+    for (token, expected) in [("", (1, "b")), ("b", (0, ""))] {
+        let request = ListDeadLettersRequest { page_token: token.to_owned(), ..Default::default() };
+        let page = fixture.client.list_dead_letters(&request).await.unwrap();
+        assert_eq!((page.dead_letters.len(), page.next_page_token.as_str()), expected);
+    }
 }

@@ -340,7 +340,10 @@ async fn seek_preview_uses_the_position_of_each_partition() {
     let client = fixture.client.only("nyc").unwrap();
     for (to, skipped, replayed) in [(StartAt::Latest, 10, 0), (StartAt::Earliest, 0, 4)] {
         let preview = client.preview_seek_partitions("t", "c", to.start(0)).await.unwrap();
-        assert_eq!(preview, TopicSeekPreview { skipped, replayed, acknowledged: 2, delayed: 0 });
+        assert_eq!(
+            preview,
+            TopicSeekPreview { skipped, replayed, acknowledged: 2, delayed: 0, has_gaps: false }
+        );
     }
     let second = client.in_partition(Partition::new(1));
     let preview = second.preview_seek("t", "c", StartAt::Latest.start(0)).await.unwrap();

@@ -304,7 +304,8 @@ pub(super) async fn confirm_topic_deletion(
     let messages: u64 =
         found.partitions.iter().map(|one| (one.watermark + 1).saturating_sub(one.earliest.max(1))).sum();
     let loss = format!(
-        "This deletes {}, {} and {}{}",
+        "This deletes {}{}, {} and {}{}",
+        if found.partitions.iter().any(|one| one.compacted_below > 0) { "at most " } else { "" },
         format::plural(messages, "message"),
         format::plural(found.stats.map_or(0, |stats| stats.delayed_messages), "delayed message"),
         if listed.next_page_token.is_empty() { "" } else { "more than " },

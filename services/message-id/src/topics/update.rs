@@ -175,6 +175,17 @@ mod tests {
     }
 
     #[test]
+    fn leaving_compact_keeps_the_unlimited_retention() {
+        let with =
+            |policy: CleanupPolicy| TopicOptions { cleanup_policy: policy.into(), ..TopicOptions::default() };
+        for policy in [CleanupPolicy::Delete, CleanupPolicy::CompactAndDelete] {
+            let current = with_implied_retention(with(CleanupPolicy::Compact), &[]);
+            let merged = merge(current, &with(policy), &["cleanup_policy".to_owned()]).unwrap();
+            assert_eq!((merged.cleanup_policy(), merged.expiry_age()), (policy, None));
+        }
+    }
+
+    #[test]
     fn partitions_can_only_be_added() {
         let merged = |partitions: u32, mask: &[&str]| {
             let with = |partitions| TopicOptions { partitions, ..TopicOptions::default() };
