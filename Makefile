@@ -55,8 +55,8 @@ clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunk
 image: build-optimized ## Build the container images; works without a registry
 	deploy/image "$(OPTIMIZED)"
 
-up: ## Start three datacenters in containers, with TLS and tokens (WAN=real|150ms|none; FULL=1: the production number of nodes)
-	@FULL=$(FULL) WAN=$(WAN) deploy/compose/all up
+up: ## Start three datacenters in containers, with TLS and tokens (WAN=real|150ms|none; FULL=1: the production number of nodes; SCHEMAS=1: schema registries)
+	@FULL=$(FULL) SCHEMAS=$(SCHEMAS) WAN=$(WAN) deploy/compose/all up
 
 smoke: ## Push in one container datacenter and pop in the others
 	@deploy/compose/all smoke

@@ -1,10 +1,9 @@
-# An optional schema registry for one datacenter. See docs/guides/schemas.md.
-
-name: trunkline-schemas
+# The profile `schemas`, which adds a schema registry to a datacenter's file. See docs/guides/schemas.md.
 
 services:
   schemas:
     image: apicurio/apicurio-registry:3.3.3
+    profiles: [schemas]
     restart: unless-stopped
     init: true
     read_only: true
@@ -21,9 +20,9 @@ services:
       - ${CERTS:-./certs}/ca.pem:/etc/schemas/ca.pem:ro
     environment:
       QUARKUS_CONFIG_LOCATIONS: /etc/schemas/schemas.properties
-      QUARKUS_HTTP_PORT: "${SCHEMAS_PORT:-8080}"
-      QUARKUS_MANAGEMENT_PORT: "${SCHEMAS_MANAGEMENT_PORT:-9000}"
+      QUARKUS_HTTP_PORT: "${SCHEMAS_PORT:?use --env-file}"
+      QUARKUS_MANAGEMENT_PORT: "${SCHEMAS_MANAGEMENT_PORT:?use --env-file}"
       APICURIO_STORAGE_SNAPSHOT_LOCATION: /tmp
-      SCHEMAS_BOOTSTRAP_SERVERS: "${SCHEMAS_BOOTSTRAP_SERVERS:-127.0.0.1:9092,127.0.0.1:7241,127.0.0.1:7341}"
+      SCHEMAS_BOOTSTRAP_SERVERS: "${SCHEMAS_BOOTSTRAP_SERVERS:?use --env-file}"
       SCHEMAS_CA: /etc/schemas/ca.pem
       SCHEMAS_TOKEN: "${SCHEMAS_TOKEN:-}"

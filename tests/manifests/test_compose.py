@@ -103,9 +103,19 @@ class Compose(unittest.TestCase):
             self.assertEqual(service.keys() - OWN, set(), name)
             self.assertEqual(service["extends"]["file"], "nodes.yml", name)
 
+    def test_only_the_schemas_profile_adds_a_registry(self):
+        def services(datacenter, *options):
+            files = ["--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml", "--file", "schemas.yml"]
+            return yaml.safe_load(subprocess.check_output(["docker-compose", *files, *options, "config"], cwd=FOLDER))["services"]
+
+        self.assertNotIn("schemas", services("nyc"))
+        registries = [services(datacenter, "--profile", "schemas")["schemas"]["environment"] for datacenter in DATACENTERS]
+        # They share the host's network.
+        ports = [registry[key] for registry in registries for key in ("QUARKUS_HTTP_PORT", "QUARKUS_MANAGEMENT_PORT")]
+        self.assertEqual(len(set(ports)), len(ports))
+
     def test_compose_accepts_the_files(self):
         for datacenter in DATACENTERS:
             self.assertEqual(validate("--env-file", f"{datacenter}.env", "--file", f"{datacenter}.yml"), (0, ""), datacenter)
         self.assertEqual(validate("--file", "wan.yml"), (0, ""))
-        self.assertEqual(validate("--file", "schemas.yml"), (0, ""))
         self.assertIn("imag", validate("--file", "wan.yml", override="services: {wan: {imag: x}}")[1])
