@@ -17,7 +17,7 @@ import pytest
 from client import wait_until
 from cluster import DATACENTERS, Dev, Processes
 from kafka_api.libraries import LIBRARIES, Consumer, Producer
-from kafka_api.wire import connect, port_for
+from kafka_api.wire import Record, connect, port_for
 from kafka_programs import APACHE_KAFKA, HERE, PATIENCE, Program, Tools, run
 
 TOPIC, GROUP, PARTITIONS = "orders", "billing", 3
@@ -202,3 +202,16 @@ def test_timeouts_of_a_silent_broker_and_a_dead_member(command, processes, is_tu
     with capsys.disabled():
         print(f"\nseconds, with the {'suggested' if is_tuned else 'default'} timeouts: {times}")
     assert not is_tuned or None not in times.values()
+
+
+@pytest.mark.parametrize("library", ["java", "franz-go", "sarama", "kafkajs", "kcat"])
+def test_client_reads_across_the_gaps_of_a_compacted_topic(dev, command, library):
+    # Compaction removes the first batch, both ends of the second, and all of the third.
+    batches, kept = ["aa", "abaca", "aa", "a"], [(0, 3, "b"), (0, 5, "c"), (0, 9, "a")]
+    with connect(dev) as broker:
+        assert broker.create(TOPIC, 1, {"cleanup.policy": "compact", "max.compaction.lag.ms": 1_000}) == "NONE"
+        for keys in batches:
+            broker.write(TOPIC, *(Record(key.encode(), key.encode()) for key in keys))
+        wait_until(lambda: [record.offset for record in broker.read(TOPIC, len(kept))] == [offset for _, offset, _ in kept], PATIENCE)
+    application = Application(dev, library, command(library), "nyc")
+    application.wait_for(lambda: application.records("received") == kept)

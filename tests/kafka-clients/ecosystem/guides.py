@@ -35,9 +35,9 @@ def blocks(guide, language):
     return "".join(re.findall(rf"^```{language}\n(.*?)^```", (ROOT / "docs/guides" / guide).read_text(), re.DOTALL | re.MULTILINE))
 
 
-def launch(processes, guide):
+def launch(processes, guide, settings=""):
     """Starts a secured cluster with only the grants of a guide."""
-    cluster = processes.launch(secure=True, kafka=True)
+    cluster = processes.launch(settings=settings, secure=True, kafka=True)
     cluster.change_policy(*re.findall(r"^trunkline (acl grant .*)", blocks(guide, "sh"), re.MULTILINE))
     return cluster
 

@@ -118,6 +118,22 @@ def test_sink_rebuilds_its_table_from_a_compacted_topic(cluster, sql):
     worker.wait_for(lambda: rows(sql, "exported_orders") == rows(sql, "orders"))
 
 
+def test_source_needs_its_topic_creation_settings_if_topics_are_not_created_automatically(processes):
+    cluster = launch(processes, "kafka-connect.md", "[push]\nauto-create-topics = false\n")
+    with Postgres(cluster) as sql:
+        sql(INSERT.format(10))
+        worker = start(cluster, "worker", "nyc")
+        plain = {key: value for key, value in sql.connector("orders").items() if not key.startswith("topic.creation.")}
+        worker.call("PUT", "/connectors/plain/config", plain | {"topic.prefix": "db.plain", "slot.name": "plain"})
+        worker.wait_for(lambda: "db.plain.public.orders=UNKNOWN_TOPIC_OR_PARTITION" in worker.output())
+        worker.wait_for(lambda: worker.tasks("plain") == [("RUNNING", worker.address)])
+
+        worker.call("PUT", "/connectors/orders/config", sql.connector("orders"))
+        worker.wait_for(lambda: captured_rows(cluster) == rows(sql, "orders"))
+        with connect(cluster) as broker:
+            assert broker.describe("db.plain.public.orders").error_code == "UNKNOWN_TOPIC_OR_PARTITION"
+
+
 def measure_snapshot(cluster, sql, name, address, count):
     """Returns the rows per second from a snapshot's first record to its last, in one partition. An earlier snapshot warms the JVMs."""
     internal = [f"{topic}.storage.replication.factor=-1" for topic in ("config", "offset", "status")]

@@ -2,6 +2,7 @@
 
 import json
 
+from client import wait_until
 from cluster import ROOT
 from guides import bootstrap, installed, java, launch, rest
 from kafka_api.wire import connect
@@ -59,3 +60,20 @@ def test_registries_share_schemas_and_rules_and_survive_the_loss_of_a_datacenter
 
     cluster.kill("registry-sea", "registry-nyc")
     assert Registry(cluster, "registry-mci", "mci").ids() == [first, second]
+
+
+def test_consumer_groups_of_a_dead_registry_become_empty_and_raise_no_alert(processes):
+    """An empty consumer group expires after a week, which the tests of the subscription-position service cover."""
+    cluster = launch(processes, "schemas.md")
+    registry = Registry(cluster, "registry", "nyc")
+    assert registry.register(ID)[0] == 200
+
+    def can_raise_alert():
+        names = [name for listeners in cluster.listen.values() for name in cluster.metrics(listeners["admin"])]
+        return any(name.startswith("trunkline_consumer_group_lag_seconds") and 'active="true"' in name for name in names)
+
+    registry.wait_for(can_raise_alert)
+    cluster.kill("registry")
+    with connect(cluster) as broker:
+        wait_until(lambda: {group.group_state for group in broker.ListGroups(states_filter=[]).groups} == {"Empty"}, PATIENCE)
+    wait_until(lambda: not can_raise_alert(), PATIENCE)
