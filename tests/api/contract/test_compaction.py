@@ -5,7 +5,7 @@ import uuid
 
 import pytest
 from client import ids, outcome, seconds, wait_until
-from kafka_api.wire import EARLIEST, batch, connect, decode_records
+from kafka_api.wire import EARLIEST, batch, connect
 from operability.test_console import Console
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 from web import Web
@@ -46,7 +46,7 @@ def test_retry_of_a_removed_message_is_a_duplicate(compacted):
 def test_kafka_reads_the_remaining_records_at_their_offsets(shared, compacted):
     with connect(shared) as broker:
         # The offset 1 has been removed.
-        records = decode_records(broker.fetch(compacted.topic, 1).records)
+        records = broker.fetch(compacted.topic, 1).records
         assert [(one.offset, one.key, one.value) for one in records if one.offset >= 1] == [(3, b"lamp", b"v2"), (4, b"gone", None)]
         assert (broker.offset(compacted.topic, EARLIEST).offset, broker.offset(compacted.topic).offset) == (0, 5)
         assert broker.produce(compacted.topic, batch([b"no key"])).error_code == "INVALID_RECORD"
