@@ -65,7 +65,8 @@ impl SizeTracker {
                 (sizes.bytes, sizes.chunks) = (0, VecDeque::new());
             }
             sizes.next = chunk.end;
-            sizes.bytes += chunk.bytes;
+            // A corrupt row can have any size.
+            sizes.bytes = sizes.bytes.saturating_add(chunk.bytes);
             sizes.chunks.push_back(chunk);
         }
         sizes.unsaved_from = sizes.next;
@@ -125,11 +126,11 @@ impl SizeTracker {
         let is_approximate = self.limit == 0;
         let first = self.next;
         self.next += count;
-        self.bytes += bytes;
+        self.bytes = self.bytes.saturating_add(bytes);
         match self.chunks.back_mut() {
             Some(last) if last.bytes < full => {
                 last.end = self.next;
-                last.bytes += bytes;
+                last.bytes = last.bytes.saturating_add(bytes);
                 last.is_approximate |= is_approximate;
             }
             _ => self.chunks.push_back(SizeChunk { first, end: self.next, bytes, is_approximate }),
@@ -161,14 +162,19 @@ impl SizeTracker {
         if self.limit == 0 || self.needs_recount() {
             return 0;
         }
-        self.chunks.iter().filter(|chunk| chunk.first >= from).map(|chunk| chunk.bytes).sum()
+        self.chunks
+            .iter()
+            .filter(|chunk| chunk.first >= from)
+            .map(|chunk| chunk.bytes)
+            .fold(0, u64::saturating_add)
     }
 
     /// Stops tracking the messages with IDs below `below`, because they have expired. Sizes are summed in chunks of
     /// consecutive messages, and a chunk is dropped only once all its messages have expired.
     pub fn trim(&mut self, below: MessageId) {
         while self.chunks.front().is_some_and(|first| first.end <= below) {
-            self.bytes -= self.chunks.pop_front().map_or(0, |dropped| dropped.bytes);
+            self.bytes =
+                self.bytes.saturating_sub(self.chunks.pop_front().map_or(0, |dropped| dropped.bytes));
         }
         self.next = self.next.max(below);
     }
@@ -184,10 +190,10 @@ impl SizeTracker {
         let mut left = self.bytes;
         let mut below = self.chunks.front().map_or(MessageId::FIRST, |first| first.first);
         for chunk in &self.chunks {
-            if left - chunk.bytes < self.limit {
+            left = left.saturating_sub(chunk.bytes);
+            if left < self.limit {
                 break;
             }
-            left -= chunk.bytes;
             below = chunk.end;
         }
         below

@@ -31,8 +31,8 @@ use crate::check::{KEYS_ARE_CURRENT, RESTORE_MATCHES_BACKUP};
 use crate::oracle::{Feature, KeyWrite, MessageNumber, payload};
 use crate::plan::index;
 
-const TOPIC: &str = "prices";
-const COPY: &str = "prices-restored";
+const TOPIC: &str = "profiles";
+const COPY: &str = "profiles-restored";
 const CONSUMER: &str = "cache";
 const PRODUCER: [u8; 16] = [7; 16];
 /// The oracle's number of the first message. The other loads use lower and higher numbers.
