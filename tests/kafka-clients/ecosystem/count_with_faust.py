@@ -14,7 +14,6 @@ app = faust.App(
     datadir=sys.argv[2],
     topic_partitions=1,
     web_enabled=False,
-    worker_redirect_stdouts=False,
 )
 counts = app.Table("counts", default=int)
 
@@ -24,8 +23,10 @@ async def count(clicks):
     async for click in clicks:
         key = click.decode()
         counts[key] += 1
-        print("count", key, counts[key], flush=True)
+        # Faust's worker command sends `sys.stdout` to its log, whatever `worker_redirect_stdouts` is.
+        print("count", key, counts[key], file=sys.__stdout__, flush=True)
 
 
-sys.argv[1:] = ["worker"]
+# This level also turns off the progress indicator.
+sys.argv[1:] = ["worker", "--loglevel", "info"]
 app.main()

@@ -26,6 +26,12 @@ def kafka_jars():
     return run(APACHE_KAFKA, "classpath").stdout.strip()
 
 
+def python(script, *arguments):
+    """The command for a script of this directory, with the packages of requirements.txt."""
+    environment = run(ROOT / "tests/python-env", "kafka-clients/ecosystem").stdout.strip()
+    return [f"{environment}/bin/python", "-I", HERE / script, *arguments]
+
+
 def java(*arguments):
     return [installed("java") / "java", "-Xmx768m", "-XX:+UseSerialGC", *arguments]
 
@@ -134,14 +140,13 @@ class Postgres(contextlib.AbstractContextManager):
 
 
 class Worker(Program):
-    """A Kafka Connect worker with Debezium's plugins. It is ready when the constructor returns."""
+    """A Kafka Connect worker with Debezium's plugins. It may still be starting when the constructor returns."""
 
     def __init__(self, cluster, name, *settings):
         self.address = cluster.free_address()
         own = [f"listeners=http://{self.address}", f"plugin.path={installed('debezium')}"]
         file = properties(cluster, name, (EXAMPLE / "worker.properties").read_text(), *own, *settings)
         super().__init__(cluster, name, java("-cp", kafka_jars(), "org.apache.kafka.connect.cli.ConnectDistributed", file))
-        self.call("GET", "/health")
 
     def call(self, method, path, body=None):
         """Repeats a request until it succeeds, because a worker refuses requests while it starts or rebalances."""

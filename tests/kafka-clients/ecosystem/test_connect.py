@@ -27,8 +27,8 @@ def sql(cluster):
         yield database
 
 
-def start(cluster, name, home):
-    return Worker(cluster, name, *client_settings(cluster, home, "connect", ("", "producer.", "consumer.", "admin.")))
+def start(cluster, name, home, *settings):
+    return Worker(cluster, name, *client_settings(cluster, home, "connect", ("", "producer.", "consumer.", "admin.")), *settings)
 
 
 def rows(sql, name):
@@ -132,6 +132,11 @@ def test_source_needs_its_topic_creation_settings_if_topics_are_not_created_auto
         worker.wait_for(lambda: captured_rows(cluster) == rows(sql, "orders"))
         with connect(cluster) as broker:
             assert broker.describe("db.plain.public.orders").error_code == "UNKNOWN_TOPIC_OR_PARTITION"
+
+
+def test_exactly_once_worker_keeps_retrying_with_an_authorization_error(cluster):
+    worker = start(cluster, "worker", "nyc", "exactly.once.source.support=enabled")
+    worker.wait_for(lambda: len(worker.find(r".*Transiting to \w+ error state.*TransactionalIdAuthorizationException.*")) > 1)
 
 
 def measure_snapshot(cluster, sql, name, address, count):

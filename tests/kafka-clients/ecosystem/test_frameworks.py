@@ -1,23 +1,21 @@
 """Python's stream processors, which keep their state in compacted topics."""
 
 import pytest
-from cluster import ROOT
-from guides import HERE, compact, is_committed
+from client import wait_until
+from guides import compact, is_committed, python
 from kafka_api.libraries import Producer
 from kafka_api.wire import Record, connect
-from kafka_programs import Program, run
+from kafka_programs import Program
 
 KEYS = ("a", "b", "c")
 
 
 @pytest.mark.parametrize("framework", ["quix", "faust"])
 def test_compacted_state_is_restored_in_another_datacenter(processes, framework):
-    environment = run(ROOT / "tests/python-env", "kafka-clients/ecosystem").stdout.strip()
     cluster = processes.launch(secure=True, kafka=True)
 
     def start(name, home):
-        script = HERE / f"count_with_{framework}.py"
-        return Program(cluster, name, [f"{environment}/bin/python", "-I", script, cluster.kafka(home), cluster.directory / name])
+        return Program(cluster, name, python(f"count_with_{framework}.py", cluster.kafka(home), cluster.directory / name))
 
     def click(program, expected):
         with Producer("librdkafka", cluster.kafka(), cluster.admin(), enable_idempotence=True) as producer:
@@ -33,4 +31,7 @@ def test_compacted_state_is_restored_in_another_datacenter(processes, framework)
         [changelog] = [topic.name for topic in broker.Metadata(topics=None).topics if "changelog" in topic.name]
     compact(cluster, changelog, first)
     cluster.kill("first", *cluster.nodes_in("sea"))
+    # At its start, Faust exits if the one broker that it picks from the metadata is down.
+    with connect(cluster) as broker:
+        wait_until(lambda: len(broker.Metadata(topics=[]).brokers) == 2)
     click(start("second", "nyc"), 4)

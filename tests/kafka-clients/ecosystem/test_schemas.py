@@ -4,9 +4,9 @@ import json
 
 from client import wait_until
 from cluster import ROOT
-from guides import bootstrap, installed, java, launch, rest
+from guides import bootstrap, installed, java, launch, python, rest
 from kafka_api.wire import connect
-from kafka_programs import PATIENCE, Program
+from kafka_programs import PATIENCE, Program, run
 
 ID, NOTE = {"name": "id", "type": "long"}, {"name": "note", "type": "string", "default": ""}
 
@@ -57,6 +57,8 @@ def test_registries_share_schemas_and_rules_and_survive_the_loss_of_a_datacenter
     status, second = sea.register(ID, NOTE)
     assert status == 200, second
     nyc.wait_for(lambda: nyc.ids() == [first, second])
+    order = run(*python("avro_round_trip.py", sea.url, nyc.url), env=cluster.cli_env() | {"no_proxy": "*"}).stdout
+    assert json.loads(order) == {"id": 17, "note": ""}
 
     cluster.kill("registry-sea", "registry-nyc")
     assert Registry(cluster, "registry-mci", "mci").ids() == [first, second]

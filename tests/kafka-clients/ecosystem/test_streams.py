@@ -88,6 +88,17 @@ def test_instance_survives_the_loss_of_its_datacenter(cluster):
     orders.wait_for(instance)
 
 
+def test_standby_replica_takes_over(cluster):
+    orders = Orders(cluster)
+    first, second = (start(cluster, name, home, "num.standby.replicas=1") for name, home in [("first", "sea"), ("second", "nyc")])
+    second.wait_for(lambda: second.find(r"\s+New standby tasks: \[\d.*"))
+    orders.change(range(100), 5)
+    orders.wait_for(first)
+    cluster.kill("first", *cluster.nodes_in("sea"))
+    orders.change(range(50), 8)
+    orders.wait_for(second)
+
+
 def test_reset_tool_makes_the_application_start_again(cluster):
     orders, first = Orders(cluster), start(cluster, "first", "nyc", "consumer.session.timeout.ms=300000")
     orders.change(range(100), 5)
