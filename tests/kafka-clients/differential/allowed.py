@@ -51,6 +51,7 @@ ALLOWED = {
     "replication factor": Difference("CreateTopics", "replication factor"),
     "partition limit": Difference("CreateTopics", "1,024"),
     "similar names": Difference("CreateTopics", "`.` and `_`"),
+    "growing a compacted topic": Difference("CreatePartitions", "compacted"),
     "default retention": Difference("DescribeConfigs", "default", ("*/retention.ms/value",), ours_is("8640000000")),
     "default record limit": Difference("DescribeConfigs", "default", ("*/max.decompressed.message.bytes/value",), ours_is("100000000")),
     "synonyms": Difference("DescribeConfigs", "synonym"),

@@ -73,6 +73,8 @@ def test_topics_that_only_one_system_creates(pair, topic):
     assert pair.create(f"{topic}-wide", 1025, validate_only=True, differs="partition limit") == "INVALID_PARTITIONS"
     pair.create(f"{topic}.a")
     assert pair.create(f"{topic}_a", differs="similar names") == "NONE"
+    pair.create(f"{topic}-compacted", settings={"cleanup.policy": "compact"})
+    assert pair.grow(f"{topic}-compacted", 2, differs="growing a compacted topic") == "POLICY_VIOLATION"
     assert len(pair.describe(f"{topic}-automatic", create=True, differs="automatic creation").partitions) == 1
     pair.describe(f"{topic}-automatic")
 
