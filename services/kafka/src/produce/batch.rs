@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use trunkline_api::v1::{AckLevel, BatchRules, Compression, EncodedBatch, PushStreamRequest};
 use trunkline_kafka_wire::ErrorCode;
+use trunkline_rpc::ConnectionState;
 use trunkline_types::ProducerId;
 
 use super::Entry;
@@ -90,6 +91,16 @@ impl Destination {
         };
         if level != AckLevel::Local && !call.view.is_leader {
             let message = "this datacenter is cut off, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
+            return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
+        }
+        // The request may have waited in the socket while this process was paused, and its client may have written a newer
+        // value elsewhere. The fence cannot detect that. With acks=0, a client can close without having given up.
+        let connection = call.context.caller.connection.as_ref();
+        if self.fenced
+            && acks != 0
+            && connection.is_some_and(|state| *state.borrow() == ConnectionState::Closed)
+        {
+            let message = "the connection is closing; retry on a new one";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
         Ok(PushStreamRequest {

@@ -1,11 +1,12 @@
 use bytes::Bytes;
 use futures::future::join_all;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use trunkline_api::batch::RecordBatch;
 use trunkline_api::v1::{
     AckLevel, BatchRules, Compression, Message, PushStreamResponse, PushStreamResult, push_service,
 };
-use trunkline_rpc::Router;
+use trunkline_rpc::{ConnectionState, Router};
 use trunkline_types::ProducerId;
 
 use super::*;
@@ -175,6 +176,17 @@ async fn fenced_topic_takes_acks_0_at_ordered() {
     let fixture = Fixture::new();
     fixture.produce(ProduceRequest { acks: 0, ..request("compacted") }).await;
     assert_eq!(fixture.received()[0].ack_level(), AckLevel::Ordered);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fenced_topic_drops_a_write_whose_client_has_given_up() {
+    for (topic, acks, is_sent) in [("compacted", -1, false), ("compacted", 0, true), ("t", -1, true)] {
+        let fixture = Fixture::new();
+        let mut call = fixture.call(8);
+        call.context.caller.connection = Some(watch::channel(ConnectionState::Closed).1);
+        fixture.respond(&call, ProduceRequest { acks, ..request(topic) }, Duration::ZERO).await;
+        assert_eq!(fixture.received().len(), usize::from(is_sent), "{topic} with acks={acks}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
