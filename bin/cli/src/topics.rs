@@ -608,6 +608,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         topic_id: topic.topic_id,
         default_ack_level: level(options),
         message_bytes_max: match options.message_bytes_max {
+            0 if options.is_compacted() => trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX as u64,
             0 => trunkline_types::limits::PAYLOAD_BYTES_MAX,
             bytes => bytes,
         },

@@ -68,6 +68,7 @@ def test_commands_get_keys_and_count_across_gaps(shared, compacted):
     assert [json.loads(line)["message_id"] for line in lines] == KEPT
     described = json.loads(shared.cli("topics", "describe", compacted.topic, "--json").stdout)
     assert [described[name] for name in ("cleanup_policy", "default_ack_level", "compacted_below")] == ["compact", "ordered", 6]
+    assert described["message_bytes_max"] == 1 << 20
 
 
 def test_console_finds_a_key_and_steps_over_gaps(shared, compacted):
