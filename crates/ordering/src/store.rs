@@ -53,7 +53,7 @@ pub use catalog::{BucketCatalog, Catalog, GroupCatalog, LogCatalog, TopicCatalog
 pub use copy::{CopiedIndex, CopiedLog, CopiedTopic};
 pub use effects::{CatalogEffect, Discarded, RowWrite, StagedChange};
 pub use events::{EntryEvents, InconsistentEvent, OrderEvent};
-pub use fencing::{FenceResults, FencedAppends};
+pub use fencing::{FenceResults, FencedAppends, latest_writer};
 pub use log::{AcceptResult, LogNo, LogState};
 pub use pending_payloads::{PendingPayloads, QuotaKey};
 pub use producers::{ProducerLimitError, ProducerTracker};

@@ -1,6 +1,7 @@
 //! The coordinator role: appends batches from push servers to the current origin log of their bucket, and
 //! sends a result at each ack level that they reach.
 
+mod foreign;
 pub(crate) mod input;
 mod spans;
 mod stopped;
@@ -16,7 +17,7 @@ use trunkline_api::{Status, status};
 use trunkline_ordering::group::{OrderedRun, Predecessor};
 use trunkline_ordering::store::{
     AppendProgress, AppendStage, AppendUpdate, FenceResults, FencedAppends, LogNo, LogRollover,
-    PendingAppends, Run,
+    PendingAppends, Run, latest_writer,
 };
 use trunkline_ports::{NodeContext, Span};
 use trunkline_runtime::Shutdown;
@@ -28,6 +29,7 @@ use trunkline_wire::internal::{
     StoredBatch, TaggedBatch, append_result,
 };
 
+use self::foreign::ForeignWrites;
 use self::input::AppendInput;
 use self::spans::PushSpans;
 use self::stopped::{Flow, StoppedFlows};
@@ -38,6 +40,7 @@ use crate::error::StoreError;
 use crate::layout::Layout;
 use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
+use crate::read::compacted::options;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
 
@@ -82,8 +85,9 @@ pub(crate) struct Coordinator {
     appends: BTreeMap<LogNo, PendingAppends<PushId>>,
     /// A client stream is identified by its Append stream and its flow.
     fenced: FencedAppends<PushId, (u64, Flow)>,
+    foreign: ForeignWrites,
     streams: BTreeMap<u64, AppendStream>,
-    /// Streams that have unsent results.
+    /// Streams that have unsent results, or lack the count of foreign writes.
     streams_with_results: BTreeSet<u64>,
     waiting: usize,
     spans: PushSpans<PushId>,
@@ -108,6 +112,7 @@ impl Coordinator {
             rollovers: vec![LogRollover::default(); buckets],
             appends: BTreeMap::new(),
             fenced: FencedAppends::default(),
+            foreign: ForeignWrites::default(),
             streams: BTreeMap::new(),
             streams_with_results: BTreeSet::new(),
             waiting: 0,
@@ -120,6 +125,9 @@ impl Coordinator {
             AppendInput::Opened { stream, tx } => {
                 let (rejected, stopped) = (BTreeMap::new(), StoppedFlows::default());
                 self.streams.insert(stream, AppendStream { tx, results: Vec::new(), rejected, stopped });
+                if self.foreign.count() > 0 {
+                    self.streams_with_results.insert(stream);
+                }
             }
             AppendInput::Append { stream, batches, permit } => {
                 self.append(store, blobs, stream, batches, permit)
@@ -240,6 +248,11 @@ impl Coordinator {
         if append.fenced {
             if level < Some(AppendStage::Ordered) || append.upload > 0 {
                 return Err(StoreError::Invalid("fenced", "needs at least the level ORDERED, and no upload"));
+            }
+            if self.foreign.has_one_after(topic, append.foreign_writes) {
+                self.stop_flows(Vec::from_iter(flow.map(|flow| (push.stream, flow))));
+                self.queue_result(push, 0..count, conflict(latest_writer(&store.catalog, topic)));
+                return Ok(());
             }
             stored.seen_below = self.prepare_fenced(store, push.stream, topic, flow, now)?.0;
         }
@@ -506,8 +519,29 @@ impl Coordinator {
     ) {
         let FenceResults { stopped, conflicts } = self.fenced.ordered(&mut store.catalog, log, from, runs);
         self.stop_flows(stopped);
+        if store.catalog.logs().get(log).is_none_or(|log| log.log_id.node != self.ctx.identity.node) {
+            self.on_foreign_writes(store, runs.iter().filter(|run| !run.is_discarded()).map(|run| run.topic));
+        }
         let results = self.step(log, |appends, results| appends.ordered(from, runs, &conflicts, results));
         self.queue_results(store, log, results);
+    }
+
+    /// Notes that records of another store may have got IDs in `topics`, and tells the push servers if one is fenced.
+    pub(crate) fn on_foreign_writes(&mut self, store: &StoreState, topics: impl Iterator<Item = TopicId>) {
+        let before = self.foreign.count();
+        for id in topics.filter(|id| !id.is_hidden()) {
+            if store.catalog.topic(id).is_some_and(|topic| options(topic).fences_pushes()) {
+                self.foreign.add(id);
+            }
+        }
+        if self.foreign.count() > before {
+            self.streams_with_results.extend(self.streams.keys());
+        }
+    }
+
+    /// Drops the state of a topic that has been purged.
+    pub(crate) fn forget(&mut self, topic: TopicId) {
+        self.foreign.forget(topic);
     }
 
     /// Completes the pushes of a closed log. A log closes only after every replica in every datacenter has it
@@ -529,9 +563,7 @@ impl Coordinator {
                 }
                 AppendProgress::Ordered(id) => append_result::Kind::Ordered(Ordered { message_id: id.0 }),
                 AppendProgress::Duplicate => append_result::Kind::Duplicate(Duplicate {}),
-                AppendProgress::Conflict { writer } => {
-                    append_result::Kind::Conflict(Conflict { writer: writer.map_or(0, |node| node.0) })
-                }
+                AppendProgress::Conflict { writer } => conflict(writer),
                 AppendProgress::Everywhere => {
                     let datacenters =
                         store.layout.map.datacenters.iter().map(|dc| dc.name.0.clone()).collect();
@@ -554,7 +586,7 @@ impl Coordinator {
 
     /// Sends the queued results. Drops streams that are closed or too far behind.
     pub(crate) fn flush(&mut self) {
-        let streams = &mut self.streams;
+        let (streams, foreign_writes) = (&mut self.streams, self.foreign.count());
         self.streams_with_results.retain(|id| {
             let Some(stream) = streams.get_mut(id) else { return false };
             if stream.tx.is_closed() || stream.results.len() > UNSENT_RESULTS_MAX {
@@ -565,7 +597,7 @@ impl Coordinator {
                 return true;
             }
             let results = std::mem::take(&mut stream.results);
-            stream.tx.send(AppendResponse { hello: None, results });
+            stream.tx.send(AppendResponse { hello: None, results, foreign_writes });
             false
         });
     }
@@ -613,6 +645,10 @@ impl Coordinator {
         }
         results
     }
+}
+
+fn conflict(writer: Option<NodeId>) -> append_result::Kind {
+    append_result::Kind::Conflict(Conflict { writer: writer.map_or(0, |node| node.0) })
 }
 
 /// Returns the number of waiting pushes at which pushes at `level` are rejected. The levels that stall when

@@ -380,6 +380,7 @@ impl Worker {
                 Effect::EventsResumed(group) => self.sequencer.reopen(group),
                 Effect::TopicSizeChanged(topic) => self.sequencer.topic_changed(store, topic),
                 Effect::TopicPurged(topic) => {
+                    self.coordinator.forget(topic);
                     self.sizes.forget(topic);
                     self.readers.forget(topic);
                 }
@@ -396,6 +397,7 @@ impl Worker {
                 runs.iter().for_each(|run| self.readers.on_indexed(store, run.topic));
             }
             StagedChange::Copied { topics, .. } => {
+                self.coordinator.on_foreign_writes(store, topics.iter().map(|(topic, _)| *topic));
                 topics.iter().for_each(|(topic, _)| self.readers.on_indexed(store, *topic));
             }
             StagedChange::EventIndex { .. } | StagedChange::Trimmed { .. } => {}

@@ -155,6 +155,7 @@ impl LinkTask {
         let stream = AppendStreamId { node: self.node, incarnation, number: self.streams_opened };
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
+        let mut foreign_writes = 0;
         loop {
             // A store applies backpressure by not reading, so appends stay in the queue until they can be sent.
             let next_append = async {
@@ -163,13 +164,18 @@ impl LinkTask {
             };
             tokio::select! {
                 biased;
-                response = inbound.next() => self.on_response(response?),
+                response = inbound.next() => {
+                    let response = response?;
+                    foreign_writes = response.foreign_writes.max(foreign_writes);
+                    self.on_response(response);
+                }
                 () = &mut sweep => {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
                 }
                 first = next_append => {
-                    let batches = self.build_frame(first?, stream);
+                    let mut batches = self.build_frame(first?, stream);
+                    batches.iter_mut().filter(|batch| batch.fenced).for_each(|batch| batch.foreign_writes = foreign_writes);
                     if !batches.is_empty() {
                         outbound.send(&AppendRequest { hello: None, batches }).await?;
                     }
@@ -223,7 +229,7 @@ mod tests {
         storing.listen(Router::new().streaming(store_service::APPEND, move |_, _, responses| {
             counter.fetch_add(1, Ordering::Relaxed);
             async move {
-                responses.send(&AppendResponse { hello, results: Vec::new() }).await.unwrap();
+                responses.send(&AppendResponse { hello, ..AppendResponse::default() }).await.unwrap();
                 Ok(())
             }
         }));

@@ -5,7 +5,7 @@ import shutil
 import signal
 
 import pytest
-from client import TIMEOUT, ids, payloads, seconds, stays, wait_until
+from client import TIMEOUT, ApiError, ids, payloads, seconds, stays, wait_until
 from kafka_api.wire import TIMEOUT_MS, Record, batch, connect
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE
 
@@ -77,6 +77,22 @@ def test_write_to_a_paused_datacenter_does_not_overwrite_later_ones(processes, p
         for name in cluster.nodes_in(paused):
             cluster.signal(name, signal.SIGSTOP)
         send_stale_values(broker)
+    nyc.push(put("changed", b"later"), put("deleted", None))
+    for name in cluster.nodes_in(paused):
+        cluster.signal(name, signal.SIGCONT)
+    check_later_writes_stay(sea)
+
+
+@pytest.mark.parametrize("paused", ["sea", "sea-store"])
+def test_timed_out_push_to_paused_servers_does_not_overwrite_later_ones(processes, paused):
+    cluster = processes.launch()
+    nyc, _, sea = cluster.clients()
+    nyc.CreateTopic(options={"cleanup_policy": "CLEANUP_POLICY_COMPACT"})
+    sea.push(put("changed", b"first"))
+    for name in cluster.nodes_in(paused):
+        cluster.signal(name, signal.SIGSTOP)
+    with pytest.raises(ApiError):
+        sea.Push(messages=[put("changed", b"stale"), put("deleted", b"stale")], timeout=0.2)
     nyc.push(put("changed", b"later"), put("deleted", None))
     for name in cluster.nodes_in(paused):
         cluster.signal(name, signal.SIGCONT)

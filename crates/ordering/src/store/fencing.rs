@@ -10,6 +10,7 @@ use trunkline_types::{MessageId, NodeId, Sequence, TopicId};
 
 use super::catalog::Catalog;
 use super::log::LogNo;
+use super::topic::TopicIndex;
 use crate::group::{OrderedRun, Run};
 
 /// The consequences of a step of [`FencedAppends`]. `P` identifies a push, and `S` a client stream.
@@ -74,7 +75,7 @@ impl<P: Ord, S> FencedAppends<P, S> {
                 _ => partition.end_value(&mut stopped),
             }
         }
-        (catalog.topic(topic).map_or(MessageId::FIRST, |topic| topic.staged_next), stopped)
+        (catalog.topic(topic).map_or(MessageId::FIRST, TopicIndex::next_id), stopped)
     }
 
     /// Tracks a batch that ends with the record `last` of `log`. Its `runs` have the value from [`Self::prepare`].
@@ -152,7 +153,7 @@ impl<P: Ord, S> FencedAppends<P, S> {
 }
 
 /// Returns the store whose origin log has the topic's latest message, if that part of the index is in memory.
-fn latest_writer(catalog: &Catalog, topic: TopicId) -> Option<NodeId> {
+pub fn latest_writer(catalog: &Catalog, topic: TopicId) -> Option<NodeId> {
     let topic = catalog.topic(topic)?;
     let run = topic.find(topic.next_id() - 1)?;
     Some(catalog.logs().get(run.log)?.log_id.node)

@@ -285,7 +285,7 @@ impl FakeStore {
         let mut request = requests.next().await?.expect("a hello");
         self.node.ctx.check_sender(request.hello.as_ref())?;
         let _ = responses
-            .send(&AppendResponse { hello: Some(self.node.ctx.envelope()), results: Vec::new() })
+            .send(&AppendResponse { hello: Some(self.node.ctx.envelope()), ..AppendResponse::default() })
             .await;
         if matches!(self.state().behavior, AppendBehavior::Hang) {
             return std::future::pending().await;
@@ -294,7 +294,7 @@ impl FakeStore {
             let results = request.batches.into_iter().flat_map(|append| self.append(append)).collect();
             sleep(Duration::from_millis(1)).await;
             // A response without results is a heartbeat.
-            if responses.send(&AppendResponse { hello: None, results }).await.is_err() {
+            if responses.send(&AppendResponse { results, ..AppendResponse::default() }).await.is_err() {
                 return Ok(());
             }
             let next = timeout(HEARTBEAT_INTERVAL, requests.next()).await;

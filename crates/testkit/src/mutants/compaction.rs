@@ -8,9 +8,9 @@ use trunkline_api::v1::Compression;
 use trunkline_api::{Message as _, Status};
 use trunkline_types::TopicId;
 use trunkline_wire::internal::{
-    CompactResponse, FindKeyRequest, FindKeyResponse, FoundKey, ReadResponse, SelectedBatch, SessionRequests,
-    SessionResponses, StoredBatch, order_event, order_service, session_request, session_response,
-    store_service,
+    CompactResponse, FindKeyRequest, FindKeyResponse, FoundKey, ReadsResponse, SelectedBatch,
+    SessionRequests, SessionResponses, StoredBatch, order_event, order_service, read_result, session_request,
+    session_response, store_service,
 };
 
 use super::Mutant;
@@ -21,15 +21,7 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
         Mutant::StrandedWriteOrdered => Arc::new(SessionBug::ReportsNoFence),
         Mutant::CompactionOnlyTrims => Arc::new(SessionBug::DropsCompactions),
-        Mutant::KeptMessageOmitted => {
-            edits_responses(store_service::READ.path(), |read: &mut ReadResponse| {
-                for selected in &mut read.batches {
-                    if let Some(shorter) = without_first_message(selected) {
-                        *selected = SelectedBatch::whole(shorter);
-                    }
-                }
-            })
-        }
+        Mutant::KeptMessageOmitted => Arc::new(OmitsFirstMessage),
         Mutant::TombstonesRemovedAtOnce => {
             edits_responses(order_service::COMPACT.path(), |response: &mut CompactResponse| {
                 response.plan.iter_mut().for_each(|plan| plan.tombstones_below = plan.below);
@@ -39,6 +31,31 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
         _ => return None,
     };
     Some(tamper)
+}
+
+/// Changes the stores' read results.
+#[derive(Debug)]
+struct OmitsFirstMessage;
+
+impl Tamper for OmitsFirstMessage {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == store_service::READS.path()).then(|| Box::new(Self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for OmitsFirstMessage {
+    fn response(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |response: &mut ReadsResponse| {
+            for result in &mut response.results {
+                let Some(read_result::Kind::Read(read)) = &mut result.kind else { continue };
+                for selected in &mut read.batches {
+                    if let Some(shorter) = without_first_message(selected) {
+                        *selected = SelectedBatch::whole(shorter);
+                    }
+                }
+            }
+        })
+    }
 }
 
 /// Returns a whole batch of a compacted log without the message with ID 1, if it has that and others.

@@ -24,7 +24,7 @@ pub(crate) async fn serve(
 ) -> Result<(), StoreError> {
     let first = first_request(&mut requests).await?;
     rpc.ctx.check_sender(first.hello.as_ref())?;
-    let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
+    let hello_response = AppendResponse { hello: Some(rpc.ctx.envelope()), ..AppendResponse::default() };
     send_response(&responses, &hello_response).await?;
     let (tx, mut rx) = rpc.handle.stream_queue();
     let stream = rpc.handle.next_stream_id();
@@ -101,7 +101,7 @@ async fn admit(
     if rejected.is_empty() {
         return Ok(());
     }
-    send_response(responses, &AppendResponse { hello: None, results: rejected }).await
+    send_response(responses, &AppendResponse { results: rejected, ..AppendResponse::default() }).await
 }
 
 fn not_stored(error: StoreError) -> Status {

@@ -88,7 +88,8 @@ fn served(store: &StoreState, id: TopicId) -> Option<&TopicIndex> {
     store.catalog.topic(id).filter(|topic| !topic.deleted && store.layout.is_replica(id.bucket()))
 }
 
-fn options(topic: &TopicIndex) -> TopicOptions {
+/// Decodes the options of a topic.
+pub(crate) fn options(topic: &TopicIndex) -> TopicOptions {
     TopicOptions::decode(&topic.options[..]).unwrap_or_default()
 }
 

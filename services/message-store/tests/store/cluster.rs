@@ -330,7 +330,7 @@ impl Cluster {
         let hello = AppendRequest { hello: Some(ctx.envelope()), batches: Vec::new() };
         sender.send(&hello).await.unwrap();
         assert!(receiver.next().await.unwrap().unwrap().hello.is_some());
-        Pusher { sender, receiver, next_tag: 1 }
+        Pusher { sender, receiver, next_tag: 1, foreign_writes: 0 }
     }
 
     /// Pushes at LOCAL, and returns the indexes of the bodies that were stored within `timeout`.
@@ -524,6 +524,8 @@ pub(crate) struct Pusher {
     sender: Sender<AppendRequest>,
     receiver: Receiver<AppendResponse>,
     next_tag: u64,
+    /// The highest count that [`Self::results`] has received.
+    foreign_writes: u64,
 }
 
 impl Pusher {
@@ -571,7 +573,13 @@ impl Pusher {
     /// Sends a fenced record at ORDERED.
     pub(crate) async fn send_fenced(&mut self, topic: TopicId, body: &str, push_stream: u64) {
         let tagged = self.tagged(Some(batch(topic, &[body], None)), AckLevel::Ordered);
-        self.append(vec![TaggedBatch { fenced: true, push_stream, ..tagged }]).await;
+        self.append(vec![TaggedBatch {
+            fenced: true,
+            push_stream,
+            foreign_writes: self.foreign_writes,
+            ..tagged
+        }])
+        .await;
     }
 
     fn tagged(&mut self, batch: Option<StoredBatch>, level: AckLevel) -> TaggedBatch {
@@ -632,6 +640,7 @@ impl Pusher {
         while results.len() < count {
             let next =
                 tokio::time::timeout(LONG, self.receiver.next()).await.expect("a result").unwrap().unwrap();
+            self.foreign_writes = next.foreign_writes.max(self.foreign_writes);
             results.extend(next.results.into_iter().map(|result| (result.tag, result.kind.unwrap())));
         }
         results

@@ -1,5 +1,6 @@
 //! Fenced pushes (I13).
 
+use trunkline_api::v1::{CleanupPolicy, TopicOptions};
 use trunkline_testkit::MapBuilder;
 use trunkline_types::{LogId, Role};
 use trunkline_wire::internal::append_result::Kind;
@@ -48,4 +49,24 @@ async fn conflict_lets_no_later_batch_of_its_stream_pass() {
     assert!(matches!(outcomes(&mut pusher, 1).await[..], [Kind::Rejected(_)]));
     pusher.send_fenced(topic, "retry", 2).await;
     assert_eq!(outcomes(&mut pusher, 1).await, [Kind::Ordered(Ordered { message_id: 2 })]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_in_transit_does_not_follow_a_write_of_another_store() {
+    let builder = MapBuilder::three_datacenters().nodes(Role::MessageStore, 1).buckets(1).groups(1, 1);
+    let cluster = Cluster::new(builder).await;
+    let options = TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), ..TopicOptions::default() };
+    let topic = cluster.orderer.create_with("t", Some(options));
+    let (mut sea, mut nyc) = (cluster.pusher(SEA).await, cluster.pusher(NYC).await);
+    nyc.send_fenced(topic, "later", 1).await;
+    assert_eq!(outcomes(&mut nyc, 1).await, [Kind::Ordered(Ordered { message_id: 1 })]);
+    cluster.read_all(SEA, topic, 1).await;
+
+    // This push server has read nothing from its store since that write, as if it had sent the batch before it.
+    sea.send_fenced(topic, "stale", 1).await;
+    assert_eq!(outcomes(&mut sea, 1).await, [Kind::Conflict(Conflict { writer: cluster.id(NYC).0 })]);
+    sea.send_fenced(topic, "overtaking", 1).await;
+    assert!(matches!(outcomes(&mut sea, 1).await[..], [Kind::Rejected(_)]));
+    sea.send_fenced(topic, "retry", 2).await;
+    assert_eq!(outcomes(&mut sea, 1).await, [Kind::Ordered(Ordered { message_id: 2 })]);
 }

@@ -116,7 +116,7 @@ impl Orderer {
         });
     }
 
-    fn create_with(&self, name: &str, options: Option<TopicOptions>) -> TopicId {
+    pub(crate) fn create_with(&self, name: &str, options: Option<TopicOptions>) -> TopicId {
         let name = TopicName::new(name).unwrap();
         self.with(|state| {
             let bucket = name.bucket(state.map.buckets);
