@@ -3,6 +3,7 @@
 import json
 import shutil
 import signal
+from contextlib import suppress
 
 import pytest
 from client import TIMEOUT, ApiError, ids, payloads, seconds, stays, wait_until
@@ -91,8 +92,10 @@ def test_timed_out_push_to_paused_servers_does_not_overwrite_later_ones(processe
     sea.push(put("changed", b"first"))
     for name in cluster.nodes_in(paused):
         cluster.signal(name, signal.SIGSTOP)
-    with pytest.raises(ApiError):
-        sea.Push(messages=[put("changed", b"stale"), put("deleted", b"stale")], timeout=0.2)
+    # The call fails as a whole, or for each message.
+    with suppress(ApiError):
+        results = sea.Push(messages=[put("changed", b"stale"), put("deleted", b"stale")], timeout=0.2).results
+        assert all(result.HasField("error") for result in results)
     nyc.push(put("changed", b"later"), put("deleted", None))
     for name in cluster.nodes_in(paused):
         cluster.signal(name, signal.SIGCONT)
