@@ -415,6 +415,7 @@ impl<M: Payload> Dispatcher<M> {
                 prefetcher.record_skip(number);
             }
             Event::Trimmed { earliest } => prefetcher.on_trimmed(earliest, ledger),
+            Event::Compacted { below } => prefetcher.on_compacted(below, ledger),
             Event::Lost { number, id, count } => prefetcher.on_lost(now_ms, number, id..id + count, ledger),
             Event::ReadFailed { number, retry_ms, corrupt_id } => {
                 prefetcher.on_failed(now_ms, number, retry_ms, corrupt_id);

@@ -290,6 +290,11 @@ pub enum Event<M> {
         /// The first ID that still exists.
         earliest: MessageId,
     },
+    /// A store reported a compaction that cached messages may predate. Those that it covers are read again.
+    Compacted {
+        /// The ID below which its partition has been compacted.
+        below: MessageId,
+    },
     /// A read of any kind has failed.
     ReadFailed {
         /// The number of the read.

@@ -14,6 +14,7 @@ pub(super) use reads::{ReadNeed, ReadScheduler};
 
 use super::effect::{Effect, NewMessages, StoreRead};
 use super::ledger::Ledger;
+use super::packed::{pack, unpack};
 use super::payload::{Payload, id_count, with_ids};
 use super::skips::{Skips, skip_removed};
 use buffer::PrefetchBuffer;
@@ -297,6 +298,20 @@ impl<M: Payload> Prefetcher<M> {
             self.expire(id, ledger);
         }
         self.buffer.advance(self.first_new(ledger));
+    }
+
+    /// Drops a partition's messages below the packed ID `below`, because compaction may have removed them.
+    ///
+    /// Reads in flight are cancelled only if a prefetched message is dropped. Waiting Pops have had their turn at that
+    /// message, so frequent compactions cannot prevent delivery.
+    pub(super) fn on_compacted(&mut self, below: MessageId, ledger: &Ledger) {
+        for ids in ledger.merge().merged_ranges(pack(unpack(below).partition, MessageId::FIRST)..below) {
+            if ids.start.max(self.buffer.next()) < ids.end.min(self.buffer.ahead()) {
+                self.buffer.clear();
+                return self.reads.restart();
+            }
+            self.buffer.remove_range(ids);
+        }
     }
 
     /// Drops a message that can never be read again, and reports it as expired.

@@ -131,6 +131,25 @@ async fn removed_message_is_not_read_again_and_can_still_be_acknowledged() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn compaction_removes_prefetched_and_unacknowledged_messages_from_memory() {
+    for partitions in [1, 3] {
+        let (cluster, last) = (cluster(partitions).await, partitions - 1);
+        cluster.subscribe_with("nyc", "t", "c", options(v1::AckMode::OnNextPop)).await.unwrap();
+        cluster.topics.partition(last).push("t", 40);
+        assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap()), [1, 2, 3]);
+        // The first compaction covers only delivered messages, and the second also prefetched ones.
+        for (kept, expected) in [(&[2, 3][..], [2, 3, 4]), (&[3, 20, 40][..], [3, 20, 40])] {
+            cluster.compact(last, kept);
+            sleep(2 * trunkline_types::limits::EXPIRY_CHECK_INTERVAL).await;
+            // A response can end with the redeliveries, because new messages are read separately.
+            cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap();
+            sleep(Duration::from_millis(100)).await;
+            assert_eq!(ids(&cluster.pop("nyc", "a", Vec::new(), 3, 1_000).await.unwrap()), expected);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn get_key_returns_the_latest_value_of_all_partitions() {
     let cluster = cluster(2).await;
     cluster.topics.push_dated("t", &["a", "b", "a", "c"], 2_000);

@@ -31,13 +31,15 @@ pub(super) struct NewReads {
     is_checked: bool,
     /// When the reader stops, unless it is used before.
     stop_at: Option<Instant>,
+    /// See [`Self::drain_taken`].
+    taken: Vec<(Partition, MessageId)>,
 }
 
 impl NewReads {
     pub(super) fn new(Dispatched { context, key, principal, .. }: &Dispatched) -> Self {
         let reader =
             PartitionReader::new(context.stores.clone(), context.topics.clone(), key.topic, *principal);
-        Self { reader, long_poll: None, immediate: None, is_checked: false, stop_at: None }
+        Self { reader, long_poll: None, immediate: None, is_checked: false, stop_at: None, taken: Vec::new() }
     }
 
     /// See [`PartitionReader::add_partition`].
@@ -72,6 +74,11 @@ impl NewReads {
     /// Returns the partitions of those messages.
     pub(super) fn queued_partitions(&self) -> impl Iterator<Item = Partition> + '_ {
         self.reader.queue().iter().map(|queued| queued.batch.partition)
+    }
+
+    /// Returns the partition and the `compacted_below` of each result in the answers since the last call.
+    pub(super) fn drain_taken(&mut self) -> impl Iterator<Item = (Partition, MessageId)> + '_ {
+        self.taken.drain(..)
     }
 
     /// Returns when [`Self::evict`] stops the reader.
@@ -135,6 +142,7 @@ impl NewReads {
         }) {
             count += queued.batch.read_count();
             bytes += queued.bytes;
+            self.taken.push((queued.batch.partition, queued.batch.compacted_below()));
             batches.push(to_new_messages(queued));
         }
         if !batches.is_empty() {

@@ -161,7 +161,7 @@ impl Reads {
 
     /// Waits briefly for the request of [`Self::check_expiry`], and returns the events that report its result.
     pub(super) async fn await_expiry(&mut self) -> Vec<Event<CachedMessage>> {
-        to_trims(self.expiry.earliest_soon().await)
+        self.expiry.events_soon().await
     }
 
     /// Checks whether the topic is deleted, if that is due and no read is in flight.
@@ -175,21 +175,22 @@ impl Reads {
     pub(super) async fn next(&mut self, of: &Dispatched) -> Result<Vec<Event<CachedMessage>>, TopicDeleted> {
         let (number, result) = tokio::select! {
             biased;
-            (number, result) = self.immediate.finished() => (number, result.map(|batch| to_events(number, batch))),
-            (number, result) = self.long_poll.finished() => (number, result.map(|batch| to_events(number, batch))),
+            (number, result) = self.immediate.finished() => (number, result.map(|batch| self.on_read(number, batch))),
+            (number, result) = self.long_poll.finished() => (number, result.map(|batch| self.on_read(number, batch))),
             answer = next_answer(self.new_reads.as_deref_mut()) => match answer {
                 Some((number, result)) => (number, result.map(|event| vec![event])),
                 None => return Ok(Vec::new()),
             },
-            earliest = self.expiry.earliest() => return Ok(to_trims(earliest)),
+            events = self.expiry.events() => return Ok(events),
             is_deleted = self.deletion.is_deleted() => return if is_deleted { Err(TopicDeleted) } else { Ok(Vec::new()) },
         };
         match result {
             Ok(events) => {
                 self.retry.reset();
-                // A read shows nothing about the other partitions.
-                if self.new_reads.is_none() {
-                    self.expiry.postpone();
+                if let Some(new_reads) = &mut self.new_reads {
+                    new_reads
+                        .drain_taken()
+                        .for_each(|(partition, below)| self.expiry.record_read(partition, below));
                 }
                 self.deletion.postpone();
                 Ok(events)
@@ -203,6 +204,17 @@ impl Reads {
             }
         }
     }
+
+    fn on_read(&mut self, number: u64, batch: ReadBatch) -> Vec<Event<CachedMessage>> {
+        // A read shows nothing about the other partitions, or about the cached messages that compaction has removed.
+        if self.new_reads.is_none() && batch.compacted_below() == MessageId(0) {
+            self.expiry.postpone();
+        }
+        for read in std::iter::once(&batch).chain(&batch.further).filter(|read| !read.messages.is_empty()) {
+            self.expiry.record_read(read.partition, read.compacted_below());
+        }
+        to_events(number, batch)
+    }
 }
 
 /// Like [`NewReads::next`]. Stays pending with one partition.
@@ -211,10 +223,6 @@ async fn next_answer(new_reads: Option<&mut NewReads>) -> Option<Answer> {
         Some(new_reads) => new_reads.next().await,
         None => std::future::pending().await,
     }
-}
-
-fn to_trims(earliest: Vec<MessageId>) -> Vec<Event<CachedMessage>> {
-    earliest.into_iter().map(|earliest| Event::Trimmed { earliest }).collect()
 }
 
 fn to_events(number: u64, mut batch: ReadBatch) -> Vec<Event<CachedMessage>> {

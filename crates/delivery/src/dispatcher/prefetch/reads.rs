@@ -126,6 +126,12 @@ impl ReadScheduler {
         self.has_more = false;
     }
 
+    /// Ignores the results of the reads in flight, and prefetches again even if no Pop is waiting.
+    pub(super) fn restart(&mut self) {
+        self.stop();
+        self.has_more = true;
+    }
+
     /// Ignores the result of the long poll, so that another one can start.
     pub(super) fn cancel_long_poll(&mut self) {
         self.long_poll = None;
