@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::task::yield_now;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_api::v1::{Compression, TopicOptions};
 use trunkline_api::{Message as _, check, status};
 use trunkline_types::limits::{COMPACTED_BATCH_BYTES, COMPACTED_BATCH_SPAN_MAX, DEADLINE_MAX};
@@ -257,8 +257,10 @@ impl<'a> Writer<'a> {
 
     async fn await_oldest(&mut self) -> Result<(), CompactionError> {
         let Some(Appended { mut results, mut count, .. }) = self.in_flight.pop_front() else { return Ok(()) };
+        // Responses without results can keep arriving after the coordinator has dropped the push.
+        let deadline = Instant::now() + DEADLINE_MAX;
         while count > 0 {
-            let response = timeout(DEADLINE_MAX, results.next()).await.ok().flatten();
+            let response = timeout_at(deadline, results.next()).await.ok().flatten();
             for result in response.ok_or(CompactionError::NotOrdered)?.results {
                 match result.kind {
                     Some(append_result::Kind::Rejected(error)) => {
