@@ -141,7 +141,7 @@ fn malformed(error: BatchError) -> Status {
     let status = invalid("batch.records", error.to_string());
     match error {
         BatchError::Corrupt => with_metadata(&status, "problem", "corrupt"),
-        BatchError::Count(1..) => too_large(&status),
+        BatchError::Count(1..) | BatchError::TooLarge => too_large(&status),
         _ => status,
     }
 }

@@ -56,6 +56,7 @@ async fn batches_fail_independently() {
     let invalid = [
         (EncodedBatch { records: damaged.into(), ..EncodedBatch::default() }, Some("corrupt")),
         (encoded(&[message(1), message((1 << 20) + 1)]), Some("size")),
+        (encoded(&vec![message(1 << 20); 17]), Some("size")),
         (
             with_rules(BatchRules { timestamp_after_ms_max: Some(9), ..Default::default() }, late),
             Some("timestamp"),
@@ -72,7 +73,7 @@ async fn batches_fail_independently() {
         );
     }
     let batch = encoded(&[message(100), message(100)]);
-    for (index, id) in [(6, 1), (7, 3)] {
+    for (index, id) in [(7, 1), (8, 3)] {
         send(&mut stream, "orders", batch.clone()).await;
         let entry = results(&mut stream, 1).await.remove(0);
         assert_eq!((entry.index, entry.result.unwrap().message_id), (index, id));
