@@ -13,8 +13,10 @@
 //! | [`trigger`] | Decides when to scan the index. |
 //! | [`compactor`] | Plans, begins and finishes compactions at the ordering group. |
 //! | [`copier`] | Appends the remaining messages to the compacted log. |
+//! | [`budget`] | Limits the CPU time of background work. |
 //! | [`context`] | The limits and metrics that all partitions share. |
 
+mod budget;
 mod compactor;
 mod context;
 mod copier;
@@ -145,11 +147,17 @@ impl Supervisor {
         let corrupt_blocks = rpc.scrubber.take_corrupt_key_blocks();
         let (mut unused, mut bytes, mut lag, mut waiting) =
             (BTreeSet::from_iter(tasks.keys().copied()), 0, 0, Duration::ZERO);
+        let mut are_merges_late = false;
         for (topic, readable_end, compaction, options_version) in listed {
             unused.remove(&topic);
             let start = || {
-                let partition =
-                    Arc::new(Partition::new(context.clone(), topic, compaction, saved.remove(&topic)));
+                let partition = Arc::new(Partition::new(
+                    context.clone(),
+                    topic,
+                    readable_end,
+                    compaction,
+                    saved.remove(&topic),
+                ));
                 tasks.insert(
                     topic,
                     rpc.ctx.process.spawn("store-compactor", run_partition(partition.clone())),
@@ -163,7 +171,10 @@ impl Supervisor {
             bytes += index.disk_bytes();
             lag += readable_end.saturating_since(index.totals().end);
             waiting = waiting.max(partition.waiting());
+            are_merges_late |= partition.are_merges_late();
         }
+        // A merge can wait for the work of any partition.
+        context.budget.set_suspended(are_merges_late);
         context.metrics.set_gauges(bytes, lag, waiting);
 
         let mut batch = Batch::new();

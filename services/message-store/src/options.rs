@@ -27,6 +27,7 @@ pub struct Options {
     #[serde(with = "humantime_serde")]
     pub scrub_interval: Duration,
     /// The maximum bytes per second that this store's compactions write. They also send these bytes to every other replica.
+    /// Above the default, it also raises the CPU time that they and the key indexes may use.
     /// Default: 32 MiB. Minimum: 1 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub compaction_rate_limit: ByteSize,

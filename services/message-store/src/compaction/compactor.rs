@@ -142,7 +142,8 @@ impl<'a> Compactor<'a> {
         let turn = partition.context.index_turns.take().await;
         let (started, snapshot) = (Instant::now(), index.snapshot());
         let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
-        let mut estimate = Estimate::scan(&snapshot, plan, compacted_below).await?;
+        let mut estimate =
+            partition.context.budget.run(Estimate::scan(&snapshot, plan, compacted_below)).await?;
         drop((turn, snapshot, index));
         estimate.add_expired(unused);
         estimate.is_required |= is_oversized;
@@ -192,7 +193,7 @@ impl<'a> Compactor<'a> {
         let mut prepared = None;
         if let Some(early) = early {
             let mut selection = self.select(early).await?;
-            selection.removes(MessageId(early.earliest)).await?;
+            partition.context.budget.run(selection.removes(MessageId(early.earliest))).await?;
             prepared = Some((early, selection));
         }
         let view = self.unchanged_view().await?;

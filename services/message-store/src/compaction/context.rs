@@ -15,6 +15,7 @@ use trunkline_cluster::peers::PeerSelector;
 use trunkline_ports::StorageError;
 use trunkline_types::ByteSize;
 
+use crate::compaction::budget::Budget;
 use crate::compaction::entry::Entry;
 use crate::compaction::runs::RunStore;
 use crate::error::StoreError;
@@ -35,11 +36,14 @@ pub(super) struct CompactionContext {
     pub(super) partitions: AtomicUsize,
     /// For adding one read to an index.
     pub(super) read_turns: Turns,
+    /// The same within the budget, whose pauses must not delay new messages.
+    pub(super) paced_read_turns: Turns,
     /// For rebuilding, merging or scanning an index.
     pub(super) index_turns: Turns,
     /// For writing a compaction.
     pub(super) copy_turns: Turns,
     pub(super) copy_rate: Pacer,
+    pub(super) budget: Budget,
 }
 
 impl CompactionContext {
@@ -51,9 +55,11 @@ impl CompactionContext {
             metrics: CompactionMetrics::register(registry),
             partitions: AtomicUsize::new(0),
             read_turns: Turns(Semaphore::new(4)),
+            paced_read_turns: Turns(Semaphore::new(1)),
             index_turns: Turns(Semaphore::new(2)),
             copy_turns: Turns(Semaphore::new(1)),
             copy_rate: Pacer::new(rate_limit.0),
+            budget: Budget::new(rate_limit),
         }
     }
 

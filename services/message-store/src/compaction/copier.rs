@@ -51,35 +51,39 @@ pub(super) async fn copy(
     let (mut next, below) = (MessageId(plan.earliest), MessageId(plan.below));
     let (mut writer, mut removed) = (Writer::new(partition, plan, options.compression()), 0);
     while next < below {
-        writer.append_if_late().await?;
-        let wanted = selection.skip_removed(next).await?;
-        removed += wanted - next;
-        next = wanted;
-        let page = source::read(&partition.context.rpc, partition.topic, next, true).await?;
-        if page.next == next {
-            return Err(StoreError::MessageNotFound(next).into());
-        }
-        for id in page.lost.start..page.lost.end.min(below.0) {
-            let kept = KeptId { id: MessageId(id), commit_time_ms: writer.last.commit_time_ms };
-            if !selection.removes(kept.id).await? {
-                writer.add(kept, placeholder(kept)).await?;
+        let copy_page = async {
+            writer.append_if_late().await?;
+            let wanted = selection.skip_removed(next).await?;
+            removed += wanted - next;
+            next = wanted;
+            let page = source::read(&partition.context.rpc, partition.topic, next, true).await?;
+            if page.next == next {
+                return Err(CompactionError::Store(StoreError::MessageNotFound(next)));
             }
-        }
-        for batch in &page.batches {
-            if writer.compression == Compression::Unspecified {
-                writer.compression = batch.compression;
-            }
-            let count = batch.messages.partition_point(|(_, kept)| kept.id < below);
-            for &(offset, kept) in &batch.messages[..count] {
-                if selection.removes(kept.id).await? {
-                    removed += 1;
-                } else {
-                    writer.add(kept, detached(batch.opened.message(offset))).await?;
+            for id in page.lost.start..page.lost.end.min(below.0) {
+                let kept = KeptId { id: MessageId(id), commit_time_ms: writer.last.commit_time_ms };
+                if !selection.removes(kept.id).await? {
+                    writer.add(kept, placeholder(kept)).await?;
                 }
             }
-        }
-        next = page.next;
-        yield_now().await;
+            for batch in &page.batches {
+                if writer.compression == Compression::Unspecified {
+                    writer.compression = batch.compression;
+                }
+                let count = batch.messages.partition_point(|(_, kept)| kept.id < below);
+                for &(offset, kept) in &batch.messages[..count] {
+                    if selection.removes(kept.id).await? {
+                        removed += 1;
+                    } else {
+                        writer.add(kept, detached(batch.opened.message(offset))).await?;
+                    }
+                }
+            }
+            next = page.next;
+            Ok::<(), CompactionError>(())
+        };
+        // A scan or a long gap writes nothing, so it must not be slowed down for long.
+        partition.context.budget.run_for(APPEND_INTERVAL_MAX, copy_page).await?;
     }
     if writer.last.id + 1 != below {
         return Err(CompactionError::Outdated);

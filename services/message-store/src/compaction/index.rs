@@ -192,15 +192,12 @@ impl KeyIndex {
 
     /// Writes the entries in memory as a run.
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
-        let (mut entries, mut run) = (lock(&self.state).pending.clone(), None);
-        if !entries.is_empty() {
-            entries.sort_unstable();
-            let mut writer = self.store.create();
-            writer.append(&entries).await?;
-            run = Some(writer.finish().await?);
-        }
+        let entries = lock(&self.state).pending.clone();
+        let count = entries.len();
+        let run =
+            if count > 0 { Some(self.write(Merge::new(&[], entries), MessageId(0)).await?) } else { None };
         let mut state = lock(&self.state);
-        assert_eq!(state.pending.len(), entries.len(), "the task that flushes is the one that adds");
+        assert_eq!(state.pending.len(), count, "the task that flushes is the one that adds");
         state.runs.extend(run);
         state.pending = Vec::new();
         state.flushed = state.totals;
@@ -222,22 +219,31 @@ impl KeyIndex {
         classes.rfind(|runs| runs.len() as u64 >= FAN_IN).map_or_else(Vec::new, <[_]>::to_vec)
     }
 
+    /// Returns whether twice the usual number of runs wait for a merge.
+    pub(super) fn are_merges_late(&self) -> bool {
+        self.runs_to_merge(false).len() as u64 >= 2 * FAN_IN
+    }
+
     /// Replaces `runs` with one run, without the IDs below `trimmed_below`.
     pub(super) async fn merge(
         &self,
         runs: &[Arc<Run>],
         trimmed_below: MessageId,
     ) -> Result<(), StorageError> {
-        let (mut merge, mut writer) = (Merge::new(runs, Vec::new()), self.store.create());
-        while let Some(mut entries) = merge.next().await? {
-            entries.retain(|entry| entry.id() >= trimmed_below);
-            writer.append(&entries).await?;
-        }
-        let merged = writer.finish().await?;
+        let merged = self.write(Merge::new(runs, Vec::new()), trimmed_below).await?;
         let mut state = lock(&self.state);
         state.runs.retain(|run| runs.iter().all(|input| input.number != run.number));
         state.runs.push(merged);
         Ok(())
+    }
+
+    async fn write(&self, mut merge: Merge, trimmed_below: MessageId) -> Result<Arc<Run>, StorageError> {
+        let mut writer = self.store.create();
+        while let Some(mut entries) = merge.next().await? {
+            entries.retain(|entry| entry.id() >= trimmed_below);
+            writer.append(&entries).await?;
+        }
+        writer.finish().await
     }
 
     /// Returns the highest ID of `key`, and the [`Self::complete_below`] for which that holds.

@@ -5,13 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 use trunkline_ports::{Batch, StorageError};
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{FoundKey, ReadRequest};
 
+use crate::compaction::budget::is_paced;
 use crate::compaction::context::{CompactionContext, lock};
 use crate::compaction::entry::Entry;
 use crate::compaction::index::KeyIndex;
@@ -26,10 +26,14 @@ pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The time without a new message after which a partition is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The number of IDs that an index adds at full speed when it starts. It covers the entries that a restart loses.
+const BACKLOG_MIN: u64 = 1 << 18;
 
 struct State {
     index: Arc<KeyIndex>,
     readable_end: MessageId,
+    /// The index adds the IDs below this one within the budget. It never rises, so the index keeps up with new messages.
+    backlog_end: MessageId,
     /// When `readable_end` has last changed.
     written_at: Instant,
     compaction: Option<Compaction>,
@@ -68,18 +72,19 @@ impl Partition {
     pub(super) fn new(
         context: Arc<CompactionContext>,
         topic: TopicId,
+        readable_end: MessageId,
         compaction: Option<Compaction>,
         saved: Option<Arc<KeyIndex>>,
     ) -> Self {
         let index = saved.unwrap_or_else(|| empty_index(&context, compaction));
-        let (readable_end, written_at) = (MessageId::FIRST, Instant::now());
         Self {
             context,
             topic,
             state: Mutex::new(State {
                 index,
-                readable_end,
-                written_at,
+                readable_end: MessageId::FIRST,
+                backlog_end: readable_end.saturating_sub(BACKLOG_MIN),
+                written_at: Instant::now(),
                 compaction,
                 due_since: None,
                 options_version: 0,
@@ -102,6 +107,22 @@ impl Partition {
 
     pub(super) fn is_idle(&self) -> bool {
         lock(&self.state).written_at.elapsed() >= IDLE_AFTER
+    }
+
+    /// Returns whether `index` will get no further runs for now.
+    fn is_settled(&self, index: &KeyIndex) -> bool {
+        let readable_end = lock(&self.state).readable_end;
+        self.is_idle() && index.totals().end >= readable_end
+    }
+
+    fn has_backlog(&self) -> bool {
+        let backlog_end = lock(&self.state).backlog_end;
+        self.index().totals().end < backlog_end
+    }
+
+    /// Returns whether searches are slowed down by runs that wait for a merge.
+    pub(super) fn are_merges_late(&self) -> bool {
+        !self.has_backlog() && self.index().are_merges_late()
     }
 
     /// Records whether the partition is due for compaction.
@@ -140,7 +161,7 @@ impl Partition {
         {
             self.follow_wanted.notify_one();
         }
-        if !is_current(&index, compaction) || !index.runs_to_merge(is_idle).is_empty() {
+        if !is_current(&index, compaction) || !index.runs_to_merge(self.is_settled(&index)).is_empty() {
             self.maintenance_wanted.notify_one();
         }
     }
@@ -161,6 +182,8 @@ impl Partition {
     /// Returns the newest message of `key`. Waits until that reflects all IDs below `end`.
     pub(super) async fn find(&self, key: &[u8], mut end: MessageId) -> Result<FoundKey, StoreError> {
         let rpc = &self.context.rpc;
+        // A search must not wait for the budget.
+        lock(&self.state).backlog_end = MessageId(0);
         loop {
             let index = self.index_at(end).await;
             let permit = rpc.acquire_disk_permit().await?;
@@ -218,6 +241,7 @@ impl Partition {
             let compaction = lock(&self.state).compaction;
             self.replace(empty_index(&self.context, compaction)).await?;
         }
+        while self.has_backlog() && self.context.budget.run(self.extend(&self.index())).await? {}
         while self.extend(&self.index()).await? {}
         let index = self.index();
         if self.is_idle() && index.unflushed().is_some() {
@@ -228,8 +252,8 @@ impl Partition {
 
     /// Adds one read to `index`. Returns whether more messages are readable.
     async fn extend(&self, index: &KeyIndex) -> Result<bool, StoreError> {
-        yield_now().await;
-        let _turn = self.context.read_turns.take().await;
+        let turns = if is_paced() { &self.context.paced_read_turns } else { &self.context.read_turns };
+        let _turn = turns.take().await;
         // After a failed flush, the entries in memory must not grow further.
         self.flush_if_full(index).await?;
         let from = index.totals().end;
@@ -266,9 +290,9 @@ impl Partition {
             let (index, compaction) = (self.index(), lock(&self.state).compaction);
             let result = if is_current(&index, compaction) {
                 unfinished = None;
-                self.merge(&index, self.is_idle()).await
+                self.context.budget.run(self.merge(&index, self.is_settled(&index))).await
             } else {
-                self.rebuild(compaction, &mut unfinished).await
+                self.context.budget.run(self.rebuild(compaction, &mut unfinished)).await
             };
             drop((turn, index));
             if let Err(error) = result {

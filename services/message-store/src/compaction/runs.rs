@@ -8,6 +8,7 @@
 //! Every read detects a missing block, because a compaction that sees a tombstone but not the earlier messages of its key
 //! would make them current again.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -17,6 +18,7 @@ use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, KeyRange, ScanLimit, Storage, StorageError};
 use trunkline_types::{Incarnation, checksum};
 
+use crate::compaction::budget::is_paced;
 use crate::compaction::context::lock;
 use crate::compaction::entry::{Entry, KeyHash};
 use crate::disk::{keys, rows};
@@ -26,6 +28,10 @@ const BLOCK_ENTRIES: usize = 256;
 const READ_BLOCKS: usize = 16;
 /// The number of blocks per write.
 const WRITE_BLOCKS: usize = 128;
+/// The same within the budget. Pushes wait for the fsync of such a write.
+const PACED_WRITE_BLOCKS: usize = 16;
+/// About this many entries are sorted or merged before other tasks run.
+const SLICE_ENTRIES: usize = 2_048;
 
 /// The runs of all indexes of a store.
 pub(super) struct RunStore {
@@ -189,12 +195,13 @@ pub(super) struct RunWriter {
 impl RunWriter {
     /// Appends ascending entries.
     pub(super) async fn append(&mut self, entries: &[Entry]) -> Result<(), StorageError> {
+        let write_blocks = if is_paced() { PACED_WRITE_BLOCKS } else { WRITE_BLOCKS };
         for &entry in entries {
             self.block.push(entry);
             if self.block.len() == BLOCK_ENTRIES {
                 self.end_block(entry);
             }
-            if self.batch.changes.len() == WRITE_BLOCKS {
+            if self.batch.changes.len() >= write_blocks {
                 self.run.store.storage.write(std::mem::take(&mut self.batch)).await?;
             }
         }
@@ -222,44 +229,63 @@ impl RunWriter {
 
 /// The part of a run that has been read, and not yet returned.
 struct Cursor {
-    run: Arc<Run>,
-    entries: Vec<Entry>,
-    /// The end of the last block that was read.
+    /// `None` for entries that were in memory from the start.
+    run: Option<Arc<Run>>,
+    entries: VecDeque<Entry>,
+    /// The end of the last block that was read, or `Entry::MAX` without a run.
     last: Entry,
 }
 
 /// Reads the entries of several runs in ascending order, with a few blocks of each in memory.
 pub(super) struct Merge {
     cursors: Vec<Cursor>,
-    /// Further entries in descending order.
-    pending: Vec<Entry>,
+    /// Further entries, which have no cursor yet.
+    unsorted: Vec<Entry>,
 }
 
 impl Merge {
-    /// `pending` has further entries, in any order.
-    pub(super) fn new(runs: &[Arc<Run>], mut pending: Vec<Entry>) -> Self {
-        pending.sort_unstable_by(|one, other| other.cmp(one));
-        let cursor = |run: &Arc<Run>| Cursor { run: run.clone(), entries: Vec::new(), last: Entry::MIN };
-        Self { cursors: runs.iter().map(cursor).collect(), pending }
+    /// `unsorted` has further entries.
+    pub(super) fn new(runs: &[Arc<Run>], unsorted: Vec<Entry>) -> Self {
+        let cursor =
+            |run: &Arc<Run>| Cursor { run: Some(run.clone()), entries: VecDeque::new(), last: Entry::MIN };
+        Self { cursors: runs.iter().map(cursor).collect(), unsorted }
     }
 
-    /// Returns the next entries, or `None` at the end.
+    /// Returns the next few thousand entries, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>, StorageError> {
-        yield_now().await;
-        let mut bound = Entry::MAX;
-        for cursor in &mut self.cursors {
-            if cursor.entries.is_empty() && cursor.last != Entry::MAX {
-                (cursor.entries, cursor.last) = cursor.run.read_after(cursor.last).await?;
+        while !self.unsorted.is_empty() {
+            let mut part = self.unsorted.split_off(self.unsorted.len().saturating_sub(SLICE_ENTRIES));
+            part.sort_unstable();
+            self.cursors.push(Cursor { run: None, entries: part.into(), last: Entry::MAX });
+            yield_now().await;
+        }
+        let (mut entries, share) = (Vec::new(), SLICE_ENTRIES / self.cursors.len().max(1));
+        while entries.len() < SLICE_ENTRIES {
+            let (start, mut bound) = (entries.len(), Entry::MAX);
+            for cursor in &mut self.cursors {
+                if let Some(run) = &cursor.run
+                    && cursor.entries.is_empty()
+                    && cursor.last != Entry::MAX
+                {
+                    let (read, last) = run.read_after(cursor.last).await?;
+                    (cursor.entries, cursor.last) = (read.into(), last);
+                }
+                bound = bound.min(cursor.entries.get(share).copied().unwrap_or(cursor.last));
             }
-            bound = bound.min(cursor.last);
+            for cursor in &mut self.cursors {
+                let count = cursor.entries.partition_point(|entry| *entry <= bound);
+                entries.extend(cursor.entries.drain(..count));
+            }
+            // The stable sort merges the parts that are sorted already.
+            entries[start..].sort();
+            if bound == Entry::MAX {
+                break;
+            }
         }
-        let mut entries = self.pending.split_off(self.pending.partition_point(|entry| *entry > bound));
-        for cursor in &mut self.cursors {
-            let count = cursor.entries.partition_point(|entry| *entry <= bound);
-            entries.extend(cursor.entries.drain(..count));
+        if entries.is_empty() {
+            return Ok(None);
         }
-        // The stable sort merges the parts that are sorted already.
-        entries.sort();
-        Ok(Some(entries).filter(|entries| !entries.is_empty()))
+        yield_now().await;
+        Ok(Some(entries))
     }
 }

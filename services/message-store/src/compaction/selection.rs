@@ -14,7 +14,7 @@ use crate::compaction::index::Snapshot;
 /// The bytes that a compaction of a partition with ongoing writes must remove, and the least growth between two scans.
 pub(super) const WORTHWHILE_BYTES: u64 = 1 << 20;
 /// The number of IDs that are skipped before other tasks run.
-const IDS_PER_YIELD: u64 = 1 << 14;
+const IDS_PER_YIELD: u64 = 1 << 12;
 
 /// What a compaction does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use tokio::task::yield_now;
 use trunkline_api::v1::Compression;
 use trunkline_types::limits::READ_AHEAD_MESSAGES_MAX;
 use trunkline_types::{MessageId, TopicId};
@@ -10,6 +11,7 @@ use trunkline_wire::internal::{
     CommitTimeRow, ReadRequest, ReadResponse, SelectedBatch, StoreFindTimeRequest,
 };
 
+use crate::compaction::budget::is_paced;
 use crate::compaction::entry::Deletes;
 use crate::compaction::index::Indexed;
 use crate::error::StoreError;
@@ -18,6 +20,8 @@ use crate::rpc_context::RpcContext;
 
 /// The size in bytes of one read, without compression.
 const PAGE_BYTES: u64 = 1 << 20;
+/// The same within the budget.
+const PACED_PAGE_BYTES: u64 = 256 << 10;
 /// The estimated bytes that a record takes besides its key, value and headers.
 pub(super) const RECORD_OVERHEAD_BYTES: u64 = 12;
 
@@ -66,8 +70,8 @@ pub(super) async fn read(
     from: MessageId,
     with_times: bool,
 ) -> Result<Page, StoreError> {
-    let request =
-        ReadRequest { topic_id: topic.0, from: from.0, max_bytes: PAGE_BYTES, ..ReadRequest::default() };
+    let max_bytes = if is_paced() { PACED_PAGE_BYTES } else { PAGE_BYTES };
+    let request = ReadRequest { topic_id: topic.0, from: from.0, max_bytes, ..ReadRequest::default() };
     let mut response = rpc.read_local(request).await?;
     let (first, count) = (response.first_id.max(from.0), response.count());
     let next = (first + count + u64::from(response.lost)).max(response.next_id);
@@ -90,6 +94,8 @@ pub(super) async fn read(
         id += selected.count();
         batches.push(batch);
     }
+    // Opening the batches and processing their messages each take a slice of time.
+    yield_now().await;
     // A lost batch of the compacted log can cover long gaps, which had no messages.
     let lost =
         if response.lost { first.max(next.saturating_sub(READ_AHEAD_MESSAGES_MAX))..next } else { 0..0 };

@@ -3,12 +3,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, advance, sleep};
 use trunkline_ports::{Batch, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
-use trunkline_types::{Incarnation, MessageId, TopicId, checksum};
+use trunkline_types::{ByteSize, Incarnation, MessageId, TopicId, checksum};
 use trunkline_wire::internal::CompactionPlan;
 
+use super::budget::{Budget, is_paced};
 use super::copier::Boundaries;
 use super::entry::Deletes::{self, Always, AtMs, Never};
 use super::index::{self, Indexed, KeyIndex, Totals};
@@ -170,6 +171,46 @@ async fn missing_block_fails_scans_and_searches() {
             assert!(!index.find(key).await.is_ok_and(|(id, _)| id.is_none()), "{missing}");
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn scans_return_small_sorted_slices() {
+    let (_, _, index) = new_index();
+    for seed in 0..3 {
+        index.flush().await.unwrap();
+        add(&index, &random_messages(seed, 5_000, 60_000));
+    }
+    let (mut merge, mut all) = (index.snapshot().entries(), Vec::new());
+    while let Some(entries) = merge.next().await.unwrap() {
+        assert!(entries.len() < 4_200, "{}", entries.len());
+        all.extend(entries);
+    }
+    assert!(all.len() == 15_000 && all.is_sorted());
+}
+
+/// Takes 50 ms inside its polls, and returns the number of milliseconds in which it was paced.
+async fn busy() -> u32 {
+    let mut paced_ms = 0;
+    for _ in 0..50 {
+        paced_ms += u32::from(is_paced());
+        advance(Duration::from_millis(1)).await;
+    }
+    paced_ms
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_shares_an_eighth_of_the_time_unless_it_is_lifted() {
+    let (budget, started) = (Budget::new(ByteSize::mib(32)), Instant::now());
+    assert_eq!(tokio::join!(budget.run(busy()), budget.run(busy())), (50, 50));
+    assert!((780..820).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    assert!((1..20).contains(&budget.run_for(Duration::from_millis(80), busy()).await));
+
+    // Waiting is free.
+    let (started, second) = (Instant::now(), Duration::from_secs(1));
+    budget.run(sleep(second)).await;
+    budget.set_suspended(true);
+    assert_eq!(budget.run(busy()).await, 0);
+    assert!(started.elapsed() < second + Duration::from_millis(60));
 }
 
 #[test]

@@ -1,0 +1,85 @@
+//! Limits the time that the background work of all compacted partitions takes from the threads that serve pushes.
+//!
+//! Only the time inside polls counts. The simulator's clock stands still there, so its runs stay deterministic.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::Instant;
+use trunkline_types::ByteSize;
+
+use crate::pacer::Pacer;
+
+/// The rate limit in MiB per second that gives the budget a whole core.
+const CORE_MIB: u64 = 256;
+/// A lower rate limit in MiB per second counts as this one.
+const RATE_MIN_MIB: u64 = 32;
+/// After this much time, work pauses at its next await point.
+const SLICE: Duration = Duration::from_micros(200);
+/// The most that one slice costs, because its time includes any stall of the process.
+const CHARGE_MAX: Duration = Duration::from_millis(20);
+
+tokio::task_local! {
+    static IS_PACED: bool;
+}
+
+/// Returns whether a [`Budget`] limits the caller, which should then prefer small reads and writes to throughput.
+pub(super) fn is_paced() -> bool {
+    IS_PACED.try_with(|is_paced| *is_paced).unwrap_or(false)
+}
+
+/// A share of one core's time.
+pub(super) struct Budget {
+    micros: Pacer,
+    is_suspended: AtomicBool,
+}
+
+impl Budget {
+    /// The share grows with `rate_limit`, the bytes per second that compactions may write.
+    pub(super) fn new(rate_limit: ByteSize) -> Self {
+        let micros_per_second = (rate_limit.0 >> 20).max(RATE_MIN_MIB) * 1_000_000 / CORE_MIB;
+        Self { micros: Pacer::new(micros_per_second), is_suspended: AtomicBool::new(false) }
+    }
+
+    /// Lifts the limit for all work, or restores it.
+    pub(super) fn set_suspended(&self, is_suspended: bool) {
+        self.is_suspended.store(is_suspended, Ordering::Relaxed);
+    }
+
+    /// Runs `work` within the budget. It must yield often, because it can only be paused where it waits.
+    pub(super) fn run<F: Future>(&self, work: F) -> impl Future<Output = F::Output> {
+        self.drive(Box::pin(work), None)
+    }
+
+    /// Like [`Self::run`], but without a limit after `duration`.
+    pub(super) fn run_for<F: Future>(&self, duration: Duration, work: F) -> impl Future<Output = F::Output> {
+        self.drive(Box::pin(work), Some(Instant::now() + duration))
+    }
+
+    async fn drive<F: Future>(&self, mut work: Pin<Box<F>>, until: Option<Instant>) -> F::Output {
+        let applies =
+            || !self.is_suspended.load(Ordering::Relaxed) && until.is_none_or(|until| Instant::now() < until);
+        loop {
+            let mut spent = Duration::ZERO;
+            let slice = poll_fn(|context| {
+                let started = Instant::now();
+                let poll = IS_PACED.sync_scope(applies(), || work.as_mut().poll(context));
+                spent += started.elapsed();
+                if poll.is_ready() || spent >= SLICE { Poll::Ready(poll) } else { Poll::Pending }
+            });
+            let poll = slice.await;
+            if applies() {
+                self.micros.admit(u64::try_from(spent.min(CHARGE_MAX).as_micros()).unwrap_or(u64::MAX)).await;
+            }
+            match poll {
+                Poll::Ready(output) => return output,
+                // The pacer may not have waited, and another poll would end a yield of `work` at once.
+                Poll::Pending => yield_now().await,
+            }
+        }
+    }
+}
