@@ -1,10 +1,12 @@
 //! The contents of a table view, and its progress in each partition. This module performs no I/O.
 
+use std::borrow::Borrow;
 use std::collections::BTreeMap;
-use std::collections::hash_map::Entry;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use bytes::Bytes;
+use indexmap::IndexSet;
 use tokio::sync::broadcast;
 use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::convert::timestamp::to_ms;
@@ -14,17 +16,9 @@ use trunkline_types::Partition;
 /// The number of changes by which a receiver can be behind. It exceeds the messages of one response.
 const CHANGES_MAX: usize = 16_384;
 
-#[allow(
-    clippy::disallowed_types,
-    reason = "publishers choose the keys, so the hash must be random; its order is never exposed"
-)]
-type Keys = std::collections::HashMap<Box<[u8]>, Version>;
-
-/// The newest message of a key in one partition.
-#[derive(Clone)]
+/// The newest message of a key in one partition. Versions are compared and hashed by their keys.
 struct Version {
-    /// `None` for a tombstone, and after the TTL.
-    value: Option<Bytes>,
+    content: Content,
     partition: Partition,
     id: u64,
     push_ms: u64,
@@ -34,7 +28,52 @@ struct Version {
 
 impl Version {
     fn value_at(&self, now_ms: u64) -> Option<Bytes> {
-        self.value.clone().filter(|_| now_ms < self.expire_ms)
+        self.content.value().filter(|_| now_ms < self.expire_ms)
+    }
+}
+
+impl Borrow<[u8]> for Version {
+    fn borrow(&self) -> &[u8] {
+        self.content.key()
+    }
+}
+
+impl Hash for Version {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        self.content.key().hash(hasher);
+    }
+}
+
+impl PartialEq for Version {
+    fn eq(&self, other: &Self) -> bool {
+        self.content.key() == other.content.key()
+    }
+}
+
+impl Eq for Version {}
+
+/// A copy of a key and its value in one allocation. A tombstone has no value, and neither has a message after its TTL.
+struct Content {
+    bytes: Bytes,
+    key_bytes: u32,
+    has_value: bool,
+}
+
+impl Content {
+    fn new(key: &[u8], value: Option<&[u8]>) -> Self {
+        Self {
+            bytes: [key, value.unwrap_or_default()].concat().into(),
+            key_bytes: u32::try_from(key.len()).expect("a response is smaller than 4 GiB"),
+            has_value: value.is_some(),
+        }
+    }
+
+    fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_bytes as usize]
+    }
+
+    fn value(&self) -> Option<Bytes> {
+        self.has_value.then(|| self.bytes.slice(self.key_bytes as usize..))
     }
 }
 
@@ -76,7 +115,9 @@ impl Progress {
 
 pub(super) struct State {
     /// The version that counts for each key: that with the latest push time, and then the highest partition.
-    current: Keys,
+    ///
+    /// The set stores the hashes, so it grows without reading the keys. Its hash is random, because publishers choose them.
+    current: IndexSet<Version>,
     /// The other versions of the keys that are in several partitions.
     shadowed: BTreeMap<Box<[u8]>, Vec<Version>>,
     /// The number of values in `current`.
@@ -99,7 +140,7 @@ impl State {
     /// `ends` has the ID after the last message of each partition.
     pub(super) fn new(ends: &[u64]) -> Self {
         Self {
-            current: Keys::new(),
+            current: IndexSet::new(),
             shadowed: BTreeMap::new(),
             len: 0,
             partitions: ends.iter().map(|&goal| Progress { goal, ..Progress::default() }).collect(),
@@ -120,8 +161,8 @@ impl State {
     /// Returns the keys and their values, in any order.
     pub(super) fn entries(&self, now_ms: u64) -> Vec<(Bytes, Bytes)> {
         let all = self.current.iter();
-        all.filter_map(|(key, version)| {
-            version.value_at(now_ms).map(|value| (Bytes::copy_from_slice(key), value))
+        all.filter_map(|version| {
+            version.value_at(now_ms).map(|value| (Bytes::copy_from_slice(version.content.key()), value))
         })
         .collect()
     }
@@ -215,9 +256,9 @@ impl State {
     ) -> Result<(), BatchError> {
         let push_ms = received.push_time.as_ref().and_then(to_ms).unwrap_or(0);
         let expire_ms = received.expire_time.as_ref().and_then(to_ms).unwrap_or(u64::MAX);
-        let version = |offset: usize, value: Option<&[u8]>| Version {
+        let version = |offset: usize, key: &[u8], value: Option<&[u8]>| Version {
             // A slice would keep the whole response in memory.
-            value: value.filter(|_| now_ms < expire_ms).map(Bytes::copy_from_slice),
+            content: Content::new(key, value.filter(|_| now_ms < expire_ms)),
             partition,
             id: received.message_ids.get(offset).copied().unwrap_or(received.message_id + offset as u64),
             push_ms: received.push_times_ms.get(offset).copied().unwrap_or(push_ms),
@@ -227,55 +268,54 @@ impl State {
             self.sweep_ms = self.sweep_ms.min(expire_ms);
         }
         if let Some(message) = &received.message {
-            self.put(
-                message.key_bytes(),
-                version(0, (!message.null_payload).then_some(&message.payload[..])),
-            );
+            if let Some(key) = message.key_bytes() {
+                self.put(key, version(0, key, (!message.null_payload).then_some(&message.payload[..])));
+            }
             return Ok(());
         }
         let records = RecordBatch::parse(received.records.clone())?.open()?;
         for (offset, record) in records.iter().enumerate() {
-            self.put(record.key, version(offset, record.value));
+            if let Some(key) = record.key {
+                self.put(key, version(offset, key, record.value));
+            }
         }
         Ok(())
     }
 
-    fn put(&mut self, key: Option<&[u8]>, new: Version) {
-        let Some(key) = key else { return };
+    fn put(&mut self, key: &[u8], new: Version) {
         if let Some(reload) = &mut self.partitions[new.partition.index()].reload
             && new.id < reload.below
         {
             reload.found.push(new.id);
             return;
         }
-        let is_shared = self.shadowed.contains_key(key);
-        let after = new.value.is_some();
-        match self.current.entry(key.into()) {
-            Entry::Vacant(entry) => {
-                entry.insert(new);
-                self.record_change(key, false, after);
+        let (partition, has_value) = (new.partition, new.content.has_value);
+        match self.current.replace(new) {
+            None => self.record_change(key, false, has_value),
+            Some(old) if old.partition == partition && !self.shadowed.contains_key(key) => {
+                self.record_change(key, old.content.has_value, has_value);
             }
-            Entry::Occupied(mut entry) if !is_shared && entry.get().partition == new.partition => {
-                let before = entry.insert(new).value.is_some();
-                self.record_change(key, before, after);
+            // The key is in several partitions, so the new version may not be the one that counts.
+            Some(old) => {
+                let new = self.current.replace(old);
+                self.edit(key, |versions| {
+                    versions.retain(|version| version.partition != partition);
+                    versions.extend(new);
+                });
             }
-            Entry::Occupied(_) => self.edit(key, |versions| {
-                versions.retain(|version| version.partition != new.partition);
-                versions.push(new);
-            }),
         }
     }
 
     /// Lets `change` edit all versions of `key`, and selects the one that counts.
     fn edit(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<Version>)) {
         let mut versions = self.shadowed.remove(key).unwrap_or_default();
-        versions.extend(self.current.remove(key));
-        let value = |versions: &[Version]| versions.last().and_then(|version| version.value.clone());
+        versions.extend(self.current.swap_take(key));
+        let value = |versions: &[Version]| versions.last().and_then(|version| version.content.value());
         let before = value(&versions);
         change(&mut versions);
         versions.sort_by_key(|version| (version.push_ms, version.partition.get()));
         let after = value(&versions);
-        self.current.extend(versions.pop().map(|version| (Box::<[u8]>::from(key), version)));
+        self.current.extend(versions.pop());
         if !versions.is_empty() {
             self.shadowed.insert(key.into(), versions);
         }
@@ -292,16 +332,14 @@ impl State {
         }
     }
 
-    fn versions(&self) -> impl Iterator<Item = (&[u8], &Version)> {
-        let shadowed =
-            self.shadowed.iter().flat_map(|(key, all)| all.iter().map(move |version| (key, version)));
-        self.current.iter().chain(shadowed).map(|(key, version)| (&**key, version))
+    fn versions(&self) -> impl Iterator<Item = &Version> {
+        self.current.iter().chain(self.shadowed.values().flatten())
     }
 
     /// Returns the sorted keys that have a matching version.
     fn keys_with(&self, matches: impl Fn(&Version) -> bool) -> Vec<Vec<u8>> {
         let mut keys = Vec::from_iter(
-            self.versions().filter(|(_, version)| matches(version)).map(|(key, _)| key.to_vec()),
+            self.versions().filter(|version| matches(version)).map(|version| version.content.key().to_vec()),
         );
         keys.sort_unstable();
         keys
@@ -318,11 +356,11 @@ impl State {
         if now_ms < self.sweep_ms {
             return;
         }
-        let is_past_ttl = |version: &Version| version.value.is_some() && version.expire_ms <= now_ms;
+        let is_past_ttl = |version: &Version| version.content.has_value && version.expire_ms <= now_ms;
         for key in self.keys_with(is_past_ttl) {
             self.edit(&key, |versions| {
-                for version in versions {
-                    version.value = version.value_at(now_ms);
+                for version in versions.iter_mut().filter(|version| is_past_ttl(version)) {
+                    version.content = Content::new(&key, None);
                 }
             });
         }
@@ -330,10 +368,10 @@ impl State {
             Vec::from_iter(self.partitions.iter().map(|one| (one.earliest, one.tombstones_removed_below)));
         self.remove(|version| {
             let (earliest, tombstones_removed_below) = bounds[version.partition.index()];
-            version.id < earliest || (version.value.is_none() && version.id < tombstones_removed_below)
+            version.id < earliest || (!version.content.has_value && version.id < tombstones_removed_below)
         });
-        let values = self.versions().filter(|(_, version)| version.value.is_some());
-        let next_expiry_ms = values.map(|(_, version)| version.expire_ms).min();
+        let values = self.versions().filter(|version| version.content.has_value);
+        let next_expiry_ms = values.map(|version| version.expire_ms).min();
         self.sweep_ms = next_expiry_ms.unwrap_or(u64::MAX);
     }
 }
