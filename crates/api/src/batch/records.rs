@@ -26,6 +26,7 @@ pub struct Records {
     entries: Vec<Entry>,
     has_keys: bool,
     has_headers: bool,
+    has_all_timestamps: bool,
     /// `None` if the records have no timestamps.
     base_timestamp: Option<i64>,
     timestamp_range: Option<(i64, i64)>,
@@ -63,9 +64,10 @@ impl Records {
     pub(super) fn new(data: Bytes, count: u32, base_timestamp: Option<i64>) -> Option<Self> {
         let (mut reader, mut entries) = (Reader(&data), Vec::with_capacity(data.len().min(count as usize)));
         let (mut has_keys, mut has_headers, mut timestamp_range) = (false, false, None::<(i64, i64)>);
+        let mut has_all_timestamps = true;
         for offset in 0..count {
             let start = u32::try_from(data.len() - reader.0.len()).ok()?;
-            let record = reader.record(None)?;
+            let record = reader.record(base_timestamp)?;
             let (mut headers, mut size) = (Reader(record.headers), length(record.key) + length(record.value));
             for _ in 0..record.header_count {
                 let (name, value) = headers.header()?;
@@ -77,6 +79,7 @@ impl Records {
             entries.push(Entry { start, size: u32::try_from(size).ok()? });
             has_keys |= record.key.is_some();
             has_headers |= record.header_count > 0;
+            has_all_timestamps &= record.timestamp_ms.is_some();
             let at = base_timestamp.map_or(NO_TIMESTAMP, |base| base.saturating_add(record.timestamp_delta));
             if at != NO_TIMESTAMP {
                 let (lowest, highest) = timestamp_range.unwrap_or((at, at));
@@ -86,7 +89,15 @@ impl Records {
         if !reader.0.is_empty() {
             return None;
         }
-        Some(Self { data, entries, has_keys, has_headers, base_timestamp, timestamp_range })
+        Some(Self {
+            data,
+            entries,
+            has_keys,
+            has_headers,
+            has_all_timestamps,
+            base_timestamp,
+            timestamp_range,
+        })
     }
 
     /// Returns whether any record has a key that is not null.
@@ -97,6 +108,11 @@ impl Records {
     /// Returns whether any record has a header.
     pub fn has_headers(&self) -> bool {
         self.has_headers
+    }
+
+    /// Returns whether every record has a [`Record::timestamp_ms`].
+    pub fn has_all_timestamps(&self) -> bool {
+        self.has_all_timestamps
     }
 
     /// Returns the [`Record::size`] of the record at `offset`, without parsing it.

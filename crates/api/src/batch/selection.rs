@@ -106,6 +106,7 @@ mod tests {
         for own in [None, Some(50)] {
             let whole = RecordBatch::encode(&[message(None), message(own), message(None)], 7);
             let records = whole.open().unwrap();
+            assert!(!records.has_all_timestamps());
             let dated = [message(own.or(Some(40))), message(Some(30))];
             let consecutive = whole.with_gaps(&records, [(1, 0, 40), (2, 1, 30)]);
             assert_eq!(consecutive, RecordBatch::encode(&dated, 0).into_bytes());
@@ -132,6 +133,7 @@ mod tests {
             let part = whole.select(&whole.open().unwrap(), [1, 70, 99]);
             let part = RecordBatch::parse(part.into_bytes()).unwrap();
             let records = part.open().unwrap();
+            assert_eq!(records.has_all_timestamps(), has_timestamps);
             assert_eq!([0, 1, 2].map(|offset| records.message(offset)), [1, 70, 99].map(message));
             assert_eq!(part.compression(), Compression::Lz4);
             assert_eq!(header_timestamp_ms(part.as_bytes()), Some(highest));

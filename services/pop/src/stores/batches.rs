@@ -108,7 +108,7 @@ impl SharedBatch {
     }
 
     /// Returns the size of the batch, if one entry of a response can stand for all its messages. With
-    /// [`Self::kept_ids`], that entry must list their IDs and push times.
+    /// [`Self::kept_ids`], that entry may have to list their IDs and push times.
     pub(super) fn whole(&self) -> Option<BatchSize> {
         self.whole
     }

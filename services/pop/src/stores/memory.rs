@@ -179,13 +179,14 @@ impl CachedMessage {
         let first = messages.first().filter(|first| first.starts_batch_with_gaps().is_some())?;
         let whole = messages.get(..first.batch.opened().records().count() as usize)?;
         whole.iter().all(|message| Arc::ptr_eq(&message.batch, &first.batch)).then(|| {
-            let entry = v1::ReceivedMessage {
-                records: first.batch.encoded().clone(),
-                message_ids: whole.iter().map(|message| message.id.0).collect(),
-                push_times_ms: whole.iter().map(|message| message.properties().push_time_ms).collect(),
-                push_time: None,
-                ..first.without_content()
-            };
+            let mut entry =
+                v1::ReceivedMessage { records: first.batch.encoded().clone(), ..first.without_content() };
+            let has_gaps = whole.last().is_some_and(|last| last.id - first.id >= whole.len() as u64);
+            if has_gaps || first.batch.opened().shared_properties().is_none() {
+                entry.message_ids = whole.iter().map(|message| message.id.0).collect();
+                entry.push_times_ms = whole.iter().map(|message| message.properties().push_time_ms).collect();
+                entry.push_time = None;
+            }
             (entry, whole.len())
         })
     }

@@ -42,12 +42,16 @@ impl UnopenedBatch {
     }
 
     /// Returns a record batch with exactly these messages. These are the stored bytes, unless those have others too,
-    /// or are from a compacted log.
+    /// or are from a compacted log and need gaps or timestamps.
     pub(crate) fn encoded(&self) -> Result<Bytes, PopError> {
+        let is_whole = self.count() == u64::from(self.records.count());
         if !self.kept.is_empty() {
-            return Ok(self.records.with_gaps(&self.open()?, self.kept.iter().copied()));
+            let (records, has_gaps) = (self.open()?, self.ids.end - self.ids.start > self.count());
+            if !is_whole || has_gaps || !records.has_all_timestamps() {
+                return Ok(self.records.with_gaps(&records, self.kept.iter().copied()));
+            }
         }
-        if self.count() == u64::from(self.records.count()) {
+        if is_whole {
             return Ok(self.records.as_bytes().clone());
         }
         Ok(self.records.select(&self.open()?, self.offsets.iter().cloned().flatten()).into_bytes())

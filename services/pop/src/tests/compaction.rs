@@ -65,6 +65,24 @@ async fn read_skips_gaps_and_returns_their_batches_only_on_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn batch_without_gaps_lists_its_ids_only_if_the_push_times_differ() {
+    let cluster = cluster(1).await;
+    cluster.topics.push("t", 6);
+    cluster.topics.push_dated("t", &["a"], 2_000);
+    cluster.compact(0, &[2, 3, 4, 5, 6, 7]);
+    let (topic, accept_batches, accept_gaps) = ("t".to_owned(), true, true);
+    let request = v1::ReadRequest { topic, accept_batches, accept_gaps, ..Default::default() };
+    let response = cluster.call("nyc", pop_service::READ, &request, TIMEOUT).await.unwrap();
+    let fields = |entry: v1::ReceivedMessage| {
+        (entry.message_id, entry.push_time.is_some(), entry.message_ids, entry.push_times_ms)
+    };
+    assert_eq!(
+        Vec::from_iter(response.messages.into_iter().map(fields)),
+        [(2, true, vec![], vec![]), (6, false, vec![6, 7], vec![1_000, 2_000])]
+    );
+}
+
+#[tokio::test(start_paused = true)]
 async fn placeholder_after_a_gap_is_reported_by_the_read_that_starts_in_the_gap() {
     let (cluster, mut placeholder) = (cluster(1).await, stored(v1::Message::default()));
     placeholder.properties.restored = Some(RestoredRecord { lost: true, ..Default::default() });
