@@ -15,6 +15,8 @@ pub struct ColumnFamily {
     /// Whether the values are payloads, which are stored in segment files outside the database and are not cached.
     /// [`Storage`] lists the rules for them.
     pub has_payloads: bool,
+    /// Whether writing a value turns on the rate limit of [`Storage::replay`].
+    pub limits_replays: bool,
     /// The length in bytes of the key prefix that groups related rows, or 0 for none. A scan within one
     /// prefix skips the files that have no key with that prefix.
     pub prefix: u8,
@@ -43,7 +45,14 @@ pub enum AccessPattern {
 impl ColumnFamily {
     /// Returns a column family for small values.
     pub const fn new(name: &'static str) -> Self {
-        Self { name, has_payloads: false, prefix: 0, has_filter: false, access: AccessPattern::Any }
+        Self {
+            name,
+            has_payloads: false,
+            limits_replays: false,
+            prefix: 0,
+            has_filter: false,
+            access: AccessPattern::Any,
+        }
     }
 
     /// Returns a column family for large, immutable values, such as the payloads of messages.
@@ -51,7 +60,13 @@ impl ColumnFamily {
     /// Unlike other values, these are written to append-only segment files outside the database, are not cached, and
     /// are deleted in the background. A key has at most 255 bytes, and must always have the same value.
     pub const fn for_payloads(name: &'static str) -> Self {
-        Self { has_payloads: true, ..Self::new(name) }
+        Self { has_payloads: true, limits_replays: true, ..Self::new(name) }
+    }
+
+    /// Declares that no client waits for these payloads, so writing them does not limit the rate of replays.
+    #[must_use]
+    pub const fn in_background(self) -> Self {
+        Self { limits_replays: false, ..self }
     }
 
     /// Adds a Bloom filter. It helps only if [`Storage::get`] is called often; scans do not use it.

@@ -80,8 +80,8 @@ pub struct Options {
     /// Maximum number of concurrent replays (bulk reads of old rows) per database, in addition to
     /// `parallel-reads`. Defaults to 8.
     pub parallel_replays: u32,
-    /// Bytes per second that replays (bulk reads of old rows) may read while the database is being written
-    /// to. The limit keeps replays from slowing down writes. Defaults to 64 MiB.
+    /// Bytes per second that replays (bulk reads of old rows) may read while messages are being
+    /// written. The limit keeps replays from slowing down writes. Defaults to 64 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub replay_rate_limit: ByteSize,
     /// Maximum number of concurrent flushes and compactions per database. Defaults to 4.

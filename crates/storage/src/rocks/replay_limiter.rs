@@ -1,7 +1,7 @@
-//! Rate-limits replays (bulk reads of old rows) while the database is being written to.
+//! Rate-limits replays (bulk reads of old rows) while messages are being written.
 //!
-//! An unthrottled replay would take disk and CPU time from pushes and from reads of recent messages. Without
-//! writes there is no limit.
+//! An unthrottled replay would take disk and CPU time from pushes and from reads of recent messages. Other writes,
+//! such as a store's progress, deletions and key indexes, do not turn on the limit.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

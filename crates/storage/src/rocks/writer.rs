@@ -43,7 +43,9 @@ fn run(shared: &Shared, mut history: UsageHistory) {
                 if let Err(error) = commit(shared, &jobs, bytes) {
                     return complete(jobs, &Err(error));
                 }
-                shared.replay_limiter.record_write();
+                if jobs.iter().flat_map(|job| &job.batch.changes).any(limits_replays) {
+                    shared.replay_limiter.record_write();
+                }
                 complete(jobs, &Ok(()));
             }
             Dequeued::Idle => {}
@@ -108,6 +110,10 @@ fn write(shared: &Shared, database: &DB, jobs: &[WriteJob]) -> Result<(), WriteE
         integrity.synced(last_write(database, log.as_ref()));
     }
     Ok(())
+}
+
+fn limits_replays(change: &Change) -> bool {
+    matches!(change, Change::Put(family, ..) if family.limits_replays)
 }
 
 fn family(change: &Change) -> &ColumnFamily {

@@ -81,8 +81,9 @@ pub(crate) const DELAYS: ColumnFamily = ColumnFamily::new("delays");
 /// Topic → the runs of its key index. See `compaction::index`.
 pub(crate) const KEY_INDEXES: ColumnFamily = ColumnFamily::new("key-indexes");
 /// (run number, last entry) → a block of a key index. See `compaction::runs`.
-pub(crate) const KEY_BLOCKS: ColumnFamily =
-    ColumnFamily::for_payloads("key-blocks").with_access(AccessPattern::Appended { prefix: 16 });
+pub(crate) const KEY_BLOCKS: ColumnFamily = ColumnFamily::for_payloads("key-blocks")
+    .in_background()
+    .with_access(AccessPattern::Appended { prefix: 16 });
 /// The format version and other small state. [`Meta`] lists the kinds of rows.
 pub(crate) const META: ColumnFamily = ColumnFamily::new("meta");
 

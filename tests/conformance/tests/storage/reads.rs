@@ -143,17 +143,19 @@ async fn replay_reads_only_requested_payloads_uncached() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replay_is_throttled_during_writes() {
+async fn replay_is_throttled_only_while_messages_are_written() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { replay_rate_limit: ByteSize(1_000), ..Options::small() };
     let store = open_with(directory.path(), &options);
-    let mut batch = Batch::new();
-    batch.put(SMALL, key(1, 1), noise(1, 100_000));
-    store.write(batch).await.unwrap();
-    let started = Instant::now();
-    for _ in 0..2 {
-        let all = vec![KeyRange { from: key(1, 0), to: key(2, 0), rows: 9 }];
-        assert_eq!(store.replay(SMALL, all, ScanLimit::rows(9)).await.unwrap().len(), 1);
+    for (family, is_throttled) in [(SMALL.in_background(), false), (TOPICS, false), (SMALL, true)] {
+        let mut batch = Batch::new();
+        batch.put(family, key(1, 1), noise(1, 100_000));
+        store.write(batch).await.unwrap();
+        let started = Instant::now();
+        for _ in 0..2 {
+            let all = vec![KeyRange { from: key(1, 0), to: key(2, 0), rows: 9 }];
+            assert_eq!(store.replay(SMALL, all, ScanLimit::rows(9)).await.unwrap().len(), 1);
+        }
+        assert_eq!(started.elapsed() > Duration::from_secs(90), is_throttled, "{family:?}");
     }
-    assert!(started.elapsed() > Duration::from_secs(90), "{:?}", started.elapsed());
 }
