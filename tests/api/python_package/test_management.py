@@ -26,6 +26,10 @@ TOPIC_OPTIONS = {
     "retain_forever": False,
     "kafka_local_acks": True,
     "kafka_settings": {"segment.ms": "1"},
+    "cleanup_policy": None,
+    "tombstone_retention": None,
+    "compaction_lag_min": None,
+    "compaction_lag_max": None,
 }
 SUBSCRIPTION_OPTIONS = {
     "start": "earliest",

@@ -78,7 +78,8 @@ def test_https_delivery_continues_after_a_restart(tmp_path, monkeypatch):
         client.subscribe(webhook={"url": receiver.url})
         client.push_large(payload)
         assert receiver.next().body == payload
-        wait_until(lambda: client.position() == 1)
+        # With the status, the position includes acks that are not committed yet.
+        wait_until(lambda: client.GetSubscription(without_status=True).subscription.position == 1)
         cluster.kill("dev")
         cluster.launch("none", "--allow-webhooks")
         client.push(b"later")
