@@ -16,7 +16,7 @@ pub(super) const WORTHWHILE_BYTES: u64 = 1 << 20;
 /// The number of IDs that are skipped before other tasks run.
 const IDS_PER_YIELD: u64 = 1 << 14;
 
-/// What a compaction does with a message.
+/// Whether a compaction keeps or removes a message, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// The message is not below the compaction's bound.

@@ -349,7 +349,7 @@ fn released_messages(releases: &Releases) -> v1::ReleasedMessages {
 /// Returns the messages of `batch` up to ID `last`.
 fn saved_messages(batch: &ReadBatch, last: MessageId) -> Vec<v1::SavedMessage> {
     if batch.lost && batch.placeholder.is_none() {
-        // Of a lost batch of a compacted log, only the last ID is known to have had a message.
+        // A compacted batch always ends with a message. Its other IDs may be gaps, so they get no placeholders.
         let id = batch.next_id() - 1;
         return Vec::from_iter((id <= last).then(|| record::placeholder(id)));
     }

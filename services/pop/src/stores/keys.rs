@@ -26,7 +26,7 @@ const INDEX_WAIT: Duration = Duration::from_secs(1);
 /// The result of a lookup in some partitions.
 #[derive(Default)]
 pub(crate) struct KeyLookup {
-    /// Of the key's newest messages in each partition, the one with the latest push time, and then in the highest partition.
+    /// The key's current message. If several partitions have the key, the latest push time wins, and then the highest partition.
     newest: Option<(Partition, CachedMessage)>,
     /// For each partition that was searched, the ID below which the result reflects all messages.
     indexed_below: BTreeMap<u64, u64>,

@@ -154,7 +154,7 @@ impl NewReads {
 }
 
 fn to_new_messages(queued: Queued) -> NewMessages<CachedMessage> {
-    // Of several lost IDs, the dispatcher reads all but the last one again.
+    // Report only the last ID of a lost range. The dispatcher reads the earlier ones again.
     let first_id = if queued.batch.lost { queued.end() - 1 } else { queued.batch.first_id };
     let batch = queued.batch;
     NewMessages {
