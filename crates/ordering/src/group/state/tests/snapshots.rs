@@ -30,7 +30,7 @@ fn golden_bytes() {
 fn preferred_datacenter_survives_a_snapshot() {
     let mut state = GroupState::new(LAYOUT);
     for (index, datacenter, changes) in [(1, Some("a"), 1), (2, Some("a"), 0), (3, None, 1)] {
-        let datacenter = datacenter.map(trunkline_types::DatacenterName::from);
+        let datacenter = datacenter.map(DatacenterName::from);
         let entry = Entry::PreferLeader { datacenter: datacenter.clone() };
         assert_eq!(state.apply(index, &entry), ApplyResult::Changed(changes));
         let restored = GroupState::restore(LAYOUT, &state.snapshot()).unwrap();
