@@ -608,8 +608,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         topic_id: topic.topic_id,
         default_ack_level: level(options),
         message_bytes_max: match options.message_bytes_max {
-            0 if options.is_compacted() => trunkline_types::limits::PAYLOAD_INLINE_BYTES_MAX as u64,
-            0 => trunkline_types::limits::PAYLOAD_BYTES_MAX,
+            0 => options.payload_bytes_max(),
             bytes => bytes,
         },
         retention_age_seconds: options.expiry_age().map(|age| age.as_secs()),
@@ -646,9 +645,8 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
 }
 
 fn level(options: &TopicOptions) -> &'static str {
-    match options.default_ack_level() {
+    match options.default_level() {
         AckLevel::None => "none",
-        AckLevel::Unspecified if options.is_compacted() => "ordered",
         AckLevel::Unspecified | AckLevel::Local => "local",
         AckLevel::Ordered => "ordered",
         AckLevel::Everywhere => "everywhere",

@@ -1,8 +1,10 @@
-//! The retention and the compaction that a topic's options select.
+//! The retention and the compaction that a topic's options select, and the defaults that depend on compaction.
 
 use std::time::Duration;
 
-use trunkline_types::limits::{RETENTION_AGE_DEFAULT, TOMBSTONE_RETENTION_DEFAULT};
+use trunkline_types::limits::{
+    PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT, TOMBSTONE_RETENTION_DEFAULT,
+};
 
 use crate::convert::duration::to_std;
 use crate::v1::{AckLevel, CleanupPolicy, TopicOptions};
@@ -16,6 +18,25 @@ impl TopicOptions {
     /// Returns whether the cleanup policy includes compaction.
     pub fn is_compacted(&self) -> bool {
         matches!(self.cleanup_policy(), CleanupPolicy::Compact | CleanupPolicy::CompactAndDelete)
+    }
+
+    /// Returns the ack level of the pushes that specify none. It is never `UNSPECIFIED`.
+    pub fn default_level(&self) -> AckLevel {
+        match self.default_ack_level() {
+            AckLevel::Unspecified if self.is_compacted() => AckLevel::Ordered,
+            AckLevel::Unspecified => AckLevel::Local,
+            level => level,
+        }
+    }
+
+    /// Returns the size limit of a payload in bytes: `message_bytes_max`, or the limit of the cleanup policy if that is lower
+    /// or the option is not set.
+    pub fn payload_bytes_max(&self) -> u64 {
+        let limit = if self.is_compacted() { PAYLOAD_INLINE_BYTES_MAX as u64 } else { PAYLOAD_BYTES_MAX };
+        match self.message_bytes_max {
+            0 => limit,
+            bytes => bytes.min(limit),
+        }
     }
 
     /// Returns whether pushes are fenced (I13), as [`CleanupPolicy`] describes.

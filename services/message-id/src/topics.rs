@@ -366,10 +366,7 @@ fn without_restore(options: v1::TopicOptions) -> v1::TopicOptions {
 /// Encodes options so that an unspecified ack level or cleanup policy equals its default. They are committed as requested,
 /// because the default level changes with the policy.
 fn effective_bytes(mut options: v1::TopicOptions) -> Vec<u8> {
-    if options.default_ack_level() == v1::AckLevel::Unspecified {
-        let level = if options.is_compacted() { v1::AckLevel::Ordered } else { v1::AckLevel::Local };
-        options.set_default_ack_level(level);
-    }
+    options.set_default_ack_level(options.default_level());
     if !options.is_compacted() {
         options.set_cleanup_policy(v1::CleanupPolicy::Delete);
     }

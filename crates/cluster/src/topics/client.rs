@@ -8,7 +8,7 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::Unary;
 use trunkline_api::status::{self, reason};
-use trunkline_api::v1::{AckLevel, CleanupPolicy, SavedProducer, Topic, TopicOptions};
+use trunkline_api::v1::{CleanupPolicy, SavedProducer, Topic, TopicOptions};
 use trunkline_api::{Code, Message, Status};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::trace;
@@ -33,15 +33,6 @@ use super::describe;
 use super::quotas::{CreationLocks, PrefixQuotaError, TopicLimits};
 use crate::metadata::{ChangeLog, Watcher};
 use crate::peers::{PeerSelector, local};
-
-/// Returns the ack level of the pushes that specify none.
-pub(super) fn default_level(options: &TopicOptions) -> AckLevel {
-    match options.default_ack_level() {
-        AckLevel::Unspecified if options.is_compacted() => AckLevel::Ordered,
-        AckLevel::Unspecified => AckLevel::Local,
-        level => level,
-    }
-}
 
 /// Returns the first option that is set in `requested`, and has another value in `stored`.
 fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&'static str> {
@@ -72,7 +63,7 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         compaction_lag_min,
         compaction_lag_max,
     } = requested;
-    let stored_level = i32::from(default_level(stored));
+    let stored_level = i32::from(stored.default_level());
     let stored_policy = i32::from(stored.cleanup_policy().max(CleanupPolicy::Delete));
     let options = [
         ("default_ack_level", conflicts(default_ack_level, &stored_level)),

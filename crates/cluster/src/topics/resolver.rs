@@ -18,15 +18,12 @@ use trunkline_api::v1::{AckLevel, Compression, Message, Topic, TopicOptions};
 use trunkline_api::{Message as _, Status, partitions, status};
 use trunkline_rpc::{Authentication, Budget, Caller, Reservation, trace};
 use trunkline_types::access::Permission;
-use trunkline_types::limits::{
-    DEADLINE_DEFAULT, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX,
-    TOPIC_LOOKUPS_MAX,
-};
+use trunkline_types::limits::{DEADLINE_DEFAULT, RETENTION_AGE_MAX, TOPIC_CREATIONS_MAX, TOPIC_LOOKUPS_MAX};
 use trunkline_types::{Bucket, PartitionCount, TopicId, TopicName};
 use trunkline_wire::convert::duration::to_std;
 use trunkline_wire::internal::{StoreFindTopicRequest, StoreFindTopicResponse, store_service};
 
-use super::client::{Reach, TopicClient, default_level};
+use super::client::{Reach, TopicClient};
 use crate::access::{Authorizer, QuotaTracker, topic_denial};
 use crate::metadata::ChangeLog;
 use crate::peers::local;
@@ -91,19 +88,13 @@ pub struct TopicInfo {
 impl TopicInfo {
     fn new(id: TopicId, options: &TopicOptions) -> Self {
         let (is_compacted, fences_pushes) = (options.is_compacted(), options.fences_pushes());
-        let default_level = default_level(options);
-        let limit = if is_compacted { PAYLOAD_INLINE_BYTES_MAX as u64 } else { PAYLOAD_BYTES_MAX };
-        let message_bytes_max = match options.message_bytes_max {
-            0 => limit,
-            bytes => bytes.min(limit),
-        };
         let retention_age = options.expiry_age().unwrap_or(RETENTION_AGE_MAX);
         let default_ttl = options.default_ttl.and_then(to_std);
         let (compression, partitions) = (options.compression(), options.partition_count());
         Self {
             id,
-            default_level,
-            message_bytes_max,
+            default_level: options.default_level(),
+            message_bytes_max: options.payload_bytes_max(),
             default_ttl,
             retention_age,
             compression,

@@ -12,9 +12,7 @@ use trunkline_api::Status;
 use trunkline_client::api::{GetTopicResponse, ReceivedMessage, TopicOptions};
 use trunkline_client::{Client, MessageFilter, SearchOrder, StartAt};
 use trunkline_health::unfenced_warning;
-use trunkline_types::limits::{
-    PARTITIONS_MAX, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, READ_MESSAGES_MAX,
-};
+use trunkline_types::limits::{PARTITIONS_MAX, READ_MESSAGES_MAX};
 use trunkline_types::{Partition, PartitionCount, Partitioner};
 
 use super::{slow_producers, topics};
@@ -200,8 +198,7 @@ fn with_defaults(mut options: TopicOptions) -> TopicOptions {
         options.tombstone_retention = options.tombstone_age().try_into().ok();
     }
     if options.message_bytes_max == 0 {
-        options.message_bytes_max =
-            if options.is_compacted() { PAYLOAD_INLINE_BYTES_MAX as u64 } else { PAYLOAD_BYTES_MAX };
+        options.message_bytes_max = options.payload_bytes_max();
     }
     options
 }
