@@ -40,7 +40,6 @@ use crate::error::StoreError;
 use crate::layout::Layout;
 use crate::log_batch::LogBatch;
 use crate::metrics::Metrics;
-use crate::read::compacted::options;
 use crate::state::{Effect, StoreState};
 use crate::stream_queue::StreamTx;
 
@@ -530,7 +529,7 @@ impl Coordinator {
     pub(crate) fn on_foreign_writes(&mut self, store: &StoreState, topics: impl Iterator<Item = TopicId>) {
         let before = self.foreign.count();
         for id in topics.filter(|id| !id.is_hidden()) {
-            if store.catalog.topic(id).is_some_and(|topic| options(topic).fences_pushes()) {
+            if store.catalog.topic(id).is_some_and(|topic| topic.options().fences_pushes()) {
                 self.foreign.add(id);
             }
         }

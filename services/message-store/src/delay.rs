@@ -26,8 +26,6 @@ use std::sync::Arc;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::watch;
-use trunkline_api::Message as _;
-use trunkline_api::v1::TopicOptions;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::{MessageId, TopicId};
 
@@ -144,6 +142,5 @@ impl Schedulers {
 
 /// Returns whether `topic` is known and is not being restored. A release would take the ID of a restored message.
 fn is_usable(store: &StoreState, topic: TopicId) -> bool {
-    let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
-    options.is_some_and(|options| !options.is_restoring())
+    store.catalog.topic(topic).is_some_and(|topic| !topic.options().is_restoring())
 }

@@ -2,7 +2,10 @@
 //! which all messages are readable.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
+use trunkline_api::Message as _;
+use trunkline_api::v1::TopicOptions;
 use trunkline_types::compaction::Compaction;
 use trunkline_types::{MessageId, Sequence};
 
@@ -71,8 +74,9 @@ pub(super) enum WatermarkStop {
 pub struct TopicIndex {
     /// The topic's name. It is empty if the store has not seen the topic's creation.
     pub name: String,
-    /// The encoded topic options, which this crate does not interpret.
-    pub options: Vec<u8>,
+    /// The options as they were received, which can include fields that this version does not know.
+    encoded_options: Vec<u8>,
+    options: Arc<TopicOptions>,
     /// Whether the topic has been deleted.
     pub deleted: bool,
     /// The Raft index of the entry that deleted the topic, or 0 if the topic exists.
@@ -97,13 +101,18 @@ pub struct TopicIndex {
     ahead: VecDeque<IndexRun>,
 }
 
+fn decode_options(encoded: &[u8]) -> Arc<TopicOptions> {
+    Arc::new(TopicOptions::decode(encoded).unwrap_or_default())
+}
+
 impl TopicIndex {
     /// Creates the state of a topic without messages.
-    pub(super) fn new(name: String, options: Vec<u8>) -> Self {
+    pub(super) fn new(name: String, encoded_options: Vec<u8>) -> Self {
         let (recent, ahead) = (VecDeque::new(), VecDeque::new());
         Self {
             name,
-            options,
+            options: decode_options(&encoded_options),
+            encoded_options,
             deleted: false,
             deleted_at: 0,
             compaction: None,
@@ -116,6 +125,21 @@ impl TopicIndex {
             recent,
             ahead,
         }
+    }
+
+    /// Returns the topic's options. None is set if the store has not seen the topic's creation.
+    pub fn options(&self) -> &Arc<TopicOptions> {
+        &self.options
+    }
+
+    /// Returns [`Self::options`] in Protobuf encoding.
+    pub fn encoded_options(&self) -> &[u8] {
+        &self.encoded_options
+    }
+
+    pub(super) fn set_options(&mut self, encoded: Vec<u8>) {
+        self.options = decode_options(&encoded);
+        self.encoded_options = encoded;
     }
 
     /// Records a committed trim of the IDs below `below`.

@@ -7,7 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use tokio::sync::watch;
 use trunkline_api::Message;
-use trunkline_api::v1::{Topic, TopicOptions};
+use trunkline_api::v1::Topic;
 use trunkline_ordering::group::OrderedRun;
 use trunkline_ordering::store::LogNo;
 use trunkline_ports::{Storage, StorageError};
@@ -65,7 +65,7 @@ pub(super) fn snapshot(
         topic: Some(Topic {
             name: topic.name.clone(),
             topic_id: id.0,
-            options: TopicOptions::decode(&topic.options[..]).ok(),
+            options: Some(topic.options().as_ref().clone()),
         }),
         deleted_at: if topic.deleted { topic.deleted_at.max(1) } else { 0 },
         next_id: topic.staged_next.0,
@@ -308,6 +308,8 @@ async fn send(responses: &Responder<CopyIndexResponse>, frame: CopyIndexResponse
 
 #[cfg(test)]
 mod tests {
+    use trunkline_api::v1::TopicOptions;
+
     use super::*;
 
     #[test]

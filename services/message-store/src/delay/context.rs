@@ -6,13 +6,12 @@ use std::sync::Arc;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
-use trunkline_api::Message as _;
-use trunkline_api::v1::{Compression, TopicOptions};
+use trunkline_api::v1::Compression;
 use trunkline_types::limits::RELEASE_BYTES_PER_SECOND_MAX;
 use trunkline_types::releases::{Releases, Round};
 use trunkline_types::{MessageId, TopicId};
 use trunkline_wire::internal::{
-    ReadRequest, ReadResponse, RecordProperties, SelectedBatch, StoreFindTimeRequest, StoreFindTopicRequest,
+    ReadRequest, ReadResponse, RecordProperties, SelectedBatch, StoreFindTimeRequest,
 };
 
 use crate::delay::error::DelayError;
@@ -170,13 +169,8 @@ impl DelayLog {
 
     /// Returns the compression of the topic to which the messages are released.
     pub(super) async fn compression(&self) -> Result<Compression, StoreError> {
-        let request = Box::new(StoreFindTopicRequest {
-            topic_id: self.id.base().0,
-            ..StoreFindTopicRequest::default()
-        });
-        let found = self.context.rpc.handle.request(|reply| ReadInput::FindTopic { request, reply }).await?;
-        let options = found.and_then(|found| TopicOptions::decode(found.options).ok());
-        Ok(options.unwrap_or_default().compression())
+        let view = self.context.rpc.partition(self.id.base()).await?;
+        Ok(view.map_or(Compression::Unspecified, |view| view.options.compression()))
     }
 }
 

@@ -472,7 +472,7 @@ fn put_log(batch: &mut Batch, catalog: &Catalog, log_no: LogNo) {
 
 fn put_topic(batch: &mut Batch, catalog: &Catalog, id: TopicId) {
     let Some(topic) = catalog.topic(id) else { return };
-    let (name, options) = (topic.name.clone(), topic.options.clone());
+    let (name, options) = (topic.name.clone(), topic.encoded_options().to_vec());
     let deleted_at = topic.deleted.then_some(topic.deleted_at);
     let row = keys::TopicRow { name, options, deleted_at, purged: false, compaction: topic.compaction };
     batch.put(keys::TOPICS, keys::topic_key(id), keys::encode(&row));

@@ -6,7 +6,8 @@
 mod log;
 mod spans;
 
-use trunkline_api::Message as _;
+use std::sync::Arc;
+
 use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::store::TopicIndex;
 use trunkline_types::compaction::Compaction;
@@ -28,7 +29,7 @@ pub(crate) struct PartitionView {
     /// The first ID that is not readable.
     pub(crate) readable_end: MessageId,
     pub(crate) compaction: Option<Compaction>,
-    pub(crate) options: TopicOptions,
+    pub(crate) options: Arc<TopicOptions>,
 }
 
 /// A partition, its first ID that is not readable, its latest compaction, and a number that changes with its options.
@@ -80,7 +81,7 @@ pub(super) fn view(store: &StoreState, id: TopicId) -> Option<PartitionView> {
         earliest: topic.first_unexpired(),
         readable_end: topic.watermark() + 1,
         compaction: topic.compaction,
-        options: options(topic),
+        options: topic.options().clone(),
     })
 }
 
@@ -88,12 +89,7 @@ fn served(store: &StoreState, id: TopicId) -> Option<&TopicIndex> {
     store.catalog.topic(id).filter(|topic| !topic.deleted && store.layout.is_replica(id.bucket()))
 }
 
-/// Decodes the options of a topic.
-pub(crate) fn options(topic: &TopicIndex) -> TopicOptions {
-    TopicOptions::decode(&topic.options[..]).unwrap_or_default()
-}
-
-/// The partitions whose options ask for compaction. It saves decoding the options of all topics at each poll.
+/// The partitions whose options ask for compaction. It saves a scan of all topics at each poll.
 #[derive(Debug, Default)]
 pub(super) struct CompactedTopics {
     /// The catalog's version of the options that `ids` reflects.
@@ -107,7 +103,7 @@ impl CompactedTopics {
         let topics = store.catalog.topics();
         if self.version != Some(topics.options_version()) {
             let compacted = topics.iter().filter(|(id, topic)| {
-                let options = options(topic);
+                let options = topic.options();
                 !id.is_hidden() && options.is_compacted() && !options.is_restoring()
             });
             self.ids = compacted.map(|(id, _)| id).collect();

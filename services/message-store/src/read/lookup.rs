@@ -1,8 +1,6 @@
 //! Answers reads and lookups from the worker's memory.
 
 use tokio::sync::oneshot;
-use trunkline_api::Message as _;
-use trunkline_api::v1::TopicOptions;
 use trunkline_ordering::store::{IndexRun, TopicIndex};
 use trunkline_types::limits::{READ_AHEAD_MESSAGES_MAX, READ_BYTES_MAX};
 use trunkline_types::{LogId, MessageId, ProducerSeq, TopicId};
@@ -101,8 +99,7 @@ pub(super) fn declared_lost_below(store: &StoreState, topic: TopicId) -> Message
             compaction.is_some_and(|compaction| compaction.below <= declared_lost_below(store, topic.base()));
         return if is_declared { MessageId::MAX } else { MessageId(0) };
     }
-    let options = store.catalog.topic(topic).and_then(|topic| TopicOptions::decode(&topic.options[..]).ok());
-    MessageId(options.map_or(0, |options| options.declared_lost_below))
+    MessageId(store.catalog.topic(topic).map_or(0, |topic| topic.options().declared_lost_below))
 }
 
 /// Returns the state of a log that is in the catalog.
@@ -134,7 +131,7 @@ pub(super) fn find_topic(
     };
     // The index of any other bucket can be incomplete or outdated.
     let topic = store.catalog.topic(id).filter(|_| store.catalog.is_indexed(id.bucket()))?;
-    let (name, options) = (topic.name.clone(), topic.options.clone().into());
+    let (name, options) = (topic.name.clone(), topic.encoded_options().to_vec().into());
     Some(StoreFindTopicResponse { found: true, topic_id: id.0, options, name })
 }
 
@@ -163,8 +160,7 @@ pub(super) fn times(
 
 /// Returns the last ID of the topic's restore, or 0 if it was not restored.
 pub(super) fn last_restored(topic: &TopicIndex) -> MessageId {
-    let restore = TopicOptions::decode(&topic.options[..]).ok().and_then(|options| options.restore);
-    MessageId(restore.map_or(0, |restore| restore.last_id))
+    MessageId(topic.options().restore.map_or(0, |restore| restore.last_id))
 }
 
 /// Returns the maximum number of index runs and of batches for a read of `messages` from disk.

@@ -10,8 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use trunkline_api::Message as _;
-use trunkline_api::v1::{TopicOptions, TopicStats};
+use trunkline_api::v1::TopicStats;
 use trunkline_ordering::store::{SizeChunk, SizeTracker, TopicIndex};
 use trunkline_types::{Bucket, MessageId, TopicId};
 use trunkline_wire::internal::BucketSize;
@@ -354,7 +353,7 @@ impl TopicSizes {
 
 /// Returns a topic's retention size limit in bytes, or 0 if it has none.
 fn limit(topic: &TopicIndex) -> u64 {
-    TopicOptions::decode(&topic.options[..]).map_or(0, |options| options.retention_bytes)
+    topic.options().retention_bytes
 }
 
 fn readable_ids(topic: &TopicIndex) -> Range<MessageId> {

@@ -145,7 +145,7 @@ impl TopicCatalog {
 
     pub(super) fn stage_options(&mut self, id: TopicId, options: Vec<u8>, rows: &mut Vec<RowWrite>) {
         if let Some(topic) = self.topics.get_mut(&id) {
-            topic.options = options;
+            topic.set_options(options);
             self.options_version += 1;
             rows.push(RowWrite::Topic(id));
         }
@@ -201,7 +201,8 @@ impl TopicCatalog {
         self.purged_topics.remove(&id);
         self.options_version += 1;
         let topic = self.get_or_insert(id);
-        (topic.name, topic.options) = (source.name, source.options);
+        topic.name = source.name;
+        topic.set_options(source.options);
         (topic.deleted, topic.deleted_at) = (source.deleted_at > 0, source.deleted_at);
         topic.compaction = source.compaction;
         topic.trim(source.trimmed);
