@@ -145,6 +145,8 @@ struct Writer<'a> {
     next_number: u64,
     appended_at: Instant,
     in_flight: VecDeque<Appended>,
+    /// The sum of the `bytes` of `in_flight`.
+    in_flight_bytes: u64,
     boundaries: Boundaries,
 }
 
@@ -160,6 +162,7 @@ impl<'a> Writer<'a> {
             next_number: plan.first_number,
             appended_at: Instant::now(),
             in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             boundaries: Boundaries::default(),
         }
     }
@@ -228,7 +231,7 @@ impl<'a> Writer<'a> {
         self.messages.clear();
         self.bytes = 0;
 
-        while self.in_flight.iter().map(|appended| appended.bytes).sum::<u64>() >= IN_FLIGHT_BYTES_MAX {
+        while self.in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
             self.await_oldest().await?;
         }
         context.copy_rate.admit(bytes).await;
@@ -241,11 +244,9 @@ impl<'a> Writer<'a> {
         context.metrics.written_bytes.inc_by(bytes);
         self.next_number += count;
         self.appended_at = Instant::now();
-        self.in_flight.push_back(Appended {
-            results,
-            count,
-            bytes: bytes.max(count * IN_FLIGHT_RECORD_BYTES),
-        });
+        let bytes = bytes.max(count * IN_FLIGHT_RECORD_BYTES);
+        self.in_flight_bytes += bytes;
+        self.in_flight.push_back(Appended { results, count, bytes });
         yield_now().await;
         Ok(())
     }
@@ -260,7 +261,10 @@ impl<'a> Writer<'a> {
     }
 
     async fn await_oldest(&mut self) -> Result<(), CompactionError> {
-        let Some(Appended { mut results, mut count, .. }) = self.in_flight.pop_front() else { return Ok(()) };
+        let Some(Appended { mut results, mut count, bytes }) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
+        self.in_flight_bytes -= bytes;
         // Responses without results can keep arriving after the coordinator has dropped the push.
         let deadline = Instant::now() + DEADLINE_MAX;
         while count > 0 {
