@@ -27,6 +27,13 @@ pub struct StoredMessage {
 /// Adjacent ranges of offsets in a batch, each with a value.
 type Runs<T> = Vec<(Range<u32>, T)>;
 
+/// [`BatchProperties`] without `compacted`, which has two numbers per record. Decoding skips that field.
+#[derive(prost::Message)]
+struct PropertyRuns {
+    #[prost(message, repeated, tag = "1")]
+    runs: Vec<PropertyRun>,
+}
+
 impl StoredBatch {
     /// Encodes `messages` as one batch. The caller must limit their size.
     ///
@@ -146,7 +153,7 @@ impl StoredBatch {
     /// # Errors
     /// [`Malformed`] if the properties cannot be decoded, or do not cover the batch.
     pub fn property_runs(&self) -> Result<Runs<RecordProperties>, Malformed> {
-        let decoded = BatchProperties::decode(self.properties.clone()).ok();
+        let decoded = PropertyRuns::decode(self.properties.clone()).ok();
         let runs = decoded.into_iter().flat_map(|decoded| decoded.runs);
         self.with_offsets(runs.map(|run| (run.count, run.properties.unwrap_or_default())))
             .ok_or(Malformed("batch.properties"))
