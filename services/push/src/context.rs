@@ -82,8 +82,6 @@ impl PushContext {
             PushError::NotSent
             | PushError::CoordinatorLost
             | PushError::Rejected(Rejection::Draining | Rejection::Unreachable, _) => Recovery::Retry,
-            // `Writers` has the store that has won.
-            PushError::Rejected(Rejection::Conflict(_), _) => Recovery::Retry,
             // A retry does not share its batch.
             PushError::Rejected(Rejection::SharedBatch, _) => Recovery::Retry,
             PushError::Rejected(Rejection::TopicDeleted, _) => {

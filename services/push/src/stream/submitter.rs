@@ -102,7 +102,8 @@ pub(super) struct Submitter<'a> {
     updates: mpsc::Sender<AppendUpdate>,
     fenced: mpsc::Sender<Box<FencedBatch>>,
     broken: &'a CancellationToken,
-    /// Whether the last messages to each topic were fenced.
+    /// Whether the last messages to each topic were fenced. It includes the topics that are not compacted, because their
+    /// policy can change while messages are in flight.
     was_fenced: LruCache<TopicId, bool>,
     /// Has an entry for each bucket used so far.
     last_sent: BTreeMap<Bucket, LastSent>,
