@@ -1,4 +1,4 @@
-//! Looks up a key in the partitions of a compacted topic, with one call to each store if none fails.
+//! Looks up a key in the partitions of a compacted topic, at several stores at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +20,8 @@ use crate::error::PopError;
 
 /// The maximum number of partitions in one call.
 const PARTITIONS_PER_CALL_MAX: usize = 64;
+/// The maximum number of concurrent calls of one lookup to one store. Each response has up to about 1 MiB.
+const CALLS_PER_STORE_MAX: usize = 4;
 /// How long a store waits for its key index.
 const INDEX_WAIT: Duration = Duration::from_secs(1);
 
@@ -76,7 +78,10 @@ impl StoreClient {
             }
             let mut calls = Vec::new();
             for (store, partitions) in by_store.values() {
-                calls.push(self.find_key_at(store, key, partitions, deadline));
+                let share = partitions.len().div_ceil(CALLS_PER_STORE_MAX);
+                for part in partitions.chunks(share.next_multiple_of(PARTITIONS_PER_CALL_MAX)) {
+                    calls.push(self.find_key_at(store, key, part, deadline));
+                }
             }
             for part in join_all(calls).await {
                 total.add(part.newest);
@@ -89,7 +94,7 @@ impl StoreClient {
         Ok(total)
     }
 
-    /// Searches as many of `partitions` as `store` can serve.
+    /// Searches as many of `partitions` as `store` can serve, with one call at a time.
     async fn find_key_at(
         &self,
         store: &Candidate,
