@@ -23,7 +23,8 @@ pub struct Options {
     /// Maximum number of messages that are waiting to reach their ack level. Like `inflight-bytes-max`, it
     /// applies separately to LOCAL, ORDERED and EVERYWHERE. Defaults to 65,536.
     pub inflight_messages_max: usize,
-    /// Maximum number of messages in flight on one PushStream. Defaults to 8,192.
+    /// Maximum number of messages in flight on one PushStream. Four records of an encoded batch count as one
+    /// message. Defaults to 8,192.
     pub stream_messages_max: usize,
     /// Maximum time for a message of a PushStream to reach its ack level, from 1 s to 60 s.
     #[serde(with = "humantime_serde")]

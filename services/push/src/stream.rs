@@ -39,7 +39,7 @@ use access::StreamAccess;
 use reader::Reader;
 pub(crate) use sequences::Gaps;
 use submitter::{Outputs, Submitter};
-use window::StreamWindow;
+use window::{RECORDS_PER_MESSAGE, StreamWindow};
 use writer::Writer;
 
 /// Maximum number of events queued for the writer.
@@ -63,7 +63,8 @@ pub(crate) async fn serve(
     // Cancelled when the stream's order can no longer be guaranteed.
     let broken = CancellationToken::new();
     let (events_tx, events) = mpsc::channel(EVENTS_MAX);
-    let in_flight_max = ctx.options.stream_messages_max.max(ENCODED_BATCH_RECORDS_MAX as usize);
+    let in_flight_max =
+        (ctx.options.stream_messages_max * RECORDS_PER_MESSAGE).max(ENCODED_BATCH_RECORDS_MAX as usize);
     // Twice the outcomes that can be in flight, to leave capacity for those that arrive after their deadline.
     let (updates_tx, updates) = mpsc::channel(in_flight_max * OUTCOMES_MAX * 2);
     let (fenced_tx, fenced_batches) = mpsc::channel(FENCED_QUEUED_MAX);

@@ -16,7 +16,7 @@ use trunkline_types::{Bucket, Lane, TopicId, TopicName};
 use super::access::StreamAccess;
 use super::fenced::FencedBatch;
 use super::whole::WholeBatch;
-use super::window::{StreamWindow, WindowPermit};
+use super::window::{RECORDS_PER_MESSAGE, StreamWindow, WindowPermit};
 use super::writer::{InFlightAppend, StreamEvent};
 use crate::admission::{Owner, Permit};
 use crate::append::{Append, AppendContent, AppendStreamId, AppendUpdate};
@@ -66,6 +66,12 @@ impl Submission<'_> {
     /// Returns the number of valid messages.
     fn count(&self) -> usize {
         self.parts.iter().map(Part::count).sum()
+    }
+
+    /// Returns the number of messages that this submission occupies in the stream's window.
+    fn window_messages(&self) -> usize {
+        let is_encoded = self.members().any(Members::is_encoded);
+        if is_encoded { self.count().div_ceil(RECORDS_PER_MESSAGE) } else { self.count() }
     }
 
     fn members(&self) -> impl Iterator<Item = &Members> {
@@ -155,7 +161,7 @@ impl<'a> Submitter<'a> {
             }
             return Ok(());
         }
-        submission.permit = Some(self.window.acquire(submission.count(), submission.bytes).await);
+        submission.permit = Some(self.window.acquire(submission.window_messages(), submission.bytes).await);
         match self.route(&submission).await {
             Ok(route) => self.send(submission, &route, None).await,
             Err(cause) => {
@@ -245,7 +251,7 @@ impl<'a> Submitter<'a> {
         route: &Route,
         upload: Option<Box<ClientUpload>>,
     ) -> Result<(), PushError> {
-        let count = submission.count();
+        let (count, unsent) = (submission.count(), submission.window_messages());
         let level = submission.topic.effective_level(submission.requested_level);
         if let Err(status) = validate::level_of_topic(level, &submission.topic) {
             self.reject(&submission, &PushError::Invalid(status)).await;
@@ -264,10 +270,10 @@ impl<'a> Submitter<'a> {
         // Fenced batches take another path, so those on one path could overtake those on the other.
         let fenced = submission.topic.fences_pushes;
         let changes_path = self.was_fenced.put(submission.topic.id, fenced) == Some(!fenced);
-        if (changes_path && !self.window.is_idle(count))
+        if (changes_path && !self.window.is_idle(unsent))
             || route
                 .iter()
-                .any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, count))
+                .any(|(bucket, coordinator)| self.could_overtake(*bucket, coordinator.stream, unsent))
             || self.broken.is_cancelled()
         {
             self.reject(&submission, &PushError::RejectedToKeepOrder).await;
@@ -293,7 +299,8 @@ impl<'a> Submitter<'a> {
         Ok(())
     }
 
-    /// Returns whether `unsent` records on `stream` could overtake those that were sent to the bucket before.
+    /// Returns whether a submission on `stream` could overtake the records that were sent to the bucket before. `unsent`
+    /// is its [`Submission::window_messages`].
     fn could_overtake(&self, bucket: Bucket, stream: AppendStreamId, unsent: usize) -> bool {
         self.last_sent.get(&bucket).is_some_and(|&LastSent { stream: previous, .. }| {
             previous != stream && !(previous.has_same_logs(stream) && self.window.is_idle(unsent))

@@ -4,6 +4,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum bytes in flight on one stream.
 const BYTES_MAX: usize = 16 << 20;
+/// This many records of an encoded batch count as one message, because they share their state. Kafka's producers can thus
+/// keep five large batches in flight. With the defaults, a full window still fits into a topic's share of admission control.
+pub(super) const RECORDS_PER_MESSAGE: usize = 4;
 
 /// Limits the messages and bytes in flight on one stream. A request counts in full until its last result.
 #[derive(Debug)]

@@ -215,7 +215,7 @@ async fn stream_takes_a_batch_that_exceeds_its_window() {
     let mut stream = open(&cluster).await;
     for request in [
         request("orders", AckLevel::Ordered, &[1]),
-        streamed(encoded(1_500, 1, Compression::Unspecified)),
+        streamed(encoded(4_500, 1, Compression::Unspecified)),
         streamed(encoded(7, 11, Compression::Unspecified)),
         request("orders", AckLevel::Ordered, &[1]),
         streamed(EncodedBatch::default()),
@@ -231,7 +231,7 @@ async fn stream_takes_a_batch_that_exceeds_its_window() {
         let result = entry.result.expect("a result");
         (entry.index, result.count, result.message_id)
     });
-    assert_eq!(ranges.collect::<Vec<_>>(), [(0, 0, 1), (1, 1_500, 2), (1_501, 7, 0), (1_508, 0, 1_502)]);
+    assert_eq!(ranges.collect::<Vec<_>>(), [(0, 0, 1), (1, 4_500, 2), (4_501, 7, 0), (4_508, 0, 4_502)]);
 }
 
 #[tokio::test(start_paused = true)]

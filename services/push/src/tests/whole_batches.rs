@@ -82,6 +82,18 @@ async fn batches_fail_independently() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn window_counts_four_records_as_one_message() {
+    let cluster = Cluster::with(Options { stream_messages_max: 1_000, ..Options::default() }).await;
+    let (mut stream, store) = (open(&cluster).await, cluster.ranked("orders")[0]);
+    store.set_behavior(AppendBehavior::Reach(AckLevel::Local));
+    for _ in 0..6 {
+        send(&mut stream, "orders", encoded(&vec![message(1); 800])).await;
+    }
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_eq!(store.received_count(), 5 * 800);
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_batch_is_not_overtaken() {
     let cluster = Cluster::start().await;
     let (mut stream, store) = (open(&cluster).await, cluster.ranked("orders")[0]);
