@@ -45,6 +45,7 @@ use trunkline_rpc::process::{Task, next_multiple};
 use trunkline_types::{ByteSize, MessageId, TopicId};
 use trunkline_wire::internal::{FindKeyRequest, FindKeyResponse, FoundKey, KeyPartition};
 
+use self::budget::Load;
 use self::context::{CompactionContext, lock};
 use self::index::KeyIndex;
 use self::partition::{CATCH_UP_MAX, Partition, RECHECK_INTERVAL};
@@ -52,8 +53,9 @@ use crate::disk::keys;
 use crate::error::StoreError;
 use crate::rpc_context::RpcContext;
 
+const POLLS_PER_SECOND: u64 = 5;
 /// How often the supervisor reads the state of the partitions.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(1_000 / POLLS_PER_SECOND);
 /// The same for a store without compacted partitions.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const FIND_PARTITIONS_MAX: usize = 64;
@@ -147,7 +149,8 @@ impl Supervisor {
         let corrupt_blocks = rpc.scrubber.take_corrupt_key_blocks();
         let (mut unused, mut bytes, mut lag, mut waiting) =
             (BTreeSet::from_iter(tasks.keys().copied()), 0, 0, Duration::ZERO);
-        let mut are_merges_late = false;
+        let records = rpc.metrics.appended.get() + rpc.metrics.replicated_in.get();
+        let mut load = Load { records, ..Load::default() };
         for (topic, readable_end, compaction, options_version) in listed {
             unused.remove(&topic);
             let start = || {
@@ -167,14 +170,14 @@ impl Supervisor {
             let partition = lock(&self.partitions).entry(topic).or_insert_with(start).clone();
             let index = partition.index();
             corrupt_blocks.iter().for_each(|key| index.on_corrupt_block(key));
-            partition.update(readable_end, compaction, options_version);
+            let new_messages = partition.update(readable_end, compaction, options_version);
+            load.messages_per_second += new_messages * POLLS_PER_SECOND;
             bytes += index.disk_bytes();
             lag += readable_end.saturating_since(index.totals().end);
             waiting = waiting.max(partition.waiting());
-            are_merges_late |= partition.are_merges_late();
+            load.are_merges_late |= partition.are_merges_late();
         }
-        // A merge can wait for the work of any partition.
-        context.budget.set_suspended(are_merges_late);
+        context.budget.update(load);
         context.metrics.set_gauges(bytes, lag, waiting);
 
         let mut batch = Batch::new();

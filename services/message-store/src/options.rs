@@ -28,7 +28,7 @@ pub struct Options {
     pub scrub_interval: Duration,
     /// The maximum bytes per second that this store's compactions write. They also send these bytes to every other replica.
     /// Above the default, it also raises the CPU time that they and the key indexes may use.
-    /// Default: 32 MiB. Minimum: 1 MiB.
+    /// Default: 10 MiB. Minimum: 1 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub compaction_rate_limit: ByteSize,
     /// The maximum number of topics for which this store exports metrics with a `topic` label. Half of them are the
@@ -43,7 +43,7 @@ impl Default for Options {
             catch_up_bytes: ByteSize::mib(4),
             disk_reads_max: 32,
             scrub_interval: Duration::from_secs(14 * 24 * 3_600),
-            compaction_rate_limit: ByteSize::mib(32),
+            compaction_rate_limit: ByteSize::mib(10),
             metrics_topics_max: 250,
         }
     }

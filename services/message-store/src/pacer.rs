@@ -17,6 +17,11 @@ impl Pacer {
         Self(Mutex::new(RateLimiter::new(per_second, BURST, Instant::now())))
     }
 
+    /// Changes the rate for later callers.
+    pub(crate) fn set_rate(&self, per_second: u64) {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).set_rate(per_second, Instant::now());
+    }
+
     /// Waits until the rate has paid for the work of all earlier callers, and counts `amount` for later ones.
     pub(crate) async fn admit(&self, amount: u64) {
         let wait = {

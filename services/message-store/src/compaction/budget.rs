@@ -5,6 +5,7 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,9 +16,14 @@ use trunkline_types::ByteSize;
 use crate::pacer::Pacer;
 
 /// The rate limit in MiB per second that gives the budget a whole core.
-const CORE_MIB: u64 = 256;
+const CORE_MIB: u64 = 80;
 /// A lower rate limit in MiB per second counts as this one.
-const RATE_MIN_MIB: u64 = 32;
+const RATE_MIN_MIB: u64 = 10;
+/// The time that each new message of a compacted partition adds to the budget. It is more than the merges, scans, copies
+/// and rebuilds that the message causes, so compaction keeps up with sustained writes.
+const MICROS_PER_MESSAGE: u64 = 8;
+/// The limit applies for this long after the store has received a record.
+const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(10);
 /// After this much time, work pauses at its next await point.
 const SLICE: Duration = Duration::from_micros(200);
 /// The most that one slice costs, because its time includes any stall of the process.
@@ -32,22 +38,49 @@ pub(super) fn is_paced() -> bool {
     IS_PACED.try_with(|is_paced| *is_paced).unwrap_or(false)
 }
 
+/// The state of a store that decides its budget.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    /// The number of records of any topic that the store has received since its start.
+    pub(super) records: u64,
+    /// The current rate of new messages in its compacted partitions.
+    pub(super) messages_per_second: u64,
+    /// Whether a partition's merges have fallen behind. They can wait for the work of any other partition.
+    pub(super) are_merges_late: bool,
+}
+
 /// A share of one core's time.
 pub(super) struct Budget {
+    /// The share while no compacted partition has new messages.
+    base_micros_per_second: u64,
     micros: Pacer,
+    /// [`Load::records`], and when it has last changed.
+    written: Mutex<(u64, Instant)>,
     is_suspended: AtomicBool,
 }
 
 impl Budget {
     /// The share grows with `rate_limit`, the bytes per second that compactions may write.
     pub(super) fn new(rate_limit: ByteSize) -> Self {
-        let micros_per_second = (rate_limit.0 >> 20).max(RATE_MIN_MIB) * 1_000_000 / CORE_MIB;
-        Self { micros: Pacer::new(micros_per_second), is_suspended: AtomicBool::new(false) }
+        let base_micros_per_second = (rate_limit.0 >> 20).max(RATE_MIN_MIB) * 1_000_000 / CORE_MIB;
+        Self {
+            base_micros_per_second,
+            micros: Pacer::new(base_micros_per_second),
+            written: Mutex::new((0, Instant::now())),
+            is_suspended: AtomicBool::new(false),
+        }
     }
 
-    /// Lifts the limit for all work, or restores it.
-    pub(super) fn set_suspended(&self, is_suspended: bool) {
+    /// Adapts the share to `load`. Lifts the limit while merges are late, or while there are no pushes to protect.
+    pub(super) fn update(&self, load: Load) {
+        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        if written.0 != load.records {
+            *written = (load.records, Instant::now());
+        }
+        let is_suspended = load.are_merges_late || written.1.elapsed() >= ACTIVE_AFTER_WRITE;
         self.is_suspended.store(is_suspended, Ordering::Relaxed);
+        let added = load.messages_per_second.saturating_mul(MICROS_PER_MESSAGE);
+        self.micros.set_rate(self.base_micros_per_second.saturating_add(added));
     }
 
     /// Runs `work` within the budget. It must yield often, because it can only be paused where it waits.

@@ -30,8 +30,11 @@ use crate::read::compacted::{CompactedLog, PartitionView};
 const TICK: Duration = Duration::from_secs(1);
 /// The longest time between two plans.
 const PLAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// How long a replica waits for each one that is nearer to the group's leader.
-const RANK_DELAY: Duration = Duration::from_secs(10);
+/// How long a replica waits for each one that is nearer to the group's leader, at least and at most.
+const RANK_DELAY_MIN: Duration = Duration::from_secs(10);
+const RANK_DELAY_MAX: Duration = Duration::from_secs(300);
+/// The further wait per MiB of the key index. It covers the other replica's two scans before `begin`, within the budget.
+const RANK_DELAY_MS_PER_MIB: u64 = 200;
 /// The memory for the IDs that a compaction removes.
 const WINDOW_BYTES_MAX: usize = 64 << 20;
 /// A scan that takes longer must precede `begin`, because another store may replace a compaction that writes nothing.
@@ -131,8 +134,11 @@ impl<'a> Compactor<'a> {
             self.scan_wanted_at = None;
             return Ok(());
         };
-        let turn_at =
-            *self.scan_wanted_at.get_or_insert(now.at) + RANK_DELAY * self.rank(NodeId(response.leader));
+        // The wait starts once the index has caught up. Otherwise replicas that build theirs together would all scan.
+        let index_mib = self.index_at(plan.below).await?.disk_bytes() >> 20;
+        let delay =
+            RANK_DELAY_MAX.min(RANK_DELAY_MIN + Duration::from_millis(index_mib * RANK_DELAY_MS_PER_MIB));
+        let turn_at = *self.scan_wanted_at.get_or_insert(now.at) + delay * self.rank(NodeId(response.leader));
         if now.at < turn_at {
             sleep_until(turn_at).await;
             return Ok(());

@@ -15,12 +15,23 @@ use trunkline_types::{MessageId, TopicId};
 
 use crate::compaction::context::lock;
 use crate::compaction::entry::{Deletes, Entry, KeyHash};
-use crate::compaction::runs::{Merge, Run, RunStore};
+use crate::compaction::runs::{Merge, Run, RunStore, SLICE_ENTRIES};
 use crate::disk::keys;
 use crate::disk::rows::RowScanner;
 
 /// The number of runs of similar size that are merged, and the factor between two classes of sizes.
 const FAN_IN: u64 = 8;
+
+/// Chooses between fewer writes and faster searches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum MergePolicy {
+    /// Merges the square of [`FAN_IN`] runs of similar size, which rewrites each entry half as often.
+    Backlog,
+    /// Merges [`FAN_IN`] runs of similar size.
+    Normal,
+    /// Merges fewer runs too.
+    Idle,
+}
 
 /// The facts about a message that an index needs.
 pub(super) struct Indexed<'a> {
@@ -192,10 +203,14 @@ impl KeyIndex {
 
     /// Writes the entries in memory as a run.
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
-        let entries = lock(&self.state).pending.clone();
-        let count = entries.len();
-        let run =
-            if count > 0 { Some(self.write(Merge::new(&[], entries), MessageId(0)).await?) } else { None };
+        let count = lock(&self.state).pending.len();
+        let mut merge = Merge::new(&[], Vec::new());
+        // One copy of all entries would block the thread for milliseconds.
+        for start in (0..count).step_by(SLICE_ENTRIES) {
+            let part = lock(&self.state).pending[start..count.min(start + SLICE_ENTRIES)].to_vec();
+            merge.add(part).await;
+        }
+        let run = if count > 0 { Some(self.write(merge, MessageId(0)).await?) } else { None };
         let mut state = lock(&self.state);
         assert_eq!(state.pending.len(), count, "the task that flushes is the one that adds");
         state.runs.extend(run);
@@ -205,10 +220,10 @@ impl KeyIndex {
     }
 
     /// Returns the runs that should be merged now, or none.
-    pub(super) fn runs_to_merge(&self, is_idle: bool) -> Vec<Arc<Run>> {
+    pub(super) fn runs_to_merge(&self, policy: MergePolicy) -> Vec<Arc<Run>> {
         let mut runs = lock(&self.state).runs.clone();
         runs.sort_by_key(|run| Reverse(run.entries));
-        if is_idle {
+        if policy == MergePolicy::Idle {
             // A run is rewritten only together with a fair amount of newer entries.
             let smaller = |index: usize| runs[index + 1..].iter().map(|run| run.entries).sum::<u64>();
             let first = (1..runs.len()).find(|next| runs[next - 1].entries <= FAN_IN * smaller(next - 1));
@@ -216,12 +231,13 @@ impl KeyIndex {
         }
         let class = |run: &Run| run.entries.max(1).ilog(FAN_IN);
         let mut classes = runs.chunk_by(|one, other| class(one) == class(other));
-        classes.rfind(|runs| runs.len() as u64 >= FAN_IN).map_or_else(Vec::new, <[_]>::to_vec)
+        let count_min = if policy == MergePolicy::Backlog { FAN_IN * FAN_IN } else { FAN_IN };
+        classes.rfind(|runs| runs.len() as u64 >= count_min).map_or_else(Vec::new, <[_]>::to_vec)
     }
 
     /// Returns whether twice the usual number of runs wait for a merge.
     pub(super) fn are_merges_late(&self) -> bool {
-        self.runs_to_merge(false).len() as u64 >= 2 * FAN_IN
+        self.runs_to_merge(MergePolicy::Normal).len() as u64 >= 2 * FAN_IN
     }
 
     /// Replaces `runs` with one run, without the IDs below `trimmed_below`.

@@ -14,7 +14,7 @@ use trunkline_wire::internal::{FoundKey, ReadRequest};
 use crate::compaction::budget::is_paced;
 use crate::compaction::context::{CompactionContext, lock};
 use crate::compaction::entry::Entry;
-use crate::compaction::index::KeyIndex;
+use crate::compaction::index::{KeyIndex, MergePolicy};
 use crate::compaction::source;
 use crate::disk::keys;
 use crate::error::StoreError;
@@ -38,6 +38,8 @@ struct State {
     written_at: Instant,
     compaction: Option<Compaction>,
     due_since: Option<Instant>,
+    /// False if the compactor has last found the partition not due.
+    may_be_due: bool,
     options_version: u64,
     revision: u64,
 }
@@ -82,11 +84,12 @@ impl Partition {
             topic,
             state: Mutex::new(State {
                 index,
-                readable_end: MessageId::FIRST,
+                readable_end,
                 backlog_end: readable_end.saturating_sub(BACKLOG_MIN),
                 written_at: Instant::now(),
                 compaction,
                 due_since: None,
+                may_be_due: true,
                 options_version: 0,
                 revision: 0,
             }),
@@ -120,15 +123,32 @@ impl Partition {
         self.index().totals().end < backlog_end
     }
 
-    /// Returns whether searches are slowed down by runs that wait for a merge.
+    fn merge_policy(&self, index: &KeyIndex) -> MergePolicy {
+        // The first compaction replaces the index, so merging all its runs before would be wasted.
+        let awaits_compaction = {
+            let state = lock(&self.state);
+            state.compaction.is_none() && state.may_be_due
+        };
+        if self.has_backlog() {
+            MergePolicy::Backlog
+        } else if self.is_settled(index) && !awaits_compaction {
+            MergePolicy::Idle
+        } else {
+            MergePolicy::Normal
+        }
+    }
+
+    /// Returns whether runs are added faster than they are merged, which slows down searches more and more.
     pub(super) fn are_merges_late(&self) -> bool {
-        !self.has_backlog() && self.index().are_merges_late()
+        let index = self.index();
+        !self.has_backlog() && !self.is_settled(&index) && index.are_merges_late()
     }
 
     /// Records whether the partition is due for compaction.
     pub(super) fn set_due(&self, is_due: bool) {
         let mut state = lock(&self.state);
         state.due_since = is_due.then_some(state.due_since.unwrap_or_else(Instant::now));
+        state.may_be_due = is_due;
     }
 
     /// Returns the time for which the partition has been due for compaction.
@@ -136,14 +156,15 @@ impl Partition {
         lock(&self.state).due_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Takes the partition's latest state, and wakes the parts of its task that have work.
+    /// Takes the partition's latest state, and wakes the parts of its task that have work. Returns the number of IDs that
+    /// have become readable.
     pub(super) fn update(
         &self,
         readable_end: MessageId,
         compaction: Option<Compaction>,
         options_version: u64,
-    ) {
-        {
+    ) -> u64 {
+        let new_ids = {
             let mut state = lock(&self.state);
             if (state.readable_end, state.compaction, state.options_version)
                 != (readable_end, compaction, options_version)
@@ -151,19 +172,22 @@ impl Partition {
                 state.revision += 1;
             }
             state.options_version = options_version;
-            if std::mem::replace(&mut state.readable_end, readable_end) != readable_end {
+            let previous_end = std::mem::replace(&mut state.readable_end, readable_end);
+            if previous_end != readable_end {
                 state.written_at = Instant::now();
             }
             state.compaction = compaction;
-        }
+            readable_end.saturating_since(previous_end)
+        };
         let (index, is_idle) = (self.index(), self.is_idle());
         if index.totals().end < readable_end || index.is_corrupt() || (is_idle && index.unflushed().is_some())
         {
             self.follow_wanted.notify_one();
         }
-        if !is_current(&index, compaction) || !index.runs_to_merge(self.is_settled(&index)).is_empty() {
+        if !is_current(&index, compaction) || !index.runs_to_merge(self.merge_policy(&index)).is_empty() {
             self.maintenance_wanted.notify_one();
         }
+        new_ids
     }
 
     /// Waits until the index reflects all IDs below `end`.
@@ -241,7 +265,17 @@ impl Partition {
             let compaction = lock(&self.state).compaction;
             self.replace(empty_index(&self.context, compaction)).await?;
         }
-        while self.has_backlog() && self.context.budget.run(self.extend(&self.index())).await? {}
+        while self.has_backlog() {
+            let index = self.index();
+            // Waiting for the merge bounds the runs, and keeps its blocks apart from short-lived ones, so that the cleaner
+            // copies little. The next update resumes the backlog.
+            if !index.runs_to_merge(MergePolicy::Backlog).is_empty() {
+                return Ok(());
+            }
+            if !self.context.budget.run(self.extend(&index)).await? {
+                break;
+            }
+        }
         while self.extend(&self.index()).await? {}
         let index = self.index();
         if self.is_idle() && index.unflushed().is_some() {
@@ -290,7 +324,7 @@ impl Partition {
             let (index, compaction) = (self.index(), lock(&self.state).compaction);
             let result = if is_current(&index, compaction) {
                 unfinished = None;
-                self.context.budget.run(self.merge(&index, self.is_settled(&index))).await
+                self.context.budget.run(self.merge(&index, self.merge_policy(&index))).await
             } else {
                 self.context.budget.run(self.rebuild(compaction, &mut unfinished)).await
             };
@@ -302,8 +336,8 @@ impl Partition {
         }
     }
 
-    async fn merge(&self, index: &KeyIndex, is_idle: bool) -> Result<(), StoreError> {
-        let runs = index.runs_to_merge(is_idle);
+    async fn merge(&self, index: &KeyIndex, policy: MergePolicy) -> Result<(), StoreError> {
+        let runs = index.runs_to_merge(policy);
         if runs.is_empty() {
             return Ok(());
         }
@@ -323,7 +357,7 @@ impl Partition {
         unfinished.take_if(|index| index.is_corrupt() || !is_current(index, compaction));
         let index = unfinished.get_or_insert_with(|| empty_index(&self.context, compaction)).clone();
         while self.extend(&index).await? {
-            self.merge(&index, false).await?;
+            self.merge(&index, MergePolicy::Normal).await?;
         }
         index.flush().await?;
         *unfinished = None;

@@ -31,7 +31,7 @@ const WRITE_BLOCKS: usize = 128;
 /// The same within the budget. Pushes wait for the fsync of such a write.
 const PACED_WRITE_BLOCKS: usize = 16;
 /// About this many entries are sorted or merged before other tasks run.
-const SLICE_ENTRIES: usize = 2_048;
+pub(super) const SLICE_ENTRIES: usize = 2_048;
 
 /// The runs of all indexes of a store.
 pub(super) struct RunStore {
@@ -251,13 +251,18 @@ impl Merge {
         Self { cursors: runs.iter().map(cursor).collect(), unsorted }
     }
 
+    /// Adds up to [`SLICE_ENTRIES`] entries in any order. Call it before [`Self::next`] has returned any.
+    pub(super) async fn add(&mut self, mut part: Vec<Entry>) {
+        part.sort_unstable();
+        self.cursors.push(Cursor { run: None, entries: part.into(), last: Entry::MAX });
+        yield_now().await;
+    }
+
     /// Returns the next few thousand entries, or `None` at the end.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Entry>>, StorageError> {
         while !self.unsorted.is_empty() {
-            let mut part = self.unsorted.split_off(self.unsorted.len().saturating_sub(SLICE_ENTRIES));
-            part.sort_unstable();
-            self.cursors.push(Cursor { run: None, entries: part.into(), last: Entry::MAX });
-            yield_now().await;
+            let part = self.unsorted.split_off(self.unsorted.len().saturating_sub(SLICE_ENTRIES));
+            self.add(part).await;
         }
         let (mut entries, share) = (Vec::new(), SLICE_ENTRIES / self.cursors.len().max(1));
         while entries.len() < SLICE_ENTRIES {

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use tokio::time::{Instant, advance, sleep};
 use trunkline_ports::{Batch, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
-use trunkline_types::{ByteSize, Incarnation, MessageId, TopicId, checksum};
+use trunkline_types::{Incarnation, MessageId, TopicId, checksum};
 use trunkline_wire::internal::CompactionPlan;
 
-use super::budget::{Budget, is_paced};
+use super::budget::{Budget, Load, is_paced};
 use super::copier::Boundaries;
 use super::entry::Deletes::{self, Always, AtMs, Never};
-use super::index::{self, Indexed, KeyIndex, Totals};
+use super::index::{self, Indexed, KeyIndex, MergePolicy, Totals};
 use super::runs::RunStore;
 use super::selection::{Estimate, Selection};
 use super::trigger::{Observed, Trigger};
@@ -77,7 +77,8 @@ async fn runs_merges_and_windows_agree_with_a_map() {
             if part.len() == per_run {
                 index.flush().await.unwrap();
             }
-            let runs = index.runs_to_merge(number % 13 == 1);
+            let runs =
+                index.runs_to_merge(if number % 13 == 1 { MergePolicy::Idle } else { MergePolicy::Normal });
             if !runs.is_empty() {
                 index.merge(&runs, MessageId(0)).await.unwrap();
             }
@@ -200,7 +201,7 @@ async fn busy() -> u32 {
 
 #[tokio::test(start_paused = true)]
 async fn budget_shares_an_eighth_of_the_time_unless_it_is_lifted() {
-    let (budget, started) = (Budget::new(ByteSize::mib(32)), Instant::now());
+    let (budget, started) = (Budget::new(crate::Options::default().compaction_rate_limit), Instant::now());
     assert_eq!(tokio::join!(budget.run(busy()), budget.run(busy())), (50, 50));
     assert!((780..820).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     assert!((1..20).contains(&budget.run_for(Duration::from_millis(80), busy()).await));
@@ -208,9 +209,34 @@ async fn budget_shares_an_eighth_of_the_time_unless_it_is_lifted() {
     // Waiting is free.
     let (started, second) = (Instant::now(), Duration::from_secs(1));
     budget.run(sleep(second)).await;
-    budget.set_suspended(true);
+    budget.update(Load { are_merges_late: true, ..Load::default() });
     assert_eq!(budget.run(busy()).await, 0);
     assert!(started.elapsed() < second + Duration::from_millis(60));
+}
+
+#[tokio::test(start_paused = true)]
+async fn budget_grows_with_new_messages_and_applies_only_during_writes() {
+    let budget = Budget::new(crate::Options::default().compaction_rate_limit);
+    sleep(Duration::from_secs(10)).await;
+    budget.update(Load::default());
+    assert_eq!(budget.run(busy()).await, 0);
+
+    // These messages add another eighth of a core.
+    budget.update(Load { records: 1, messages_per_second: 15_625, are_merges_late: false });
+    let started = Instant::now();
+    assert_eq!(budget.run(busy()).await, 50);
+    assert!((170..220).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_merges_64_runs_at_once() {
+    let (_, _, index) = new_index();
+    for _ in 0..64 {
+        assert!(index.runs_to_merge(MergePolicy::Backlog).is_empty());
+        add(&index, &[(*b"aa", Never)]);
+        index.flush().await.unwrap();
+    }
+    assert_eq!(index.runs_to_merge(MergePolicy::Backlog).len(), 64);
 }
 
 #[test]
