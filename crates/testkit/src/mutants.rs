@@ -270,6 +270,8 @@ crate::named_enum! {
         OffsetsReadUnconfirmed = "consumer groups: read offsets from any voter",
         /// Reports omit the IDs that a coordinator had seen, so a stranded write gets an ID.
         StrandedWriteOrdered = "compaction: order a stranded write",
+        /// A store accepts a fenced batch that was sent before the last write of another store.
+        WriteInTransitAccepted = "compaction: accept a write that was overtaken in transit",
         /// Stores apply the trim of a compaction, but do not learn of its copies.
         CompactionOnlyTrims = "compaction: trim without switching to the copies",
         /// A compacted log lacks the first message of its topic, although no other has replaced it.

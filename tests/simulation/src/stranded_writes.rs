@@ -1,12 +1,14 @@
-//! Checks I13 with a script: a datacenter is cut off with unacknowledged writes of two keys. Another one then changes the
-//! first key and deletes the second. After the partition, compaction must leave only the changed value in every datacenter.
+//! Checks I13 with a script: unacknowledged writes of two keys are stranded in one datacenter. Another one then changes the
+//! first key and deletes the second. After the fault, compaction must leave only the changed value in every datacenter.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trunkline_api::v1::{Message, PushRequest, push_service, topic_service};
-use trunkline_testkit::{Client, MapBuilder, eventually};
+use trunkline_testkit::network::Side;
+use trunkline_testkit::{Client, MapBuilder, eventually, fixture};
+use trunkline_types::Role;
 use trunkline_types::invariants::FENCED_WRITES;
 
 use crate::check::KEYS_ARE_CURRENT;
@@ -19,14 +21,25 @@ use crate::simulation::World;
 const TOPIC: &str = "prices";
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(90);
-/// The time for all nodes to reconnect after the partition, and for the stranded records to reach the ordering group.
+/// The time for all nodes to reconnect after the fault, and for the stranded records to reach the ordering group.
 const RECOVERY: Duration = Duration::from_secs(10);
+/// The delay of a write in transit. Its caller gives up before it ends, and the later writes reach its store.
+const TRANSIT: Duration = Duration::from_secs(8);
+
+/// The place where the unacknowledged writes wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stranded {
+    /// In a store whose datacenter is cut off. The ordering group must discard them.
+    InStore,
+    /// Between a push server and its store, as in the socket of a paused store. The store must reject them.
+    InTransit,
+}
 
 /// Runs the scenario and returns its violations.
 ///
 /// # Panics
-/// Panics if a connected datacenter accepts no write, or one that is cut off acknowledges one.
-pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String> {
+/// Panics if a connected datacenter accepts no write, or a stranded write is acknowledged.
+pub async fn explore_with(world: World, place: Stranded, hooks: Arc<dyn PortHooks>) -> Vec<String> {
     let map = MapBuilder::three_datacenters().groups(1, 1).build();
     let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
     cluster.start_all().await;
@@ -35,15 +48,24 @@ pub async fn explore_with(world: World, hooks: Arc<dyn PortHooks>) -> Vec<String
     let (isolated, other) = (&clients[0], &clients[1]);
     isolated.call(topic_service::CREATE_TOPIC, &create_request(TOPIC)).await.expect("there are no faults");
     let first = [("changed", Some("first")), ("deleted", Some("first"))];
-    push(isolated, &first).await.expect("there are no faults");
-
-    cluster.cut_off(isolated.name());
+    match place {
+        Stranded::InStore => {
+            push(isolated, &first).await.expect("there are no faults");
+            cluster.cut_off(isolated.name());
+        }
+        Stranded::InTransit => {
+            // Otherwise a conflict could send the later writes through the same store, where no fence applies.
+            push(other, &first).await.expect("there are no faults");
+            // Meanwhile, all push servers learn of that write.
+            sleep(CALL_TIMEOUT).await;
+            let server = Side::Node(fixture::node(Role::Push, &isolated.name().into(), 1).name);
+            for store in map.nodes_of(Role::MessageStore) {
+                world.network.slow_one_way(&server, &Side::Node(store.name.clone()), TRANSIT);
+            }
+        }
+    }
     let stranded = [("changed", Some("stranded")), ("deleted", Some("stranded"))];
-    assert_eq!(
-        push(isolated, &stranded).await,
-        None,
-        "a datacenter that is cut off has acknowledged a write"
-    );
+    assert_eq!(push(isolated, &stranded).await, None, "a stranded write was acknowledged");
     // The tombstone comes first, because a compaction keeps the last message.
     let later = [("deleted", None), ("changed", Some("later"))];
     eventually(TIMEOUT, "the later writes", async || push(other, &later).await).await;

@@ -8,7 +8,7 @@ use trunkline_api::v1::Compression;
 use trunkline_api::{Message as _, Status};
 use trunkline_types::TopicId;
 use trunkline_wire::internal::{
-    CompactResponse, FindKeyRequest, FindKeyResponse, FoundKey, ReadsResponse, SelectedBatch,
+    AppendRequest, CompactResponse, FindKeyRequest, FindKeyResponse, FoundKey, ReadsResponse, SelectedBatch,
     SessionRequests, SessionResponses, StoredBatch, order_event, order_service, read_result, session_request,
     session_response, store_service,
 };
@@ -20,6 +20,7 @@ use super::tamper::{Tamper, TamperStream, edit, edits_responses, lock};
 pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
     let tamper: Arc<dyn Tamper> = match mutant {
         Mutant::StrandedWriteOrdered => Arc::new(SessionBug::ReportsNoFence),
+        Mutant::WriteInTransitAccepted => Arc::new(IgnoresForeignWrites),
         Mutant::CompactionOnlyTrims => Arc::new(SessionBug::DropsCompactions),
         Mutant::KeptMessageOmitted => Arc::new(OmitsFirstMessage),
         Mutant::TombstonesRemovedAtOnce => {
@@ -31,6 +32,26 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
         _ => return None,
     };
     Some(tamper)
+}
+
+/// Makes each fenced batch claim that its push server knew of all writes of other stores.
+#[derive(Debug)]
+struct IgnoresForeignWrites;
+
+impl Tamper for IgnoresForeignWrites {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == store_service::APPEND.path()).then(|| Box::new(Self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for IgnoresForeignWrites {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut AppendRequest| {
+            for batch in request.batches.iter_mut().filter(|batch| batch.fenced) {
+                batch.foreign_writes = u64::MAX;
+            }
+        })
+    }
 }
 
 /// Changes the stores' read results.

@@ -15,9 +15,10 @@ use trunkline_simulation::early_commits::{self, Script};
 use trunkline_simulation::faults::{Case, FaultKind};
 use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
+use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
     Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_owner, run,
-    slow_clients, stranded_writes, webhooks, wrong_clocks,
+    slow_clients, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -59,7 +60,7 @@ enum Scenario {
     CutOff,
     EarlyCommits(Script),
     RevokedOwner,
-    StrandedWrites,
+    StrandedWrites(Stranded),
     Webhooks,
     WrongClocks,
 }
@@ -113,7 +114,8 @@ impl Scenario {
             | Mutant::TimeReportHasNoAge
             | Mutant::SeekStartsEarly
             | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
-            Mutant::StrandedWriteOrdered => Self::StrandedWrites,
+            Mutant::StrandedWriteOrdered => Self::StrandedWrites(Stranded::InStore),
+            Mutant::WriteInTransitAccepted => Self::StrandedWrites(Stranded::InTransit),
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
                 Self::BufferingClients
@@ -157,7 +159,7 @@ impl Scenario {
             Self::Webhooks => Box::pin(webhooks::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
-            Self::StrandedWrites => Box::pin(stranded_writes::explore_with(world, hooks)).await,
+            Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }
