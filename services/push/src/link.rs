@@ -8,6 +8,8 @@ mod frame;
 mod pending;
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -43,12 +45,28 @@ pub(crate) enum LinkState {
     Down,
 }
 
+/// An append that waits for the link's task.
+#[derive(Debug)]
+struct Queued {
+    append: Append,
+    /// The store's count when the append was queued. A higher one could cover a write that began later (I13).
+    foreign_writes: u64,
+}
+
+impl Queued {
+    fn reject(self) {
+        self.append.reject();
+    }
+}
+
 /// A handle to the task that owns a store's Append stream. Dropping it aborts the task.
 #[derive(Debug)]
 pub(crate) struct Link {
     node: NodeId,
     address: String,
-    appends: mpsc::Sender<Append>,
+    appends: mpsc::Sender<Queued>,
+    /// The highest `AppendResponse.foreign_writes` of the current stream.
+    foreign_writes: Arc<AtomicU64>,
     state: watch::Receiver<LinkState>,
     _task: TaskGuard,
 }
@@ -57,17 +75,26 @@ impl Link {
     pub(crate) fn start(ctx: &NodeContext, store: &Node) -> Self {
         let (appends, queue) = mpsc::channel(APPENDS_QUEUED_MAX);
         let (state_tx, state) = watch::channel(LinkState::Connecting);
+        let foreign_writes = Arc::new(AtomicU64::new(0));
         let task = LinkTask {
             ctx: ctx.clone(),
             peer: Peer::new(store.address.as_str(), TrafficClass::Records),
             node: store.id,
             queue,
+            foreign_writes: foreign_writes.clone(),
             state: state_tx,
             pending: PendingAppends::default(),
             streams_opened: 0,
         };
         let task = ctx.process.spawn("append", task.run());
-        Self { node: store.id, address: store.address.clone(), appends, state, _task: task.abort_on_drop() }
+        Self {
+            node: store.id,
+            address: store.address.clone(),
+            appends,
+            foreign_writes,
+            state,
+            _task: task.abort_on_drop(),
+        }
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -113,8 +140,9 @@ impl Link {
 
     /// Queues an append. Every record gets an outcome through `reply`, unless the deadline passes after this call.
     pub(crate) async fn append(&self, append: Append) {
+        let foreign_writes = self.foreign_writes.load(Ordering::Relaxed);
         match timeout_at(append.deadline, self.appends.reserve()).await {
-            Ok(Ok(slot)) => slot.send(append),
+            Ok(Ok(slot)) => slot.send(Queued { append, foreign_writes }),
             Ok(Err(_)) => append.reject(),
             Err(_) => append.reject_with(&PushError::TimedOutBeforeSend("sending to the coordinator")),
         }
@@ -126,7 +154,8 @@ struct LinkTask {
     ctx: NodeContext,
     peer: Peer,
     node: NodeId,
-    queue: mpsc::Receiver<Append>,
+    queue: mpsc::Receiver<Queued>,
+    foreign_writes: Arc<AtomicU64>,
     state: watch::Sender<LinkState>,
     pending: PendingAppends,
     streams_opened: u64,
@@ -140,7 +169,7 @@ impl LinkTask {
             tracing::debug!(store = %self.node, %error, "the append stream has failed");
             self.pending.mark_all_lost();
             self.state.send_replace(LinkState::Down);
-            reject_during(&mut self.queue, dialer.back_off(), Append::reject).await;
+            reject_during(&mut self.queue, dialer.back_off(), Queued::reject).await;
         }
     }
 
@@ -149,13 +178,14 @@ impl LinkTask {
         let hello = AppendRequest { hello: Some(self.ctx.envelope()), batches: Vec::new() };
         let connecting = dialer.connect(&self.peer, store_service::APPEND, &hello);
         let (mut outbound, mut inbound, response) =
-            reject_during(&mut self.queue, connecting, Append::reject).await?;
+            reject_during(&mut self.queue, connecting, Queued::reject).await?;
         let incarnation = expect_node(response.hello.as_ref(), self.node)?;
         self.streams_opened += 1;
         let stream = AppendStreamId { node: self.node, incarnation, number: self.streams_opened };
+        // A store that has restarted counts from 0. Appends with the old count name the old stream.
+        self.foreign_writes.store(0, Ordering::Relaxed);
         self.state.send_replace(LinkState::Open(stream));
         let mut sweep = std::pin::pin!(sleep_until(next_multiple(HEARTBEAT_INTERVAL)));
-        let mut foreign_writes = 0;
         loop {
             // A store applies backpressure by not reading, so appends stay in the queue until they can be sent.
             let next_append = async {
@@ -164,18 +194,13 @@ impl LinkTask {
             };
             tokio::select! {
                 biased;
-                response = inbound.next() => {
-                    let response = response?;
-                    foreign_writes = response.foreign_writes.max(foreign_writes);
-                    self.on_response(response);
-                }
+                response = inbound.next() => self.on_response(response?),
                 () = &mut sweep => {
                     sweep.as_mut().reset(next_multiple(HEARTBEAT_INTERVAL));
                     self.pending.remove_expired(Instant::now());
                 }
                 first = next_append => {
-                    let mut batches = self.build_frame(first?, stream);
-                    batches.iter_mut().filter(|batch| batch.fenced).for_each(|batch| batch.foreign_writes = foreign_writes);
+                    let batches = self.build_frame(first?, stream);
                     if !batches.is_empty() {
                         outbound.send(&AppendRequest { hello: None, batches }).await?;
                     }
@@ -185,36 +210,42 @@ impl LinkTask {
     }
 
     fn on_response(&mut self, response: AppendResponse) {
+        self.foreign_writes.fetch_max(response.foreign_writes, Ordering::Relaxed);
         if self.pending.on_results(response.results) {
             self.state.send_replace(LinkState::Draining);
         }
     }
 
     /// Puts `first` and further queued appends into one frame. Rejects those that were meant for an earlier stream.
-    fn build_frame(&mut self, first: Append, stream: AppendStreamId) -> Vec<TaggedBatch> {
+    fn build_frame(&mut self, first: Queued, stream: AppendStreamId) -> Vec<TaggedBatch> {
         let (mut frame, mut next) = (Frame::default(), Some(first));
-        while let Some(append) = next {
+        // Appends can share a batch, so the lowest count applies to all.
+        let mut lowest = u64::MAX;
+        while let Some(Queued { append, foreign_writes }) = next {
             if append.stream == stream {
+                lowest = lowest.min(foreign_writes);
                 frame.add(append);
             } else {
                 append.reject();
             }
             next = if frame.is_full() { None } else { self.queue.try_recv().ok() };
         }
-        frame.finish(&mut self.pending)
+        let mut batches = frame.finish(&mut self.pending);
+        batches.iter_mut().filter(|batch| batch.fenced).for_each(|batch| batch.foreign_writes = lowest);
+        batches
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     use trunkline_rpc::Router;
     use trunkline_testkit::fixture::node;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode};
     use trunkline_types::Role;
 
+    use super::frame::tests::{append, small};
     use super::*;
 
     #[tokio::test(start_paused = true)]
@@ -237,5 +268,49 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(10)).await;
         let dials = dials.load(Ordering::Relaxed);
         assert!((10..30).contains(&dials), "{dials}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn append_behind_backpressure_keeps_its_count_of_foreign_writes() {
+        /// More than the network buffers, and fewer than it and the link's queue do.
+        const APPENDS: u32 = 1_500;
+        const STEP: Duration = Duration::from_millis(1);
+        let (map, network) =
+            (MapBuilder::with_datacenters(&["nyc"]).build(), SimulatedNetwork::new(&Random::new(7)));
+        network.apply_map(&map);
+        let [push, store] = [Role::Push, Role::MessageStore].map(|role| node(role, &"nyc".into(), 1));
+        let [pushing, storing] = [&push, &store].map(|node| SimulatedNode::start(&network, &map, node, 1));
+        let (accept, mut accepted) = mpsc::channel(1);
+        storing.listen(Router::new().streaming(store_service::APPEND, move |_, requests, responses| {
+            assert!(accept.try_send((requests, responses)).is_ok());
+            std::future::pending()
+        }));
+        let link = Link::start(&pushing.ctx, &store);
+        let (mut requests, responses) = accepted.recv().await.unwrap();
+        let hello = Some(storing.ctx.envelope());
+        responses.send(&AppendResponse { hello, ..AppendResponse::default() }).await.unwrap();
+        link.watch().wait_for(|state| *state != LinkState::Connecting).await.unwrap();
+
+        let (stream, deadline) = (link.stream().unwrap(), Instant::now() + Duration::from_secs(60));
+        let fenced = Append { fenced: true, stream, deadline, ..append(small(1, 0, false)) };
+        for number in 1..=APPENDS {
+            link.append(fenced.clone()).await;
+            // The store reads nothing, and learns of another store's write after the last append.
+            let foreign_writes = u64::from(number == APPENDS);
+            responses.send(&AppendResponse { foreign_writes, ..AppendResponse::default() }).await.unwrap();
+            tokio::time::sleep(STEP).await;
+        }
+        tokio::time::sleep(10 * STEP).await;
+        let (mut received, mut frames) = (0, 0);
+        while received < APPENDS {
+            frames += 1;
+            for tagged in requests.next().await.unwrap().unwrap().batches {
+                assert_eq!(tagged.foreign_writes, 0);
+                received += tagged.batch.unwrap().count;
+            }
+        }
+        assert!(frames < APPENDS, "no append has waited in the queue");
+        link.append(fenced).await;
+        assert_eq!(requests.next().await.unwrap().unwrap().batches[0].foreign_writes, 1);
     }
 }

@@ -178,7 +178,7 @@ impl Frame {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tokio::sync::mpsc;
     use tokio::time::Instant;
     use trunkline_api::v1::{AckLevel, Compression};
@@ -194,7 +194,7 @@ mod tests {
 
     const TOPIC: TopicId = TopicId(1 << 16);
 
-    fn small(count: usize, bytes: usize, has_timestamps: bool) -> Batch {
+    pub(crate) fn small(count: usize, bytes: usize, has_timestamps: bool) -> Batch {
         let messages = vec![StoredMessage::default(); count];
         Batch::Small(Arc::new(SmallPush {
             messages,
@@ -223,7 +223,7 @@ mod tests {
         }
     }
 
-    fn append(batch: Batch) -> Append {
+    pub(crate) fn append(batch: Batch) -> Append {
         append_to(TOPIC, 0, batch)
     }
 
