@@ -14,6 +14,7 @@ use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
+use crate::pauses::PauseDetector;
 
 /// The nodes in whose process the gateway runs.
 #[derive(Debug)]
@@ -21,6 +22,7 @@ pub(crate) struct Backend {
     /// The public methods of the push node and of the pop node.
     pub(crate) router: Router,
     pub(crate) process: Process,
+    pub(crate) pauses: PauseDetector,
 }
 
 /// The cluster as the clients of one home should see it.
@@ -176,6 +178,7 @@ impl Call {
             meter: None,
             caller: trunkline_rpc::Caller::UNRESTRICTED,
         };
-        Self::new(Arc::new(Backend { router, process }), Arc::new(view), context, version, "test".to_owned())
+        let backend = Backend { router, process, pauses: PauseDetector::new() };
+        Self::new(Arc::new(backend), Arc::new(view), context, version, "test".to_owned())
     }
 }

@@ -7,6 +7,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::oneshot;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::Router;
+use trunkline_rpc::process::TaskGuard;
 use trunkline_transport::Socket;
 use trunkline_transport::admission::Connection;
 
@@ -16,6 +17,7 @@ use crate::dispatch::ConnectionHandlers;
 use crate::locator::Locator;
 use crate::metrics::Metrics;
 use crate::options::{Brokers, Options};
+use crate::pauses::PauseDetector;
 use crate::produce::SlowProducers;
 use crate::topics::Topics;
 
@@ -30,6 +32,7 @@ struct Shared {
     topics: Arc<Topics>,
     slow_producers: Arc<SlowProducers>,
     metrics: Arc<Metrics>,
+    _pause_checks: TaskGuard,
 }
 
 impl Gateway {
@@ -53,14 +56,25 @@ impl Gateway {
         if brokers.position(&ctx.identity.datacenter).is_none() {
             return Err(format!("kafka.brokers: must name this datacenter, {}", ctx.identity.datacenter));
         }
-        let backend = Arc::new(Backend { router: public, process: ctx.process.clone() });
+        let backend =
+            Arc::new(Backend { router: public, process: ctx.process.clone(), pauses: PauseDetector::new() });
+        let checked = backend.clone();
+        let pause_checks = ctx.process.spawn("kafka pauses", async move { checked.pauses.run().await });
         let slow_producers = Arc::new(SlowProducers::default());
         let locator = Locator::start(ctx, brokers.clone(), is_ready, slow_producers.clone());
         let views =
             (0..).zip(brokers.datacenters()).map(|(home, name)| (name.to_string(), locator.view(home)));
         let metrics = Arc::new(Metrics::new(registry, views.collect()));
         let topics = Arc::new(Topics::new(options.default_partitions, auto_create));
-        Ok(Self(Arc::new(Shared { backend, brokers, locator, topics, slow_producers, metrics })))
+        Ok(Self(Arc::new(Shared {
+            backend,
+            brokers,
+            locator,
+            topics,
+            slow_producers,
+            metrics,
+            _pause_checks: pause_checks.abort_on_drop(),
+        })))
     }
 
     /// Serves a connection of [`Listener::serve_protocol`](trunkline_transport::Listener::serve_protocol) until it

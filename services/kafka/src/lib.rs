@@ -18,6 +18,7 @@ mod metadata;
 mod metrics;
 mod offsets;
 mod options;
+mod pauses;
 mod produce;
 mod settings;
 mod topics;

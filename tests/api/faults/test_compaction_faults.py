@@ -68,8 +68,8 @@ def test_write_in_a_cut_off_datacenter_does_not_overwrite_later_ones(dev, acks, 
     check_later_writes_stay(sea)
 
 
-@pytest.mark.parametrize("paused", ["sea", "sea-front"])
-def test_write_to_a_paused_datacenter_does_not_overwrite_later_ones(processes, paused):
+@pytest.mark.parametrize("paused, acks", [("sea", -1), ("sea-front", -1), ("sea-front", 0)])
+def test_write_to_a_paused_datacenter_does_not_overwrite_later_ones(processes, paused, acks):
     cluster = processes.launch(kafka=True)
     nyc, _, sea = cluster.clients()
     nyc.CreateTopic(options={"cleanup_policy": "CLEANUP_POLICY_COMPACT"})
@@ -77,8 +77,11 @@ def test_write_to_a_paused_datacenter_does_not_overwrite_later_ones(processes, p
         wait_until(lambda: broker.produce("t", batch([Record(b"first", b"changed")])).error_code == "NONE")
         for name in cluster.nodes_in(paused):
             cluster.signal(name, signal.SIGSTOP)
-        send_stale_values(broker)
+        send_stale_values(broker, acks)
     nyc.push(put("changed", b"later"), put("deleted", None))
+    if acks == 0:
+        # Only a pause of 3 s drops such a write.
+        stays(lambda: value(nyc, b"changed") == b"later", 3)
     for name in cluster.nodes_in(paused):
         cluster.signal(name, signal.SIGCONT)
     check_later_writes_stay(sea)

@@ -93,14 +93,9 @@ impl Destination {
             let message = "this datacenter is cut off, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
-        // The request may have waited in the socket while this process was paused, and its client may have written a newer
-        // value elsewhere. The fence cannot detect that. With acks=0, a client can close without having given up.
-        let connection = call.context.caller.connection.as_ref();
-        if self.fenced
-            && acks != 0
-            && connection.is_some_and(|state| *state.borrow() == ConnectionState::Closed)
-        {
-            let message = "the connection is closing; retry on a new one";
+        if self.fenced && may_be_outdated(call, acks) {
+            let message =
+                "the request may be older than a write through another broker; retry on a new connection";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
         Ok(PushStreamRequest {
@@ -112,4 +107,13 @@ impl Destination {
             ..PushStreamRequest::default()
         })
     }
+}
+
+/// Returns whether the client may have given up on a request while it waited in the socket, and written a newer value
+/// elsewhere. The fence cannot detect that.
+fn may_be_outdated(call: &Call, acks: i16) -> bool {
+    let connection = call.context.caller.connection.as_ref();
+    let is_closed = connection.is_some_and(|state| *state.borrow() == ConnectionState::Closed);
+    // With acks=0, a client can close without having given up.
+    (is_closed && acks != 0) || call.backend.pauses.has_just_resumed()
 }

@@ -8,6 +8,7 @@ use trunkline_api::v1::{
 };
 use trunkline_rpc::{ConnectionState, Router};
 use trunkline_types::ProducerId;
+use trunkline_types::limits::GATEWAY_STATE_LIFETIME;
 
 use super::*;
 
@@ -186,6 +187,17 @@ async fn fenced_topic_drops_a_write_whose_client_has_given_up() {
         call.context.caller.connection = Some(watch::channel(ConnectionState::Closed).1);
         fixture.respond(&call, ProduceRequest { acks, ..request(topic) }, Duration::ZERO).await;
         assert_eq!(fixture.received().len(), usize::from(is_sent), "{topic} with acks={acks}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fenced_topic_drops_a_write_that_has_waited_through_a_pause() {
+    for (topic, code) in [("compacted", ErrorCode::NOT_LEADER_OR_FOLLOWER), ("t", ErrorCode::NONE)] {
+        let fixture = Fixture::new();
+        // The fixture does not run its detector, as if the process were paused.
+        sleep(GATEWAY_STATE_LIFETIME).await;
+        assert_eq!(fixture.produce(ProduceRequest { acks: 0, ..request(topic) }).await.error_code, code);
+        assert_eq!(fixture.received().len(), usize::from(code == ErrorCode::NONE));
     }
 }
 
