@@ -153,12 +153,16 @@ impl Topics {
             if current.is_restoring() {
                 return Err(TopicError::Restoring(request.name));
             }
-            let before = current.partition_count();
+            let (before, was_compacted) = (current.partition_count(), current.is_compacted());
             let merged = update::merge(current, &requested, &request.update_mask)?;
             check_options(&merged)?;
             let added = merged.partition_count().get() - before.get();
             if added > 0 && merged.is_compacted() && !request.confirm_moved_keys {
                 return Err(TopicError::KeysWouldMove(request.name));
+            }
+            if merged.is_compacted() && !was_compacted {
+                member.confirm(deadline).await?;
+                member.read(|state| check_no_delayed_messages(state.topics(), topic))?;
             }
             if !member.read(|state| self.has_room(state.topics(), added)) {
                 return Err(TopicError::TooManyTopics);
@@ -399,6 +403,20 @@ fn check_options(options: &v1::TopicOptions) -> Result<(), TopicError> {
     // The check accepts 0 partitions as the unknown number of an update. Here it means 1.
     let options = v1::TopicOptions { partitions: options.partitions.max(1), ..options.clone() };
     trunkline_api::check::topic_options(&options).map_err(TopicError::InvalidOptions)
+}
+
+/// Checks that compaction can be turned on. A delayed message gets its ID when it is due, and would then replace the newer
+/// values and tombstones of its key.
+fn check_no_delayed_messages(topics: &TopicTable, topic: TopicId) -> Result<(), InvalidField> {
+    let waiting: u64 = topics.partitions(topic).map(|partition| topics.delayed_messages(partition.id)).sum();
+    if waiting == 0 {
+        return Ok(());
+    }
+    let problem = format!(
+        "cannot include compaction while the topic has delayed messages ({waiting}), because they would replace newer \
+         values; wait until they are due, or cancel them with `trunkline delayed cancel`"
+    );
+    Err(InvalidField::new("options.cleanup_policy", problem))
 }
 
 /// Returns the sequence numbers of producer `id` that have a message ID in `topic`. Returns none if `id` is empty.

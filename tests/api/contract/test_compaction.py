@@ -89,5 +89,5 @@ def test_risky_changes_are_confirmed_or_warned_of(shared, nyc, topic):
     assert "stranded" in shared.cli("topics", "create", topic, "--cleanup-policy", "compact,delete", "--ack", "local").stderr
     assert outcome(lambda: nyc.update_topic(partitions=2)) == "FAILED_PRECONDITION"
     refused = shared.cli("topics", "update", topic, "--partitions", "2", check=False)
-    assert refused.returncode == 2 and "becomes current again" in refused.stderr
+    assert refused.returncode == 2 and "leaves its old value" in refused.stderr
     assert json.loads(shared.cli("topics", "update", topic, "--partitions", "2", "--yes", "--json").stdout)["partition_count"] == 2

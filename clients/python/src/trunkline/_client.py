@@ -377,7 +377,7 @@ class _Calls(_State[M, TailT]):
 
         Args:
             confirm_moved_keys: Allows adding partitions to a compacted topic. A key that moves leaves its old value
-                behind, which becomes current again after the key is deleted and its tombstone is removed.
+                behind. To keep deleted keys deleted, `tombstone_retention` becomes 3,650 days unless you pass it.
         """
         changes, paths = dict(options), update_paths(options)
         if kept := options_to_keep(options):

@@ -180,7 +180,7 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
         let listing = session.client()?.list_subscriptions(&request).await;
         warn("This change adds partitions", &growth_warning(&listing).join(" "));
         if options.is_compacted() || current.is_compacted() {
-            warn("Deleted keys can return", MOVED_KEYS_WARNING);
+            warn("Keys leave their old values behind", MOVED_KEYS_WARNING);
         }
     }
     if !warnings.is_empty() {

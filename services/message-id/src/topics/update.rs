@@ -1,11 +1,15 @@
 //! Applies an update mask to topic options.
 
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
+use trunkline_types::limits::RETENTION_AGE_MAX;
 
 use crate::error::InvalidField;
 
 /// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields except
 /// those of a restore, which only the server sets. If `requested.partitions` is 0, their number stays.
+///
+/// A compacted topic that gets more partitions also gets the longest tombstone retention, unless `mask` names that option.
+/// A key that moves leaves its old value behind, and only the tombstone in its new partition keeps it deleted.
 ///
 /// # Errors
 /// Fails if `mask` has a name that is not a topic option, or if the topic would have fewer partitions.
@@ -77,6 +81,10 @@ pub(super) fn merge(
             }
         }
     }
+    let moves_keys = merged.is_compacted() && merged.partition_count().get() > before;
+    if moves_keys && !mask.iter().any(|name| name == "tombstone_retention") {
+        merged.tombstone_retention = RETENTION_AGE_MAX.try_into().ok();
+    }
     Ok(with_implied_retention(merged, mask))
 }
 
@@ -110,6 +118,27 @@ pub(super) fn sets_age(mask: &[String]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compacted_topic_that_grows_keeps_its_tombstones() {
+        for (policy, partitions, mask, keeps) in [
+            (CleanupPolicy::Compact, 2, &["partitions"][..], true),
+            (CleanupPolicy::CompactAndDelete, 2, &[][..], true),
+            (CleanupPolicy::Compact, 2, &["partitions", "tombstone_retention"][..], false),
+            (CleanupPolicy::Compact, 1, &["partitions"][..], false),
+            (CleanupPolicy::Delete, 2, &["partitions"][..], false),
+        ] {
+            let current = TopicOptions { cleanup_policy: policy.into(), ..TopicOptions::default() };
+            let requested = TopicOptions { partitions, ..current.clone() };
+            let mask: Vec<String> = mask.iter().map(|&name| name.to_owned()).collect();
+            let merged = merge(current, &requested, &mask).unwrap();
+            assert_eq!(
+                merged.tombstone_age() == RETENTION_AGE_MAX,
+                keeps,
+                "{policy:?}, {partitions}, {mask:?}"
+            );
+        }
+    }
 
     #[test]
     fn only_masked_fields_change() {
