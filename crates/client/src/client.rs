@@ -261,15 +261,26 @@ impl Client {
         &self,
         method: Unary<Q, A>,
         request: &Q,
-        mut params: CallParams,
+        params: CallParams,
     ) -> Result<A, Status> {
+        self.call_and_convert(method, request, params, Ok).await
+    }
+
+    /// Like [`Self::call`], for a response that can contain errors. An error of `convert` counts as a failed attempt.
+    pub(crate) async fn call_and_convert<Q: Message, A: Message + Default, T>(
+        &self,
+        method: Unary<Q, A>,
+        request: &Q,
+        mut params: CallParams,
+        convert: fn(A) -> Result<T, Status>,
+    ) -> Result<T, Status> {
         self.inner.deposit();
         let time_limit = params.deadline.saturating_duration_since(Instant::now());
         let mut attempts = self.new_attempt_counts();
         let mut server_error = None;
         loop {
             let endpoint = self.select_endpoint(&attempts, params.deadline).await;
-            let error = match self.attempt(endpoint, method, request, params).await {
+            let error = match self.attempt(endpoint, method, request, params).await.and_then(convert) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };

@@ -11,7 +11,8 @@ use tokio::sync::{broadcast, watch};
 use trunkline_api::Status;
 use trunkline_api::status::from_message;
 use trunkline_api::v1::{
-    FindIdsRequest, FoundId, GetKeyRequest, IdQuery, IdQueryKind, ReceivedMessage, log_service, pop_service,
+    FindIdsRequest, FindIdsResponse, FoundId, GetKeyRequest, IdQuery, IdQueryKind, ReceivedMessage,
+    log_service, pop_service,
 };
 use trunkline_rpc::process::TaskGuard;
 use trunkline_rpc::{Process, TrafficClass};
@@ -19,7 +20,6 @@ use trunkline_rpc::{Process, TrafficClass};
 use self::follower::Follower;
 use self::state::State;
 use crate::client::{CallParams, Client, IDEMPOTENT};
-use crate::retry::retry_decision;
 
 /// A copy in memory of the current value of each key in a compacted topic, created by [`Client::table`].
 ///
@@ -121,23 +121,15 @@ impl Client {
 
     /// Returns the ID for each query. The failure of one is retried like that of a whole call.
     async fn find_ids(&self, request: &FindIdsRequest) -> Result<Vec<u64>, Status> {
-        let (mut attempts, deadline, wait) =
-            (self.new_attempt_counts(), self.deadline(Duration::ZERO), Duration::ZERO);
+        let (deadline, wait) = (self.deadline(Duration::ZERO), Duration::ZERO);
         let params = CallParams { class: TrafficClass::Calls, kind: IDEMPOTENT, deadline, wait };
-        let to_id =
-            |found: FoundId| found.error.as_ref().map_or(Ok(found.id), |error| Err(from_message(error)));
-        loop {
-            let endpoint = self.select_endpoint(&attempts, deadline).await;
-            let response = self.attempt(endpoint, log_service::FIND_IDS, request, params).await;
-            let ids: Result<Vec<u64>, Status> =
-                response.and_then(|response| response.results.into_iter().map(to_id).collect());
-            let Err(error) = &ids else { return ids };
-            attempts[endpoint] += 1;
-            if !self.wait_for_retry(retry_decision(IDEMPOTENT, error), endpoint, &attempts, deadline).await {
-                return ids;
-            }
-        }
+        self.call_and_convert(log_service::FIND_IDS, request, params, found_ids).await
     }
+}
+
+fn found_ids(response: FindIdsResponse) -> Result<Vec<u64>, Status> {
+    let to_id = |found: FoundId| found.error.as_ref().map_or(Ok(found.id), |error| Err(from_message(error)));
+    response.results.into_iter().map(to_id).collect()
 }
 
 impl TableView {

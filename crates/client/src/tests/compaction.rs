@@ -3,8 +3,9 @@
 use std::future::ready;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use trunkline_api::status::{not_found, not_stored, reason, to_message, unavailable};
+use trunkline_api::status::{not_found, not_stored, reason, throttled, to_message, unavailable};
 use trunkline_api::v1::{
     AckLevel, CleanupPolicy, FindIdsResponse, FoundId, GetTopicResponse, Message, PushResult,
     PushStreamResponse, PushStreamResult, ReadResponse, ReceivedMessage, Topic, TopicOptions, log_service,
@@ -20,8 +21,10 @@ use crate::{MessageFilter, SearchOrder, StreamOptions};
 const IDS: [u64; 4] = [3, 4, 9_000_000, 9_000_001];
 
 /// Starts a server whose topic has the `IDS` below `end`, or is deleted if that is 0. It returns one message per read.
+/// A quota rejects its first lookup of an ID, for longer than the deadline of a call.
 fn start(end: &Arc<AtomicU64>) -> Fixture {
     let [read_end, found_end] = [end.clone(), end.clone()];
+    let lookups = Arc::new(AtomicU64::new(0));
     let router = Router::new()
         .unary(pop_service::READ, move |_, request| {
             let end = read_end.load(Ordering::Relaxed);
@@ -47,7 +50,10 @@ fn start(end: &Arc<AtomicU64>) -> Fixture {
             }
         })
         .unary(log_service::FIND_IDS, move |_, _| {
-            let found = FoundId { id: found_end.load(Ordering::Relaxed), ..FoundId::default() };
+            let is_first = lookups.fetch_add(1, Ordering::Relaxed) == 0;
+            let error = is_first.then(|| to_message(&throttled("too fast", Duration::from_secs(3_600))));
+            let id = if is_first { 0 } else { found_end.load(Ordering::Relaxed) };
+            let found = FoundId { id, error, ..FoundId::default() };
             ready(Ok(FindIdsResponse { results: vec![found] }))
         })
         .unary(topic_service::GET_TOPIC, |_, _| {
