@@ -45,7 +45,10 @@ use crate::gaps::{GapFinder, compacted_part};
 use crate::location::Location;
 use crate::manifest::{Backup, Gap, Manifest, Root};
 use crate::producers::Producers;
-use crate::reader::{Item, Reader, fetch_payload, offsets, reference_to, subscriptions, topic_range};
+use crate::reader::{
+    COPY_ATTEMPTS, CopyAttempts, Item, Reader, fetch_payload, offsets, reference_to, subscriptions,
+    topic_range,
+};
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer, pause};
 
 /// The size limit of a message object, apart from a few bytes of framing per message.
@@ -54,8 +57,6 @@ const OBJECT_BYTES_MAX: usize = 16 << 20;
 const OBJECT_MESSAGES_MAX: usize = 50_000;
 /// The memory of a decoded attribute or header besides its content. It counts toward [`OBJECT_BYTES_MAX`].
 const ENTRY_BYTES: usize = 64;
-/// The number of compactions that may overtake the copy of a partition while it gets no closer to the end.
-pub(crate) const COPY_ATTEMPTS: usize = 10;
 
 /// The options of [`create`].
 #[derive(Clone, Debug)]
@@ -432,14 +433,11 @@ impl<C: Cluster> Run<'_, C> {
         if let Some(base) = base {
             reuse(&mut draft.index, self.location.decode(base).await?, draft.remaining_messages);
         }
-        let (mut attempts, mut least_remaining) = (0, u64::MAX);
+        let mut attempts = CopyAttempts::new();
         while !self.copy_new_messages(&mut draft).await? {
-            let remaining = id_count(first_uncopied(&draft.index), draft.index.last_id);
-            attempts += usize::from(remaining >= least_remaining);
-            least_remaining = least_remaining.min(remaining);
-            if attempts == COPY_ATTEMPTS {
+            if !attempts.try_again(first_uncopied(&draft.index), draft.index.last_id) {
                 return Err(Status::data_loss(format!(
-                    "a compaction has overtaken the copy {attempts} times"
+                    "a compaction has overtaken the copy {COPY_ATTEMPTS} times"
                 ))
                 .into());
             }

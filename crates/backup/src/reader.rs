@@ -14,6 +14,9 @@ use crate::error::Error;
 use crate::format::{describe_payload, id_count, id_of, large_of, partitioned, placeholder};
 use crate::transfer::{Transfer, pause};
 
+/// The number of compactions that may overtake the copy of a partition while it gets no closer to the end.
+pub(crate) const COPY_ATTEMPTS: usize = 10;
+
 /// The next part of a range. The items of a [`Reader`] omit only the IDs that compaction has removed.
 pub(crate) enum Item<'a> {
     /// A message, and its payload if that is large.
@@ -25,6 +28,26 @@ pub(crate) enum Item<'a> {
         /// Whether it may have removed a tombstone for a message that was read. Those messages are then useless.
         missed_tombstones: bool,
     },
+}
+
+/// Decides when to give up a copy that keeps ending with [`Item::Overtaken`].
+pub(crate) struct CopyAttempts {
+    without_progress: usize,
+    least_remaining: u64,
+}
+
+impl CopyAttempts {
+    pub(crate) fn new() -> Self {
+        Self { without_progress: 0, least_remaining: u64::MAX }
+    }
+
+    /// Records an attempt that has left the IDs from `next_id` to `last_id`. Returns whether another one may follow.
+    pub(crate) fn try_again(&mut self, next_id: u64, last_id: u64) -> bool {
+        let remaining = id_count(next_id, last_id);
+        self.without_progress += usize::from(remaining >= self.least_remaining);
+        self.least_remaining = self.least_remaining.min(remaining);
+        self.without_progress < COPY_ATTEMPTS
+    }
 }
 
 /// A large payload, which counts toward the memory limit until it is dropped.

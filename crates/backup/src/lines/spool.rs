@@ -9,11 +9,10 @@ use trunkline_api::v1;
 use super::json::{Line, MessageLine};
 use super::write_line;
 use crate::cluster::Cluster;
-use crate::create::COPY_ATTEMPTS;
 use crate::error::Error;
-use crate::format::{IdRange, id_count, id_of};
+use crate::format::{IdRange, id_of};
 use crate::gaps::GapFinder;
-use crate::reader::{Item, Reader, topic_range};
+use crate::reader::{CopyAttempts, Item, Reader, topic_range};
 use crate::transfer::Transfer;
 
 /// The message lines of an export, in a file that is deleted when this is dropped.
@@ -37,7 +36,7 @@ impl Spool {
         let IdRange { mut first_id, mut last_id, .. } = range;
         let start = self.0.stream_position()?;
         let (mut next_id, mut finder, mut compacted_below) = (first_id, GapFinder::new(first_id), 0);
-        let (mut attempts, mut least_remaining) = (0, u64::MAX);
+        let mut attempts = CopyAttempts::new();
         loop {
             let mut reader = Reader::new(cluster, transfer, topic.clone(), next_id, last_id)
                 .continuing((next_id > first_id).then_some(compacted_below));
@@ -71,11 +70,8 @@ impl Spool {
             if is_complete {
                 return Ok(IdRange { first_id, last_id, compacted: finder.compacted() });
             }
-            let remaining = id_count(next_id, last_id);
-            attempts += usize::from(remaining >= least_remaining);
-            least_remaining = least_remaining.min(remaining);
             let found = topic_range(cluster, topic).await?;
-            if attempts == COPY_ATTEMPTS || found.compacted_below > id_limit.saturating_add(1) {
+            if !attempts.try_again(next_id, last_id) || found.compacted_below > id_limit.saturating_add(1) {
                 return Err(Error::Compacted(topic.name.clone()));
             }
             (last_id, compacted_below) = (found.last_id.min(id_limit), reader.compacted_below());
