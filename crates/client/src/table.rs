@@ -96,7 +96,8 @@ impl Client {
     /// Returns the status of the failed call: `FAILED_PRECONDITION` if the topic is not compacted, and `UNAVAILABLE`
     /// without a quorum, which is needed to find the end of the topic.
     pub async fn table(&self, topic: &str) -> Result<TableView, Status> {
-        let found = self.current_topic(topic).await?.topic.unwrap_or_default();
+        let described = self.current_topic(topic).await?;
+        let found = described.topic.unwrap_or_default();
         let options = found.options.unwrap_or_default();
         if !options.is_compacted() {
             return Err(Status::failed_precondition(format!(
@@ -111,8 +112,9 @@ impl Client {
         };
         let request = FindIdsRequest { queries: (0..options.partition_count().get()).map(query).collect() };
         let ends = self.find_ids(&request).await?;
-        let shared =
-            Arc::new(Shared { state: RwLock::new(State::new(&ends)), outcome: watch::Sender::new(None) });
+        let mut state = State::new(&ends);
+        state.reserve(&described.partitions);
+        let shared = Arc::new(Shared { state: RwLock::new(state), outcome: watch::Sender::new(None) });
         let follower = Follower::new(self.clone(), topic.to_owned(), found.topic_id, shared.clone());
         let process = self.inner.process.clone();
         let task = process.spawn("table view", follower.run()).abort_on_drop();

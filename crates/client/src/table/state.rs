@@ -10,7 +10,7 @@ use indexmap::IndexSet;
 use tokio::sync::broadcast;
 use trunkline_api::batch::{BatchError, RecordBatch};
 use trunkline_api::convert::timestamp::to_ms;
-use trunkline_api::v1::{ReadResponse, ReceivedMessage};
+use trunkline_api::v1::{PartitionInfo, ReadResponse, ReceivedMessage};
 use trunkline_types::Partition;
 
 /// The number of changes by which a receiver can be behind. It exceeds the messages of one response.
@@ -148,6 +148,18 @@ impl State {
             changes: None,
             is_closed: false,
         }
+    }
+
+    /// Makes room for the compacted messages of `partitions`, whose keys are distinct. Later messages may all have one key.
+    ///
+    /// A set that grows step by step writes to more than twice as much new memory, and page faults dominate a large load.
+    pub(super) fn reserve(&mut self, partitions: &[PartitionInfo]) {
+        let compacted = partitions.iter().map(|info| {
+            let later = info.watermark.saturating_add(1).saturating_sub(info.compacted_below);
+            info.stats.as_ref().map_or(0, |stats| stats.retained_messages.saturating_sub(later))
+        });
+        // After a failure, the set grows as the keys arrive.
+        let _ = self.current.try_reserve(compacted.fold(0, u64::saturating_add).try_into().unwrap_or(0));
     }
 
     pub(super) fn get(&self, key: &[u8], now_ms: u64) -> Option<Bytes> {

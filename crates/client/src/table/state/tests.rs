@@ -1,5 +1,5 @@
 use trunkline_api::convert::timestamp::from_ms;
-use trunkline_api::v1::Message;
+use trunkline_api::v1::{Message, TopicStats};
 
 use super::*;
 
@@ -44,6 +44,19 @@ fn contents(state: &State) -> String {
     assert_eq!(all.len(), state.len());
     Vec::from_iter(all.iter().map(|(key, value)| format!("{}={}", key.escape_ascii(), value.escape_ascii())))
         .join(" ")
+}
+
+#[test]
+fn room_is_reserved_only_for_compacted_messages() {
+    let info = |compacted_below, retained_messages| PartitionInfo {
+        watermark: 100_000,
+        compacted_below,
+        stats: Some(TopicStats { retained_messages, ..TopicStats::default() }),
+        ..PartitionInfo::default()
+    };
+    let mut state = State::new(&[1, 1, 1]);
+    state.reserve(&[info(0, 100_000), info(50_001, 50_600), info(100_001, 400)]);
+    assert!((1_000..2_000).contains(&state.current.capacity()));
 }
 
 #[test]
