@@ -607,10 +607,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         topic: &topic.name,
         topic_id: topic.topic_id,
         default_ack_level: level(options),
-        message_bytes_max: match options.message_bytes_max {
-            0 => options.payload_bytes_max(),
-            bytes => bytes,
-        },
+        message_bytes_max: options.payload_bytes_max(),
         retention_age_seconds: options.expiry_age().map(|age| age.as_secs()),
         retention_bytes: options.retention_bytes,
         retain_until_acknowledged_seconds: seconds(options.retain_until_acknowledged),

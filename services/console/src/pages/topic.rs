@@ -197,9 +197,7 @@ fn with_defaults(mut options: TopicOptions) -> TopicOptions {
     if options.is_compacted() {
         options.tombstone_retention = options.tombstone_age().try_into().ok();
     }
-    if options.message_bytes_max == 0 {
-        options.message_bytes_max = options.payload_bytes_max();
-    }
+    options.message_bytes_max = options.payload_bytes_max();
     options
 }
 
