@@ -132,7 +132,8 @@ async fn recover_topics(storage: &dyn Storage, catalog: &mut Catalog) -> Result<
     let mut rows = RowScanner::new(keys::MARKS);
     while let Some((key, value)) = rows.next(storage).await? {
         let id = keys::decode_topic_key(&key).ok_or(StartError::Corrupt("marks"))?;
-        let (next, readable) = keys::decode_pair(&value).ok_or(StartError::Corrupt("marks"))?;
+        let ids = keys::decode_pair(&value).filter(|(next, readable)| *next > 0 && *readable > 0);
+        let (next, readable) = ids.ok_or(StartError::Corrupt("marks"))?;
         if !is_dropped(catalog, id.bucket()) {
             catalog.topics_mut().recover_watermark(id, MessageId(next), MessageId(readable));
         }
@@ -264,19 +265,35 @@ async fn ordered_end(storage: &dyn Storage, log: LogNo) -> Result<Sequence, Star
 mod tests {
     use std::sync::Arc;
 
+    use trunkline_ports::ColumnFamily;
     use trunkline_testkit::{MapBuilder, MemoryStorage};
-    use trunkline_types::Role;
+    use trunkline_types::{Role, TopicId};
 
     use super::*;
 
-    #[tokio::test]
-    async fn number_of_a_missing_log_is_corrupt() {
+    /// Returns the error of a start from a disk with only this row.
+    async fn start_error(family: ColumnFamily, key: Bytes, value: Bytes) -> Option<StartError> {
         let map = Arc::new(MapBuilder::three_datacenters().build());
         let me = map.nodes_of(Role::MessageStore).next().unwrap().id;
         let (storage, mut batch) = (MemoryStorage::new(), Batch::new());
-        batch.put(keys::META, keys::number_key(0, 1), keys::number_value(Some(LogNo(7))));
+        batch.put(family, key, value);
         storage.write(batch).await.unwrap();
-        let recovered = recover(&storage, &Layout::new(map, me).unwrap(), me, Incarnation::default()).await;
-        assert!(matches!(recovered, Err(StartError::Corrupt("meta"))));
+        recover(&storage, &Layout::new(map, me).unwrap(), me, Incarnation::default()).await.err()
+    }
+
+    #[tokio::test]
+    async fn number_of_a_missing_log_is_corrupt() {
+        let (key, value) = (keys::number_key(0, 1), keys::number_value(Some(LogNo(7))));
+        let error = start_error(keys::META, key, value).await;
+        assert!(matches!(error, Some(StartError::Corrupt("meta"))));
+    }
+
+    #[tokio::test]
+    async fn message_id_zero_is_corrupt() {
+        for value in [keys::pair_value(0, 1), keys::pair_value(1, 0)] {
+            let key = keys::topic_key(TopicId::new(1, Bucket(0)));
+            let error = start_error(keys::MARKS, key, value).await;
+            assert!(matches!(error, Some(StartError::Corrupt("marks"))));
+        }
     }
 }
