@@ -31,8 +31,9 @@ const RESET: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A leader has at most 256 appends in flight. With one entry each, these entries take four round trips.
 const STRANDED_ENTRIES: usize = 800;
-/// One of the stranded entries that arrive in the second round trip.
-const SECOND_ROUND_ENTRY: usize = 300;
+/// A number of stranded entries that takes two round trips.
+const COPIED_ENTRIES: usize = 300;
+const STRANDED: &str = "stranded";
 
 trunkline_testkit::named_enum! {
     /// A situation in which a shortcut of ADR 42 would be wrong.
@@ -149,13 +150,12 @@ async fn run_load(cluster: &mut RaftCluster) {
 async fn overwrite_earlier_term(world: &World, cluster: &mut RaftCluster) {
     let mut others = cluster.voters();
     let first = others.remove(0);
-    let entry = |number: usize| format!("stranded {number}");
     isolate(world, &first);
-    let proposals = join_all((0..STRANDED_ENTRIES).map(|number| cluster.propose(&first, entry(number))));
-    let last = entry(STRANDED_ENTRIES - 1);
+    let proposals = join_all((0..STRANDED_ENTRIES).map(|_| cluster.propose(&first, STRANDED.to_owned())));
+    let has_appended = || cluster.count_durable(&first, STRANDED) == STRANDED_ENTRIES;
     tokio::select! {
         biased;
-        () = wait_until("the stranded entries", || cluster.was_durable(&first, &last)) => {}
+        () = wait_until("the stranded entries", has_appended) => {}
         _ = proposals => panic!("the leader has not appended the entries"),
     }
     cluster.crash(&first);
@@ -167,10 +167,15 @@ async fn overwrite_earlier_term(world: &World, cluster: &mut RaftCluster) {
     lose(world, cluster, second).await;
 
     restart(world, cluster, &first).await;
-    let copied = entry(SECOND_ROUND_ENTRY);
-    wait_until("a part of the entries on a majority", || cluster.was_durable(third, &copied)).await;
+    wait_until("a part of the entries on a majority", || {
+        cluster.count_durable(third, STRANDED) >= COPIED_ENTRIES
+    })
+    .await;
     lose(world, cluster, &first).await;
-    assert!(!cluster.was_durable(third, &last), "the entry of the new term may have arrived too");
+    assert!(
+        cluster.count_durable(third, STRANDED) < STRANDED_ENTRIES,
+        "the entry of the new term may have arrived too"
+    );
 
     restart(world, cluster, second).await;
     wait_until("the second leader's return", || cluster.term_led_by(second) > second_term).await;

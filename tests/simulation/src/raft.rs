@@ -249,9 +249,9 @@ impl RaftCluster {
         self.running[&node.id].caller.group.voters().len()
     }
 
-    /// Returns whether `entry` has ever been durable on `node`.
-    pub(crate) fn was_durable(&self, node: &Node, entry: &str) -> bool {
-        self.observer.was_durable(node.id, entry)
+    /// Returns at how many indexes `entry` has been durable on `node`.
+    pub(crate) fn count_durable(&self, node: &Node, entry: &str) -> usize {
+        self.observer.count_durable(node.id, entry)
     }
 
     /// Subscribes to the violations that the checks have found.

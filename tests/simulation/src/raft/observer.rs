@@ -90,11 +90,10 @@ impl Observer {
         }
     }
 
-    /// Returns whether `entry` has been durable on `node`, at any index.
-    pub(super) fn was_durable(&self, node: NodeId, entry: &str) -> bool {
+    /// Returns at how many indexes `entry` has been durable on `node`.
+    pub(super) fn count_durable(&self, node: NodeId, entry: &str) -> usize {
         let record = lock(&self.record);
-        let mut copies = record.durable.values().flatten();
-        copies.any(|(holder, stored)| *holder == node && stored.ends_with(entry.as_bytes()))
+        record.durable.keys().filter(|index| record.holders(**index, entry).contains(&node)).count()
     }
 
     /// Returns the highest index that any member has applied.
