@@ -113,7 +113,7 @@ pub(crate) async fn read_index_local(member: &Member, deadline: Instant) -> Opti
         else {
             return Some(linearizer.read_log_id().index());
         };
-        // The entry may also never commit, and the caller would then wait for an index that no log reaches.
+        // Wait here, because the entry may never commit. The caller would then wait for an index that no log reaches.
         member.applied().wait_for(|applied| *applied >= announced.index()).await.ok()?;
         Some(announced.index())
     };

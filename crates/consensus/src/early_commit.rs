@@ -1,8 +1,8 @@
 //! Early commits: a follower that forms a quorum with its leader commits the entries that both have fsynced, without
 //! waiting for the leader's commit index.
 //!
-//! After each fsync, the leader sends such followers a *durability notice* with its last durable entry. ADR 42 has the
-//! safety argument, and the numbered conditions to which this module refers.
+//! After each fsync, the leader sends a *durability notice* with its last durable entry to such followers in other
+//! datacenters. ADR 42 has the safety argument, and the numbered conditions to which this module refers.
 
 use std::collections::BTreeSet;
 use std::pin::pin;

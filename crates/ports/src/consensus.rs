@@ -151,7 +151,7 @@ pub trait Group: Send + Sync + 'static {
 ///
 /// Each group has one preferred leader, which the `placement` crate chooses among its voters. That voter
 /// initializes the group if the group does not exist yet, and takes the leadership back whenever the voter is
-/// healthy.
+/// healthy, unless [`Group::prefer_datacenter`] selects another one.
 pub trait Consensus: Send + Sync + 'static {
     /// Starts this node's member of `group` from its state on disk. Call it once per group and process.
     fn start(

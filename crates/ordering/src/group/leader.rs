@@ -309,7 +309,7 @@ impl Leader {
     /// the parts of assignments, not records, so that a producer of large batches does not outweigh all others.
     ///
     /// Copies of delayed or compacted messages do not count. A store near the leader writes them, so the leader could never
-    /// move away from them.
+    /// move away from them. Restored messages do not count either.
     pub fn take_parts_by_writer(&mut self) -> BTreeMap<NodeId, u64> {
         self.assigner.take_parts_by_writer()
     }

@@ -127,7 +127,7 @@ impl TopicIndex {
         }
     }
 
-    /// Returns the topic's options. None is set if the store has not seen the topic's creation.
+    /// Returns the topic's options. They are all unset if the store has not seen the topic's creation.
     pub fn options(&self) -> &Arc<TopicOptions> {
         &self.options
     }
