@@ -138,10 +138,8 @@ pub trait Group: Send + Sync + 'static {
 
     /// Sets the datacenter to which this voter moves the leadership while it leads. `None` restores the choice of the
     /// `placement` crate. The value is kept only in memory, and all voters must get the same one, or the leadership keeps
-    /// moving. The default does nothing, which suits an implementation that never moves leaders.
-    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>) {
-        let _ = datacenter;
-    }
+    /// moving.
+    fn prefer_datacenter(&self, datacenter: Option<DatacenterName>);
 
     /// Returns the voters according to this node's log. Empty until the group is initialized.
     fn voters(&self) -> Vec<NodeId>;
