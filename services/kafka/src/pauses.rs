@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_rpc::process::next_multiple;
 use trunkline_types::limits::{GATEWAY_STATE_LIFETIME, HEARTBEAT_INTERVAL};
 
-/// Takes a gap of [`GATEWAY_STATE_LIFETIME`] between two checks for a pause.
+/// Reports a pause if two checks are at least [`GATEWAY_STATE_LIFETIME`] apart.
 #[derive(Debug)]
 pub(crate) struct PauseDetector(Mutex<Times>);
 

@@ -19,8 +19,8 @@ use crate::pacer::Pacer;
 const CORE_MIB: u64 = 80;
 /// A lower rate limit in MiB per second counts as this one.
 const RATE_MIN_MIB: u64 = 10;
-/// The time that each new message of a compacted partition adds to the budget. It is more than the merges, scans, copies
-/// and rebuilds that the message causes, so compaction keeps up with sustained writes.
+/// The time that each new message of a compacted partition adds to the budget. It covers the merges, scans, copies and
+/// rebuilds that a small message causes, so compaction keeps up with sustained writes of such messages.
 const MICROS_PER_MESSAGE: u64 = 8;
 /// The limit applies for this long after the store has received a record.
 const ACTIVE_AFTER_WRITE: Duration = Duration::from_secs(10);
@@ -41,7 +41,7 @@ pub(super) fn is_paced() -> bool {
 /// The state of a store that decides its budget.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
-    /// The number of records of any topic that the store has received since its start.
+    /// The number of records of any topic that the store has received since its start, including the copies of compactions.
     pub(super) records: u64,
     /// The current rate of new messages in its compacted partitions.
     pub(super) messages_per_second: u64,
@@ -71,7 +71,7 @@ impl Budget {
         }
     }
 
-    /// Adapts the share to `load`. Lifts the limit while merges are late, or while there are no pushes to protect.
+    /// Adapts the share to `load`. Lifts the limit while merges are late, or while the store receives no records.
     pub(super) fn update(&self, load: Load) {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
         if written.0 != load.records {

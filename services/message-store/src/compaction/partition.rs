@@ -267,8 +267,8 @@ impl Partition {
         }
         while self.has_backlog() {
             let index = self.index();
-            // Waiting for the merge bounds the runs, and keeps its blocks apart from short-lived ones, so that the cleaner
-            // copies little. The next update resumes the backlog.
+            // The backlog pauses during a merge, which limits the number of runs. It also keeps the merged blocks apart from
+            // short-lived ones, so that the segment cleaner copies little. The next update resumes the backlog.
             if !index.runs_to_merge(MergePolicy::Backlog).is_empty() {
                 return Ok(());
             }
