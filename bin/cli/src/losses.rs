@@ -294,7 +294,9 @@ fn compaction_warnings(
 ) -> impl Iterator<Item = &'static str> {
     let starts = new.is_compacted() && !old.is_compacted();
     let grows = paths.contains(&"partitions") && new.partition_count() > old.partition_count();
-    let moves_keys = grows && (old.is_compacted() || new.is_compacted());
+    let is_compacted =
+        if paths.contains(&"cleanup_policy") { new.is_compacted() } else { old.is_compacted() };
+    let moves_keys = grows && is_compacted;
     starts.then_some(COMPACTION_WARNING).into_iter().chain(moves_keys.then_some(MOVED_KEYS_WARNING))
 }
 

@@ -179,7 +179,7 @@ async fn save_topic(session: &Session, topic: &str, values: &Values) -> Result<V
             ListSubscriptionsRequest { topic: topic.to_owned(), order_by_lag: true, ..Default::default() };
         let listing = session.client()?.list_subscriptions(&request).await;
         warn("This change adds partitions", &growth_warning(&listing).join(" "));
-        if options.is_compacted() || current.is_compacted() {
+        if options.is_compacted() {
             warn("Keys leave their old values behind", MOVED_KEYS_WARNING);
         }
     }
