@@ -189,7 +189,7 @@ fn planned_latency_covers_measurements() {
     }
 }
 
-/// The slowest message is pushed and read in the leader's datacenter, which saves half a round trip.
+/// Early commits save half a round trip. The slowest message is then one that is pushed and read in the leader's datacenter.
 #[test]
 fn one_voter_per_datacenter_makes_messages_visible_sooner() {
     let plan = plan(&["trunkline.voters=1".to_owned()]);

@@ -20,7 +20,7 @@ const LOG: &str = "raft-log";
 /// The first byte of a stored membership entry.
 const MEMBERSHIP_TAG: u8 = 2;
 
-/// The record of one group, across all incarnations of its members. Cheap to clone.
+/// Records and checks the entries of one group, across all incarnations of its members. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Observer {
     record: Arc<Mutex<Record>>,

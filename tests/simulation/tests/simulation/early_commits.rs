@@ -30,7 +30,7 @@ fn followers_commit_early_only_where_it_is_safe() {
     }
 }
 
-/// A call whose response promises a commit. Each uses the topic with its own name.
+/// A call whose response promises a commit. Each has its own topic.
 #[derive(Clone, Copy, Debug)]
 enum Write {
     Push,
@@ -111,7 +111,7 @@ enum Loss {
     PowerDuringResize,
 }
 
-/// Makes each kind of write from another datacenter, and loses a random datacenter within a round trip of the response.
+/// Makes each kind of write from a different datacenter, and loses a random datacenter within a round trip of the response.
 async fn lose_datacenter_after_writes(world: World, loss: Loss) {
     let builder = MapBuilder::three_datacenters().round_trips(ROUND_TRIP_MS).groups(1, 1);
     let mut cluster = Cluster::start(&world, &builder.clone().build()).await;
