@@ -232,6 +232,8 @@ struct Line<'a> {
     /// Set if there are several partitions. The message IDs above are then those of partition 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     partition_count: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partitions_added: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     partitions_lost_below: &'a BTreeMap<u32, u64>,
     /// Only `describe` has them, if there are several.
@@ -517,6 +519,7 @@ fn write_text(line: &Line<'_>, out: &mut dyn Write) -> io::Result<()> {
         ("largest message", format!("{} bytes", line.message_bytes_max)),
     ];
     rows.extend(line.partition_count.map(|count| ("partitions", count.to_string())));
+    rows.extend(line.partitions_added.then(|| ("partitions added", "yes".to_owned())));
     rows.push((
         "retention age",
         line.retention_age_seconds.map_or_else(|| "forever".to_owned(), output::age),
@@ -636,6 +639,7 @@ fn line<'a>(topic: &'a Topic, options: &'a TopicOptions, state: Option<&GetTopic
         }),
         stats: state.and_then(|state| state.stats.as_ref()).map(Stats::new),
         partition_count: Some(options.partitions).filter(|count| *count > 1),
+        partitions_added: options.partitions_added,
         partitions_lost_below: &options.partitions_lost_below,
         partitions: partitions.collect(),
     }

@@ -577,6 +577,7 @@ async fn export_and_import_round_trip() {
         partitions: 0,
         partitions_lost_below: BTreeMap::new(),
         restored_partitions: Vec::new(),
+        partitions_added: true,
         retain_forever: true,
         kafka_local_acks: true,
         kafka_settings: [("segment.ms".to_owned(), "8".to_owned())].into(),

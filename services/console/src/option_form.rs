@@ -27,7 +27,7 @@ use crate::layout::with_code;
 const DURATION: &str = "google.protobuf.Duration";
 const START_POSITION: &str = "trunkline.v1.StartPosition";
 /// The options that only the server sets.
-const SERVER_OPTIONS: [&str; 2] = ["restore", "restored_partitions"];
+const SERVER_OPTIONS: [&str; 3] = ["restore", "restored_partitions", "partitions_added"];
 
 pub(crate) static TOPIC: LazyLock<OptionForm<TopicOptions>> =
     LazyLock::new(|| OptionForm::new("trunkline.v1.TopicOptions"));

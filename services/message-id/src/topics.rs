@@ -61,14 +61,15 @@ impl Topics {
     ) -> Result<OrderCreateTopicResponse, TopicError> {
         let member = self.member_for_topic(&request.name)?;
         let options =
-            update::with_implied_retention(without_restore(request.options.unwrap_or_default()), &[]);
+            update::with_implied_retention(without_server_options(request.options.unwrap_or_default()), &[]);
         check_options(&options)?;
         let (name, retention) = (request.name.clone(), retention(&options));
         let entry = Entry::CreateTopic { name, options: partition_options_bytes(&options), retention };
         let response =
             self.find_or_commit(member, &request.name, &entry, options.partition_count(), deadline).await?;
         let existing = response.topic.as_ref().and_then(|topic| topic.options.clone()).unwrap_or_default();
-        if !request.automatic && effective_bytes(without_restore(existing)) != effective_bytes(options) {
+        if !request.automatic && effective_bytes(without_server_options(existing)) != effective_bytes(options)
+        {
             return Err(TopicError::ExistsWithOtherOptions(request.name));
         }
         Ok(response)
@@ -362,9 +363,9 @@ impl Topics {
     }
 }
 
-/// Removes the options that only a restore sets.
-fn without_restore(options: v1::TopicOptions) -> v1::TopicOptions {
-    v1::TopicOptions { restore: None, restored_partitions: Vec::new(), ..options }
+/// Removes the options that only the server sets.
+fn without_server_options(options: v1::TopicOptions) -> v1::TopicOptions {
+    v1::TopicOptions { restore: None, restored_partitions: Vec::new(), partitions_added: false, ..options }
 }
 
 /// Encodes options so that an unspecified ack level or cleanup policy equals its default. They are committed as requested,

@@ -90,4 +90,6 @@ def test_risky_changes_are_confirmed_or_warned_of(shared, nyc, topic):
     assert outcome(lambda: nyc.update_topic(partitions=2)) == "FAILED_PRECONDITION"
     refused = shared.cli("topics", "update", topic, "--partitions", "2", check=False)
     assert refused.returncode == 2 and "leaves its old value" in refused.stderr
-    assert json.loads(shared.cli("topics", "update", topic, "--partitions", "2", "--yes", "--json").stdout)["partition_count"] == 2
+    grown = json.loads(shared.cli("topics", "update", topic, "--partitions", "2", "--yes", "--json").stdout)
+    assert [grown[name] for name in ("partition_count", "partitions_added", "tombstone_retention_seconds")] == [2, True, None]
+    wait_until(lambda: "Compaction keeps tombstones" in Console(shared.admins["nyc"]).get("/topic", topic=topic).text)

@@ -168,6 +168,31 @@ def test_store_that_missed_a_tombstone_does_not_bring_the_key_back(processes):
     wait_for_log([sea], [1, 4])
 
 
+def test_deleted_key_does_not_return_from_its_earlier_partition(dev, tmp_path):
+    grown, compacted_later, reset = clients = [dev.client(topic=name) for name in ("grown", "compacted-later", "reset")]
+    for client in clients:
+        client.CreateTopic(options={} if client is compacted_later else EAGER)
+        client.push(put("deleted", b"old"), put("expired", b"old"))
+        client.UpdateTopic(options={"partitions": 2}, update_mask={"paths": ["partitions"]}, confirm_moved_keys=True)
+    compacted_later.update_topic(**EAGER)
+    reset.UpdateTopic(options=EAGER)
+    moved = [put("deleted", None), put("expired", b"new") | {"ttl": seconds(1)}, put("changed", b"")]
+    for client in clients:
+        client.push(*(one | {"partition": 1} for one in moved))
+    # Each round waits for a compaction, which takes at least as long as the tombstone retention.
+    for last_id in (4, 5, 6):
+        for client in clients:
+            client.push(put("changed", b"") | {"partition": 1})
+        for client in clients:
+            wait_until(lambda: ids(client.Read(from_=1, partition=1, max_messages=10).messages) == [1, 2, last_id], 2 * TIMEOUT)
+    dev.cli("backup", "create", "--to", tmp_path / "backups")
+    dev.cli("backup", "restore", "--from", tmp_path / "backups", "--topic", grown.topic, "--as", "restored", "--yes")
+    for client in [*clients, dev.client(topic="restored")]:
+        assert [value(client, key) for key in (b"deleted", b"expired")] == [None, None]
+        assert client.GetTopic().topic.options.partitions_added
+        assert client.Read(from_=1, partition=1).tombstones_removed_below == 0
+
+
 def test_backups_and_exports_keep_gaps_and_deletions(dev, tmp_path):
     client, location, export = dev.client(), tmp_path / "backups", tmp_path / "t.jsonl"
     client.CreateTopic(options=EAGER)

@@ -50,8 +50,8 @@ SUBSCRIPTION_OPTIONS = {
 
 @pytest.mark.parametrize("kind", [trunkline.TopicOptions, trunkline.SubscriptionOptions, trunkline.Webhook])
 def test_type_hints_have_every_option_of_the_protos(kind):
-    # Only the server sets the fields of a restore.
-    fields = {field.name: field for field in message_class(kind.__name__).DESCRIPTOR.fields if not field.name.startswith("restore")}
+    set_by_server = ("restore", "restored_partitions", "partitions_added")
+    fields = {field.name: field for field in message_class(kind.__name__).DESCRIPTOR.fields if field.name not in set_by_server}
     assert {path_of(name).split(".")[0] for name in kind.__annotations__} == fields.keys()
     for name, field in fields.items():
         if field.enum_type:

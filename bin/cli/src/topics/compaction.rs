@@ -62,7 +62,8 @@ impl CompactionArgs {
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Compaction {
     cleanup_policy: &'static str,
-    tombstone_retention_seconds: u64,
+    /// `None` if compaction never removes tombstones.
+    tombstone_retention_seconds: Option<u64>,
     compaction_lag_min_seconds: Option<u64>,
     compaction_lag_max_seconds: Option<u64>,
 }
@@ -74,7 +75,7 @@ impl Compaction {
         let expires = options.cleanup_policy() == CleanupPolicy::CompactAndDelete;
         options.is_compacted().then(|| Self {
             cleanup_policy: if expires { "compact,delete" } else { "compact" },
-            tombstone_retention_seconds: options.tombstone_age().as_secs(),
+            tombstone_retention_seconds: options.tombstone_age().map(|age| age.as_secs()),
             compaction_lag_min_seconds: seconds(options.compaction_lag_min),
             compaction_lag_max_seconds: seconds(options.compaction_lag_max),
         })
@@ -82,10 +83,9 @@ impl Compaction {
 
     /// Returns the name and the text of each option that is set.
     pub(super) fn rows(self) -> Vec<(&'static str, String)> {
-        let mut rows = vec![
-            ("cleanup policy", self.cleanup_policy.to_owned()),
-            ("tombstone retention", output::age(self.tombstone_retention_seconds)),
-        ];
+        let tombstones = self.tombstone_retention_seconds.map_or_else(|| "unlimited".to_owned(), output::age);
+        let mut rows =
+            vec![("cleanup policy", self.cleanup_policy.to_owned()), ("tombstone retention", tombstones)];
         rows.extend(self.compaction_lag_min_seconds.map(|lag| ("minimum compaction lag", output::age(lag))));
         rows.extend(self.compaction_lag_max_seconds.map(|lag| ("maximum compaction lag", output::age(lag))));
         rows

@@ -377,7 +377,7 @@ class _Calls(_State[M, TailT]):
 
         Args:
             confirm_moved_keys: Allows adding partitions to a compacted topic. A key that moves leaves its old value
-                behind. To keep deleted keys deleted, `tombstone_retention` becomes 3,650 days unless you pass it.
+                behind. So that a deleted key does not return, compaction then never removes the topic's tombstones.
         """
         changes, paths = dict(options), update_paths(options)
         if kept := options_to_keep(options):

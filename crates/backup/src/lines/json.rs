@@ -74,6 +74,8 @@ struct Options {
     #[serde(skip_serializing_if = "Option::is_none")]
     compression: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
+    partitions_added: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     retain_forever: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     kafka_local_acks: bool,
@@ -124,6 +126,7 @@ impl Header {
                 declared_lost_below: options.declared_lost_below,
                 default_ttl: options.default_ttl.map(|ttl| ttl.to_string()),
                 compression: compression.map(|used| used.as_str_name().to_owned()),
+                partitions_added: options.partitions_added,
                 retain_forever: options.retain_forever,
                 kafka_local_acks: options.kafka_local_acks,
                 kafka_settings: options.kafka_settings,
@@ -170,6 +173,7 @@ impl Header {
             },
             partitions_lost_below: lost.filter(|(_, below)| *below > 0).collect(),
             restored_partitions: Vec::new(),
+            partitions_added: options.partitions_added,
             retain_forever: options.retain_forever,
             kafka_local_acks: options.kafka_local_acks,
             kafka_settings: options.kafka_settings,

@@ -55,6 +55,7 @@ fn differing_option(requested: &TopicOptions, stored: &TopicOptions) -> Option<&
         partitions,
         partitions_lost_below,
         restored_partitions: _,
+        partitions_added: _,
         retain_forever,
         kafka_local_acks,
         kafka_settings,

@@ -25,7 +25,7 @@ const SERIAL_MAX: u64 = (1 << 31) - 2;
 /// A topic's settings for compaction, in milliseconds of [retention time](crate#time).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompactionPolicy {
-    /// The minimum time for which a tombstone stays, counted from the first compaction that covers it.
+    /// The minimum time for which a tombstone stays, counted from the first compaction that covers it. `u64::MAX` means forever.
     pub tombstone_ms: u64,
     /// A compaction covers only messages of at least this age.
     pub lag_min_ms: u64,

@@ -1,15 +1,12 @@
 //! Applies an update mask to topic options.
 
 use trunkline_api::v1::{CleanupPolicy, TopicOptions};
-use trunkline_types::limits::RETENTION_AGE_MAX;
 
 use crate::error::InvalidField;
 
 /// Returns `current` with the fields in `mask` taken from `requested`. An empty mask replaces all fields except
-/// those of a restore, which only the server sets. If `requested.partitions` is 0, their number stays.
-///
-/// A compacted topic that gets more partitions also gets the longest tombstone retention, unless `mask` names that option.
-/// A key that moves leaves its old value behind, and only the tombstone in its new partition keeps it deleted.
+/// those that only the server sets. If `requested.partitions` is 0, their number stays. If it rises, the result has
+/// `partitions_added`.
 ///
 /// # Errors
 /// Fails if `mask` has a name that is not a topic option, or if the topic would have fewer partitions.
@@ -21,8 +18,9 @@ pub(super) fn merge(
     let before = current.partition_count().get();
     let mut merged = current;
     if mask.is_empty() {
-        let TopicOptions { restore, restored_partitions, partitions, .. } = merged;
-        merged = TopicOptions { restore, restored_partitions, partitions, ..requested.clone() };
+        let TopicOptions { restore, restored_partitions, partitions, partitions_added, .. } = merged;
+        merged =
+            TopicOptions { restore, restored_partitions, partitions, partitions_added, ..requested.clone() };
     }
     if requested.partitions > 0 && (mask.is_empty() || mask.iter().any(|name| name == "partitions")) {
         if requested.partitions < before {
@@ -33,6 +31,7 @@ pub(super) fn merge(
             return Err(InvalidField::new("options.partitions", problem));
         }
         merged.partitions = requested.partitions;
+        merged.partitions_added |= requested.partitions > before;
     }
     for name in mask {
         match name.as_str() {
@@ -81,10 +80,6 @@ pub(super) fn merge(
             }
         }
     }
-    let moves_keys = merged.is_compacted() && merged.partition_count().get() > before;
-    if moves_keys && !mask.iter().any(|name| name == "tombstone_retention") {
-        merged.tombstone_retention = RETENTION_AGE_MAX.try_into().ok();
-    }
     Ok(with_implied_retention(merged, mask))
 }
 
@@ -119,25 +114,44 @@ pub(super) fn sets_age(mask: &[String]) -> bool {
 mod tests {
     use super::*;
 
+    fn compacted(partitions: u32) -> TopicOptions {
+        TopicOptions { cleanup_policy: CleanupPolicy::Compact.into(), partitions, ..TopicOptions::default() }
+    }
+
+    fn updated(current: TopicOptions, requested: &TopicOptions, mask: &[&str]) -> TopicOptions {
+        let mask: Vec<String> = mask.iter().map(|&name| name.to_owned()).collect();
+        merge(current, requested, &mask).unwrap()
+    }
+
+    fn keeps_tombstones(options: &TopicOptions) -> bool {
+        crate::convert::retention(options).compaction.unwrap().tombstone_ms == u64::MAX
+    }
+
     #[test]
     fn compacted_topic_that_grows_keeps_its_tombstones() {
-        for (policy, partitions, mask, keeps) in [
-            (CleanupPolicy::Compact, 2, &["partitions"][..], true),
-            (CleanupPolicy::CompactAndDelete, 2, &[][..], true),
-            (CleanupPolicy::Compact, 2, &["partitions", "tombstone_retention"][..], false),
-            (CleanupPolicy::Compact, 1, &["partitions"][..], false),
-            (CleanupPolicy::Delete, 2, &["partitions"][..], false),
-        ] {
-            let current = TopicOptions { cleanup_policy: policy.into(), ..TopicOptions::default() };
-            let requested = TopicOptions { partitions, ..current.clone() };
-            let mask: Vec<String> = mask.iter().map(|&name| name.to_owned()).collect();
-            let merged = merge(current, &requested, &mask).unwrap();
-            assert_eq!(
-                merged.tombstone_age() == RETENTION_AGE_MAX,
-                keeps,
-                "{policy:?}, {partitions}, {mask:?}"
-            );
+        for mask in [&["partitions"][..], &["partitions", "tombstone_retention"], &[]] {
+            assert!(keeps_tombstones(&updated(compacted(2), &compacted(3), mask)), "{mask:?}");
+            let forged = TopicOptions { partitions_added: true, ..compacted(2) };
+            assert!(!keeps_tombstones(&updated(compacted(2), &forged, mask)), "{mask:?}");
         }
+    }
+
+    #[test]
+    fn topic_that_grows_before_it_is_compacted_keeps_its_tombstones() {
+        let grown = updated(TopicOptions::default(), &compacted(2), &["partitions"]);
+        assert!(!grown.is_compacted());
+        assert!(keeps_tombstones(&updated(grown, &compacted(0), &["cleanup_policy"])));
+    }
+
+    #[test]
+    fn no_update_makes_a_grown_topic_remove_tombstones() {
+        let grown = updated(compacted(1), &compacted(2), &["partitions"]);
+        let second = prost_types::Duration { seconds: 1, nanos: 0 };
+        let short = TopicOptions { tombstone_retention: Some(second), ..compacted(2) };
+        for mask in [&[][..], &["tombstone_retention"], &["partitions"]] {
+            assert!(keeps_tombstones(&updated(grown.clone(), &short, mask)), "{mask:?}");
+        }
+        assert!(merge(grown, &short, &["partitions_added".to_owned()]).is_err());
     }
 
     #[test]

@@ -1,10 +1,13 @@
 use trunkline_api::status::{reason, reason_of};
-use trunkline_api::v1::{RestoredPartition, SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore};
+use trunkline_api::v1::{
+    RestoredGaps, RestoredPartition, SavedProducer, SequenceRange, Topic, TopicOptions, TopicRestore,
+};
 use trunkline_api::{Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ProducerId, TopicId};
 use trunkline_wire::internal::{
-    LogReport, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderFinishRestoreRequest,
-    OrderListProducersRequest, OrderRestoreProducersRequest, OrderUpdateTopicRequest, Run, order_service,
+    LogReport, OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderFindTopicRequest,
+    OrderFinishRestoreRequest, OrderListProducersRequest, OrderRestoreProducersRequest,
+    OrderUpdateTopicRequest, Run, order_service,
 };
 
 use crate::cluster::{Cluster, until};
@@ -123,6 +126,25 @@ async fn only_a_restore_sets_the_restored_partitions() {
     assert_eq!(create(&cluster, "orders", partitioned(2, 99)).await.unwrap(), finished);
     let other = create(&cluster, "other", partitioned(2, 99)).await.unwrap();
     assert!(other.options.unwrap().restored_partitions.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn restored_topic_that_has_grown_reports_no_removed_tombstones() {
+    for (partitions_added, tombstones_below) in [(false, 8), (true, 0)] {
+        let cluster = Cluster::new().await;
+        let restore = TopicRestore { gaps: Some(RestoredGaps { below: 8, messages: 2 }), ..source(9) };
+        let options = TopicOptions { partitions_added, restore: Some(restore), ..partitioned(2, 9) };
+        let topic = begin_with(&cluster, options).await.unwrap();
+        assert_eq!(topic.options.unwrap().partitions_added, partitions_added);
+        let request = OrderFindTopicRequest {
+            envelope: Some(cluster.caller.ctx.envelope()),
+            topic_id: topic.topic_id,
+            confirmed: true,
+            ..Default::default()
+        };
+        let found = cluster.call("sea", order_service::FIND_TOPIC, request).await.unwrap();
+        assert_eq!(found.compaction.unwrap().tombstones_below, tombstones_below);
+    }
 }
 
 #[tokio::test(start_paused = true)]

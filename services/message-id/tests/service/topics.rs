@@ -291,6 +291,16 @@ async fn update(cluster: &Cluster, options: v1::TopicOptions, mask: &str) -> Res
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_growth_sets_partitions_added() {
+    let cluster = Cluster::new().await;
+    let forged = v1::TopicOptions { partitions_added: true, ..partitioned(2) };
+    assert!(!create(&cluster, Some(forged), false).await.unwrap().2.partitions_added);
+    assert_eq!(update(&cluster, partitioned(3), "partitions").await, Ok(3));
+    let (_, created, options) = create(&cluster, Some(partitioned(3)), false).await.unwrap();
+    assert!(!created && options.partitions_added);
+}
+
+#[tokio::test(start_paused = true)]
 async fn partitions_are_added_and_deleted_with_their_topic() {
     let cluster = Cluster::new().await;
     let (topic_id, _, options) = create(&cluster, Some(partitioned(1)), false).await.unwrap();

@@ -119,7 +119,8 @@ impl<'a> Compactor<'a> {
             self.trigger = Trigger::default();
         }
         let lag_max = view.options.compaction_lag_max.and_then(to_std).unwrap_or(Duration::MAX);
-        let interval = lag_max.min(view.options.tombstone_age()).min(PLAN_INTERVAL_MAX);
+        let tombstone_age = view.options.tombstone_age().unwrap_or(Duration::MAX);
+        let interval = lag_max.min(tombstone_age).min(PLAN_INTERVAL_MAX);
         self.trigger.on_view(revision, interval);
         if !self.trigger.wants_plan(now, interval) {
             return Ok(());
