@@ -284,9 +284,9 @@ crate::named_enum! {
         CommitsBeforeLeaderSyncs = "early commits: commit before the leader's fsync",
         /// A follower commits an announced entry before its own fsync.
         CommitsBeforeOwnSync = "early commits: commit before the follower's fsync",
-        /// A follower commits an entry of an earlier term that it shares with the leader.
+        /// A follower commits an entry of an earlier term, which it has received after its vote in a later term.
         CommitsEarlierTerm = "early commits: commit an entry of an earlier term",
-        /// A follower commits early while its membership is joint or not committed.
+        /// A follower commits early during a change of the voters, without a majority of the new ones.
         CommitsDuringMembershipChange = "early commits: commit during a change of the voters",
         /// A follower commits early although it and the leader are no majority.
         CommitsWithoutMajority = "early commits: commit with two of five voters",
@@ -296,6 +296,8 @@ crate::named_enum! {
         ReadIgnoresNotices = "early commits: read without the announced entries",
         /// A follower takes an entry with the same content for its own proposal.
         ConfusesProposals = "early commits: confuse equal proposals",
+        /// Forwarded proposals have the same ID, and a follower takes an entry with other content for its own.
+        IgnoresProposalContent = "early commits: match a proposal only by its ID",
     }
 }
 

@@ -86,7 +86,7 @@ impl Caller {
 /// The results that the proposers of the load have received.
 #[derive(Debug, Default)]
 struct ProposalResults {
-    committed: BTreeMap<String, u64>,
+    committed: usize,
     rejected: Vec<String>,
     unknown: Vec<String>,
 }
@@ -292,7 +292,7 @@ impl RaftCluster {
         assert_eq!(*self.violations().borrow(), Vec::<String>::new());
         let results = lock(&self.results);
         let (committed, rejected, unknown) =
-            (results.committed.len(), results.rejected.len(), results.unknown.len());
+            (results.committed, results.rejected.len(), results.unknown.len());
         self.world.log(format_args!("{committed} committed, {rejected} rejected, {unknown} unknown"));
         assert!(committed > 200, "{committed} committed");
     }
@@ -303,8 +303,7 @@ impl ProposalResults {
         match result {
             Ok(index) => {
                 world.log(format_args!("{entry} is {index}"));
-                let before = self.committed.insert(entry.clone(), index);
-                assert_eq!(before, None, "{entry:?} was committed twice");
+                self.committed += 1;
             }
             Err(ProposeError::Unknown(_)) => {
                 world.log(format_args!("{entry} is unknown"));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use trunkline_testkit::MemoryStorage;
 use trunkline_types::Role;
 use trunkline_wire::internal::raft_confirmed::Outcome;
@@ -11,6 +11,7 @@ use trunkline_wire::internal::{RaftConfirm, RaftConfirmed, RaftDurable, RaftLead
 
 use crate::nodes::{Cluster, Voter, leader, within};
 use crate::proposals::exchange;
+use crate::replace::{NEW, begin_replacement, new_voter};
 use crate::{entry, no_balancing, propose, three_datacenters};
 
 fn distant_datacenters() -> Cluster {
@@ -84,6 +85,25 @@ async fn follower_among_nine_voters_waits_for_the_leader_despite_a_notice() {
     exchange(follower, leader.node.ctx.envelope(), Body::Durable(RaftDurable { last })).await.unwrap();
     let delay = apply_delay_ms(leader, follower).await;
     assert!((225..250).contains(&delay), "{delay} ms");
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_waits_for_the_leader_until_the_membership_is_committed() {
+    let mut cluster = distant_datacenters();
+    let voters = start(&mut cluster).await;
+    let (leader, follower, old) = (&voters[0], &voters[1], voters[2].id);
+    let mut applied = follower.group.applied();
+    let before = *applied.borrow();
+    begin_replacement(&mut cluster, old, NEW, &voters);
+    let _new = new_voter(&mut cluster, NEW).await;
+    // The leader and the follower are a majority of each of these memberships.
+    for (index, membership) in (before + 1..).zip(["learner", "joint", "final"]) {
+        let has_applied = applied.wait_for(|applied| *applied >= index);
+        timeout_at(within(60_000), has_applied).await.expect(membership).expect("the group runs");
+        assert!(*leader.group.applied().borrow() >= index, "the {membership} membership was committed early");
+    }
+    assert!(apply_delay_ms(leader, follower).await < 100, "early commits resume");
+    assert!(!follower.group.voters().contains(&old), "the replacement has ended");
 }
 
 #[tokio::test(start_paused = true)]

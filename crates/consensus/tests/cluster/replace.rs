@@ -15,7 +15,7 @@ use trunkline_wire::internal::raft_service::GET_MEMBERSHIP;
 use crate::nodes::{Cluster, GROUP, Voter, converge, leader, within};
 use crate::{no_balancing, propose, three_datacenters};
 
-const NEW: NodeId = NodeId(77);
+pub(crate) const NEW: NodeId = NodeId(77);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Commits `map`, and distributes it to `voters`.
@@ -26,7 +26,7 @@ fn commit(cluster: &mut Cluster, map: ClusterMap, voters: &[Voter]) {
 }
 
 /// Commits the phase `Vote` of the replacement of `old` by `new`, and distributes that map to `voters`.
-fn begin_replacement(cluster: &mut Cluster, old: NodeId, new: NodeId, voters: &[Voter]) {
+pub(crate) fn begin_replacement(cluster: &mut Cluster, old: NodeId, new: NodeId, voters: &[Voter]) {
     let old_node = cluster.map.node(old).expect("a node of the map").clone();
     let name = format!("{}-{new}", old_node.datacenter);
     let new = Node { id: new, address: format!("{name}:7000"), name, ..old_node };
@@ -63,7 +63,7 @@ async fn wait_until_settled(cluster: &Cluster, voters: &[Voter]) {
     eventually(TIMEOUT, "the group to settle", has_settled).await;
 }
 
-async fn new_voter(cluster: &mut Cluster, id: NodeId) -> Voter {
+pub(crate) async fn new_voter(cluster: &mut Cluster, id: NodeId) -> Voter {
     cluster.start_on(id, Some(Arc::new(MemoryStorage::new()))).await
 }
 

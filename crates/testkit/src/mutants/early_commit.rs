@@ -9,8 +9,8 @@ use bytes::Bytes;
 use trunkline_api::Message as _;
 use trunkline_wire::internal::raft_frame::Body;
 use trunkline_wire::internal::{
-    RaftAppend, RaftDurable, RaftFrame, RaftFrames, RaftLogId, RaftMembership, RaftProposal, RaftVote,
-    raft_appended, raft_confirmed, raft_service,
+    RaftAppend, RaftCommitted, RaftDurable, RaftFrame, RaftFrames, RaftLogId, RaftMembership, RaftProposal,
+    RaftVote, raft_appended, raft_confirmed, raft_proposed, raft_service,
 };
 
 use super::Mutant;
@@ -29,7 +29,8 @@ pub(super) fn tamper(mutant: Mutant) -> Option<Arc<dyn Tamper>> {
         | Mutant::CommitsWithoutMajority
         | Mutant::LearnerCommits
         | Mutant::ReadIgnoresNotices
-        | Mutant::ConfusesProposals => Some(Arc::new(EditsExchanges { mutant, shared: Arc::default() })),
+        | Mutant::ConfusesProposals
+        | Mutant::IgnoresProposalContent => Some(Arc::new(EditsExchanges { mutant, shared: Arc::default() })),
         _ => None,
     }
 }
@@ -46,6 +47,8 @@ struct Shared {
     committed: u64,
     /// The content and the ID of the last proposal, which was passed on without that ID.
     proposal: Option<(Bytes, u64)>,
+    /// The result of the first forwarded proposal.
+    first_result: Option<RaftCommitted>,
 }
 
 impl Tamper for EditsExchanges {
@@ -92,6 +95,8 @@ impl Exchange {
             }
             Body::Confirm(_) => self.read_index = lock(&self.shared).committed,
             Body::Propose(proposal) if self.mutant == Mutant::ConfusesProposals => self.confuse(proposal),
+            // Without an ID, the follower returns the result in the leader's response.
+            Body::Propose(proposal) if self.mutant == Mutant::IgnoresProposalContent => proposal.id = 0,
             _ => {}
         }
         None
@@ -163,6 +168,12 @@ impl Exchange {
             Body::Confirmed(confirmed) if self.mutant == Mutant::ReadIgnoresNotices => {
                 if let Some(raft_confirmed::Outcome::Index(index)) = &mut confirmed.outcome {
                     *index = self.read_index.min(*index);
+                }
+            }
+            Body::Proposed(proposed) if self.mutant == Mutant::IgnoresProposalContent => {
+                if let Some(raft_proposed::Outcome::Committed(committed)) = &mut proposed.outcome {
+                    let first = lock(&self.shared).first_result.get_or_insert(committed.clone()).clone();
+                    *committed = first;
                 }
             }
             _ => {}

@@ -137,7 +137,9 @@ impl Scenario {
             | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
             Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
             Mutant::CommitsBeforeLeaderSyncs => Self::EarlyCommits(Script::SlowLeaderDisk),
-            Mutant::CommitsBeforeOwnSync => Self::EarlyCommits(Script::SlowFollowerDisk),
+            Mutant::CommitsBeforeOwnSync | Mutant::IgnoresProposalContent => {
+                Self::EarlyCommits(Script::SlowFollowerDisk)
+            }
             Mutant::CommitsEarlierTerm => Self::EarlyCommits(Script::EarlierTerm),
             Mutant::CommitsDuringMembershipChange => Self::EarlyCommits(Script::MembershipChange),
             Mutant::CommitsWithoutMajority => Self::EarlyCommits(Script::FiveVoters),

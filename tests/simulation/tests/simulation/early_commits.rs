@@ -7,10 +7,10 @@ use tokio::time::sleep;
 use trunkline_api::v1::{self, AckLevel, consumer_group_service, pop_service};
 use trunkline_simulation::cluster::{Cluster, desired_cluster, node_reference};
 use trunkline_simulation::early_commits::{self, Script};
-use trunkline_simulation::services::NoHooks;
+use trunkline_simulation::services::{NoHooks, Options, PortHooks};
 use trunkline_simulation::{Simulation, World};
-use trunkline_testkit::{Client, MapBuilder, eventually};
-use trunkline_types::{NodeStatus, Role};
+use trunkline_testkit::{Client, MapBuilder, Mutant, MutantHooks, eventually};
+use trunkline_types::{GroupId, NodeStatus, Role};
 use trunkline_wire::internal::ReplaceNode;
 use trunkline_wire::internal::change_cluster_request::Operation;
 
@@ -94,7 +94,7 @@ impl Write {
                 let request =
                     v1::GetOffsetsRequest { consumer_group: CONSUMER.to_owned(), ..Default::default() };
                 let offsets = client.call(consumer_group_service::GET_OFFSETS, &request).await.ok()?.offsets;
-                assert_eq!(offsets.first().map(|one| one.offset), Some(OFFSET));
+                assert_eq!(offsets.first().map(|one| one.offset), Some(OFFSET), "the offset commit was lost");
                 Some(())
             }
         }
@@ -175,6 +175,31 @@ async fn replace_voters(cluster: &mut Cluster, names: &[String]) {
     }
 }
 
+/// Commits an offset through a follower while both followers have slow disks. All datacenters lose power at the response,
+/// and the leader's does not return.
+///
+/// The loss of one datacenter cannot expose a missing fsync, because another voter still has the entry in memory.
+async fn lose_all_power_after_write(world: World, hooks: Arc<dyn PortHooks>) {
+    let map = MapBuilder::three_datacenters().round_trips(ROUND_TRIP_MS).groups(1, 1).build();
+    let mut cluster = Cluster::new(&world, &map, hooks, Options::default());
+    cluster.start_all().await;
+    let voters = trunkline_placement::voters(&map, GroupId::position(0));
+    let (leader, followers) = (voters[0], &voters[1..]);
+    for follower in followers {
+        // Clones share the disk.
+        drop(cluster.disk(&follower.name).clone().with_sync_latency(Duration::from_millis(40)));
+    }
+    let (write, client) =
+        (Write::OffsetCommit, cluster.client(&followers[0].datacenter, &followers[0].datacenter));
+    let id = eventually(TIMEOUT, "the write", async || write.make(&client).await).await;
+    let mut names: Vec<String> = cluster.names().map(str::to_owned).collect();
+    names.iter().for_each(|name| cluster.crash(name));
+    sleep(Duration::from_secs(1)).await;
+    names.retain(|name| cluster.node(name).datacenter != leader.datacenter);
+    names.iter().for_each(|name| cluster.start_node(name));
+    eventually(TIMEOUT, "the write after the restart", async || write.verify(&client, id).await).await;
+}
+
 #[test]
 fn confirmed_writes_survive_the_loss_of_a_datacenter() {
     Simulation::check(30, |world| lose_datacenter_after_writes(world, Loss::Power));
@@ -182,6 +207,21 @@ fn confirmed_writes_survive_the_loss_of_a_datacenter() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn confirmed_write_survives_a_power_loss_everywhere() {
+        Simulation::check_first(5, 20, |world| lose_all_power_after_write(world, Arc::new(NoHooks)));
+    }
+
+    /// Both followers lose their unsynced entry in one of four seeds.
+    #[test]
+    #[should_panic(expected = "the offset commit was lost")]
+    fn power_loss_everywhere_exposes_a_commit_before_the_fsync() {
+        for seed in 1..=30 {
+            let hooks = Arc::new(MutantHooks::new(Mutant::CommitsBeforeOwnSync));
+            drop(Simulation::new(seed).quietly().run(|world| lose_all_power_after_write(world, hooks)));
+        }
+    }
 
     #[test]
     fn confirmed_writes_survive_the_loss_of_voter_disks() {

@@ -200,6 +200,29 @@ async fn time_subscription(timings: &mut Timings, near: &Client, far: &Client, t
     timings.time("DeleteSubscription, remote dispatcher", commit + 3, deleted).await;
 }
 
+/// Checks that a message from any datacenter is readable in all of them within `limit`, wherever its leader is.
+async fn check_readable(map: &ClusterMap, clients: &[Client], limit: Duration) {
+    for origin in clients {
+        for group in 0..GROUPS {
+            let topic = topic_in_group(map, &format!("readable-{}", origin.name()), group);
+            origin.create_topic(&topic).await.unwrap();
+            // The first push opens the streams between the stores.
+            let first = origin.push(&topic, "message", AckLevel::Everywhere, PUSH_TIMEOUT).await.unwrap();
+            sleep(SETTLE).await;
+            let (from, wait) = (first.message_id + 1, PUSH_TIMEOUT.try_into().ok());
+            let read = v1::ReadRequest { topic: topic.clone(), from, wait, ..Default::default() };
+            let started = Instant::now();
+            origin.push(&topic, "message", AckLevel::Local, PUSH_TIMEOUT).await.unwrap();
+            for reader in clients {
+                let response = reader.call(pop_service::READ, &read).await.unwrap();
+                let (name, took) = (reader.name(), started.elapsed());
+                assert_eq!(response.messages.len(), 1, "{topic} in {name}");
+                assert!(took <= limit + SLACK, "{topic} was readable in {name} after {took:?}");
+            }
+        }
+    }
+}
+
 /// Times every call in a cluster with this many `voters` per datacenter, in which a commit takes `commit` round trips.
 async fn time_calls(world: World, voters: u16, commit: u32) {
     let builder = MapBuilder::three_datacenters().round_trips(150).groups(GROUPS, GROUPS).voters(voters);
@@ -227,6 +250,10 @@ async fn time_calls(world: World, voters: u16, commit: u32) {
         }
     }
     timings.check();
+    // `latency.rs` has the limits for one voter.
+    if voters > 1 {
+        check_readable(&map, &clients, ROUND_TRIP * 5 / 2).await;
+    }
 }
 
 #[test]
