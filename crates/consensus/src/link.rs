@@ -86,7 +86,8 @@ impl Link {
     /// Queues a notification: a durability notice, or an append that only advances the follower's commit index.
     ///
     /// It gets no response and may be lost, because the next append or heartbeat repeats the commit index. A busy
-    /// node holds it back until its next tick, or until it sends another request to this peer.
+    /// node holds it back until its next tick, or until it sends another request to this peer, unless it follows a pause
+    /// in the group's notifications.
     pub(crate) fn notify(&self, group: GroupId, body: Body) {
         self.enqueue(group, body, None);
     }

@@ -2,7 +2,8 @@
 //!
 //! Every network frame and every fsync costs a thread wake-up and system calls, whatever its size. A machine with idle
 //! cores can afford that for each message, and gets the lowest latency. On a busy machine, a node holds back work that
-//! is not urgent until the next *tick*. Work that is ready together shares a frame or an fsync at any load.
+//! is not urgent until the next *tick*, unless that work follows a pause ([`FlushSchedule`]). Work that is ready
+//! together shares a frame or an fsync at any load.
 //!
 //! The policy affects only performance. See `docs/internals/transport-and-batching.md`.
 
@@ -84,7 +85,7 @@ impl Batching {
     }
 
     /// Returns when to flush work that became ready at `now`: the next tick if the node is busy, and `now`
-    /// otherwise.
+    /// otherwise. Work that a client waits for uses [`FlushSchedule::flush_at`] instead.
     ///
     /// Compare the result with the current time before sleeping, because Tokio's timers round up to a millisecond.
     pub fn flush_at(&self, now: Instant) -> Instant {
@@ -102,6 +103,39 @@ impl Batching {
 impl Default for Batching {
     fn default() -> Self {
         Self::new(Self::DEFAULT_INTERVAL_MAX)
+    }
+}
+
+/// Decides when one step of a message's path flushes, for example the assignments of one ordering group.
+///
+/// As in Nagle's algorithm, work that follows a *pause* of its step is flushed at once, because other work is unlikely
+/// to join it. All other work waits for a tick. A pause is one and a half intervals without a flush:
+///
+/// - A step that has work in every interval never pauses, even if that work or its timer is a little late.
+/// - Every pause contains an unused tick, so on average a step flushes at most once per interval.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FlushSchedule {
+    flushed_at: Option<Instant>,
+}
+
+impl FlushSchedule {
+    /// Returns whether work that becomes ready at `now` follows a pause. It always does on a node that is not busy.
+    pub fn follows_pause(&self, batching: &Batching, now: Instant) -> bool {
+        self.flushed_at.is_none_or(|at| now.saturating_duration_since(at) >= batching.interval() * 3 / 2)
+    }
+
+    /// Returns when to flush work that becomes ready at `now`: `now` after a pause, and otherwise the next tick.
+    ///
+    /// Keep the result until the flush, because a later call may count the wait as a pause. Compare it with the current
+    /// time before sleeping, because Tokio's timers round up to a millisecond.
+    pub fn flush_at(&self, batching: &Batching, now: Instant) -> Instant {
+        if self.follows_pause(batching, now) { now } else { batching.flush_at(now) }
+    }
+
+    /// Records a flush that contained work of this step. Other traffic on the same stream or disk, such as a heartbeat,
+    /// must not be recorded, because it would end the pause.
+    pub fn record_flush(&mut self, now: Instant) {
+        self.flushed_at = Some(now);
     }
 }
 
@@ -153,5 +187,43 @@ mod tests {
         }
         batching.set_load(10);
         assert_eq!(clone.flush_at(at(41)), at(41));
+    }
+
+    /// Returns the times of the flushes of a step whose work arrives at `arrivals_ms`. Ticks are 16 ms apart.
+    fn flushes_ms(load: u32, arrivals_ms: impl IntoIterator<Item = u64>) -> Vec<u128> {
+        let (batching, origin) = (batching(load, &[150]), Instant::now());
+        let (mut schedule, mut flushes) = (FlushSchedule::default(), Vec::<Instant>::new());
+        for now in arrivals_ms.into_iter().map(|ms| origin + Duration::from_millis(ms)) {
+            if flushes.last().is_none_or(|pending| *pending < now) {
+                let at = schedule.flush_at(&batching, now);
+                schedule.record_flush(at);
+                flushes.push(at);
+            }
+        }
+        flushes.into_iter().map(|at| (at - origin).as_millis()).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_after_a_pause_is_flushed_at_once() {
+        assert_eq!(flushes_ms(100, [5, 29, 100]), [5, 29, 100]);
+        assert_eq!(flushes_ms(100, [5, 28, 30, 55, 88]), [5, 32, 64, 88]);
+        assert_eq!(flushes_ms(0, [5, 6, 7]), [5, 6, 7], "an idle node never waits");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dense_work_is_flushed_at_ticks_despite_jitter() {
+        assert_eq!(flushes_ms(100, 1..64), [1, 16, 32, 48, 64]);
+        // Another node sends once per interval, and its frames arrive just before or after a tick.
+        assert_eq!(flushes_ms(100, [1, 15, 35, 47, 69, 79, 95]), [1, 16, 48, 80, 96]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flushes_never_outnumber_ticks() {
+        for period_ms in 1..64 {
+            let pairs = (0..1_600).step_by(period_ms).flat_map(|ms| [ms, ms + 1]);
+            let flushes = flushes_ms(100, pairs).len();
+            // The first flush needs no unused tick.
+            assert!(flushes <= 102, "{flushes} flushes in 101 ticks, with a period of {period_ms} ms");
+        }
     }
 }

@@ -18,7 +18,7 @@ use trunkline_ordering::group::{
     CompactionOutcome, CompactionStep, Entry, GroupLayout, GroupState, Leader, Proposal, ProposalId,
     ReportOutcome, ReportSource,
 };
-use trunkline_ports::{Committed, Leadership, NodeContext, ProposeError};
+use trunkline_ports::{Committed, FlushSchedule, Leadership, NodeContext, ProposeError};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{ASSIGNMENTS_IN_FLIGHT_MAX, EVENT_RUNS_KEPT, PROGRESS_INTERVAL};
 use trunkline_types::{ClusterMap, Incarnation, MessageId, NodeId, TopicId};
@@ -98,6 +98,7 @@ pub(crate) struct LeaderDriver {
     in_flight: FuturesUnordered<BoxFuture<'static, ProposalResult>>,
     /// When the next assignment is proposed, if records are waiting.
     propose_at: Option<Instant>,
+    assignments: FlushSchedule,
     periodic_tasks_at: Instant,
     confirmations: watch::Receiver<()>,
     /// The query of subscription positions that is in flight, if any.
@@ -137,6 +138,7 @@ impl LeaderDriver {
             leading: None,
             in_flight: FuturesUnordered::new(),
             propose_at: None,
+            assignments: FlushSchedule::default(),
             periodic_tasks_at: Instant::now(),
         }
     }
@@ -314,12 +316,14 @@ impl LeaderDriver {
         self.leadership.borrow().is_leader && self.in_flight.len() < ASSIGNMENTS_IN_FLIGHT_MAX
     }
 
-    /// Proposes an assignment if records are waiting. A busy node proposes only at its ticks.
+    /// Proposes an assignment if records are waiting. A busy node proposes only after a pause or at its ticks.
     fn propose(&mut self) {
         let now = Instant::now();
         while self.may_propose() && self.leading.as_ref().is_some_and(|(_, leader)| leader.has_queued_logs())
         {
-            if now < *self.propose_at.get_or_insert_with(|| self.ctx.batching.flush_at(now)) {
+            if now
+                < *self.propose_at.get_or_insert_with(|| self.assignments.flush_at(&self.ctx.batching, now))
+            {
                 return;
             }
             self.propose_at = None;
@@ -327,6 +331,8 @@ impl LeaderDriver {
             let (Some(time), Some((_, leader))) = (self.clock.now(), &mut self.leading) else { return };
             let proposal = self.member.read(|state| leader.assign(state, version, Some(time)));
             let Some(proposal) = proposal else { return };
+            // Most reports lead to no assignment, and must not end a pause.
+            self.assignments.record_flush(now);
             self.metrics.assignments.inc();
             self.submit(proposal);
         }

@@ -1,7 +1,7 @@
 //! Decides when the worker flushes the sends and writes that no `LOCAL` push waits for.
 //!
 //! A store that is not busy flushes them in every iteration. A busy one flushes them at the ticks of its
-//! [`Batching`] policy.
+//! [`Batching`] policy. Reports and records from other datacenters that follow a pause do not wait for this timer.
 
 use tokio::time::Instant;
 use trunkline_ports::Batching;

@@ -856,6 +856,8 @@ impl Replication {
         self.metrics.replicated_in.inc_by(accepted);
         if node == name.node && self.follower.is_awaited(store.topology(), name) {
             store.batcher.expedite();
+        } else if accepted > 0 && !store.topology().is_local(node) {
+            store.batcher.on_remote_records(&self.ctx.batching);
         }
         if let Some(SourceChange { previous }) =
             self.follower.on_records(store, node, log, accepted == 0, now)

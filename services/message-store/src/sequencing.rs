@@ -9,11 +9,13 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use tokio::time::Instant;
 use trunkline_api::Message as _;
+use trunkline_ordering::group::Report;
 use trunkline_ordering::store::{
     Catalog, LogNo, Reporter, RowWrite, StagedChange, TopicProgressReporter, UnknownTopics,
 };
-use trunkline_ports::NodeContext;
+use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::limits::SESSION_BATCH_BYTES_MAX;
 use trunkline_types::{Bucket, MessageId, TopicId};
@@ -46,6 +48,8 @@ struct Session {
     reopen: Arc<AtomicBool>,
     aliases: AliasEncoder,
     hello_due: bool,
+    /// A report follows a pause of its group, so the next flush does not wait for a tick.
+    is_urgent: bool,
     periodic: VecDeque<PeriodicRequest>,
     /// The stream was full, so sending resumes as soon as it has capacity, without waiting for a tick.
     is_blocked: bool,
@@ -70,6 +74,7 @@ struct GroupReports {
     topics: TopicProgressReporter,
     /// The group may have something to report.
     dirty: bool,
+    schedule: FlushSchedule,
     /// The index up to which the voter has applied entries and sent all events.
     applied: u64,
     /// The buckets whose events the session requests.
@@ -78,6 +83,16 @@ struct GroupReports {
 }
 
 impl GroupReports {
+    /// Returns the next report, or `None` if all changes have been reported.
+    fn next_report(&mut self, catalog: &Catalog) -> Option<Report> {
+        let report = self.reports.next(catalog);
+        match report {
+            Some(_) => self.schedule.record_flush(Instant::now()),
+            None => self.dirty = false,
+        }
+        report
+    }
+
     /// Reports everything again from the start.
     fn restart(&mut self, catalog: &Catalog) {
         self.reports.restart(catalog);
@@ -153,6 +168,7 @@ impl Sequencer {
                     reports: Reporter::new(group),
                     topics: TopicProgressReporter::new(group),
                     dirty: false,
+                    schedule: FlushSchedule::default(),
                     applied: 0,
                     buckets: Vec::new(),
                     backoff: ResyncBackoff::default(),
@@ -240,6 +256,7 @@ impl Sequencer {
             reopen,
             aliases: AliasEncoder::default(),
             hello_due: true,
+            is_urgent: false,
             periodic: VecDeque::new(),
             is_blocked: false,
             after_report: false,
@@ -408,6 +425,9 @@ impl Sequencer {
         if let Some(state) = self.groups.get_mut(&group) {
             state.reports.touch(log);
             state.dirty = true;
+            if let Some(session) = self.sessions.get_mut(&state.plan) {
+                session.is_urgent |= state.schedule.follows_pause(&self.ctx.batching, Instant::now());
+            }
         }
     }
 
@@ -421,9 +441,11 @@ impl Sequencer {
     ) {
         self.sessions.retain(|_, session| !session.tx.is_closed());
 
-        let due = |session: &Session| is_tick || session.hello_due || session.is_blocked;
-        let sessions = self.sessions.iter().filter(|(_, session)| due(session));
-        let plans: Vec<usize> = sessions.map(|(&plan, _)| plan).collect();
+        let due = |(&plan, session): (&usize, &mut Session)| {
+            let is_urgent = std::mem::take(&mut session.is_urgent);
+            (is_tick || is_urgent || session.hello_due || session.is_blocked).then_some(plan)
+        };
+        let plans: Vec<usize> = self.sessions.iter_mut().filter_map(due).collect();
         for plan in plans {
             while self.send_to_voter(store, excess_below, plan) {}
         }
@@ -487,11 +509,10 @@ impl Sequencer {
             let Some(state) = groups.get_mut(&group).filter(|state| state.plan == plan && state.dirty) else {
                 continue;
             };
-            if let Some(report) = state.reports.next(&store.catalog) {
+            if let Some(report) = state.next_report(&store.catalog) {
                 (session.last_group, session.after_report) = (group, true);
                 return Some(convert::report(group, report));
             }
-            state.dirty = false;
         }
         None
     }
@@ -517,10 +538,9 @@ impl Sequencer {
                 PeriodicRequest::Digest(group) => group,
             };
             let state = groups.get_mut(&group)?;
-            if let Some(report) = state.reports.next(&store.catalog) {
+            if let Some(report) = state.next_report(&store.catalog) {
                 return Some(convert::report(group, report));
             }
-            state.dirty = false;
             session.periodic.pop_front();
             if state.reports.is_up_to_date() {
                 return Some(digest(group, state.reports.digest()));

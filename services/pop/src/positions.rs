@@ -448,12 +448,13 @@ impl PositionClient {
     }
 
     /// Commits `progress` under `epoch`. Has no deadline of its own: it waits for its batch to be sent and to
-    /// complete or time out.
+    /// complete or time out. `is_urgent` is `false` for a background commit, which no client waits for.
     pub(crate) async fn commit(
         &self,
         key: &SubscriptionKey,
         epoch: OwnerEpoch,
         progress: &CommitData,
+        is_urgent: bool,
     ) -> CommitResult {
         let count =
             |(&MessageId(message_id), counts): (&MessageId, &AttemptCounts)| internal::DeliveryCount {
@@ -478,7 +479,7 @@ impl PositionClient {
             dead_letter_keys: from_dead_letter_keys(&progress.dead_letter_keys),
             holds_messages: progress.holds_messages,
         };
-        match self.commits.commit(self.group(key), commit).await {
+        match self.commits.commit(self.group(key), commit, is_urgent).await {
             Ok(response) if response.committed => CommitResult::Committed { revision: response.revision },
             Ok(response) => CommitResult::Rejected(response.subscription.map(Box::new)),
             Err(error) if error.code() == Code::NotFound => CommitResult::Rejected(None),

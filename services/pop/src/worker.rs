@@ -426,25 +426,22 @@ impl Worker {
             Effect::Read(request) => self.start_read(request, Vec::new()),
             Effect::ReadRanges(request, further) => self.start_read(request, further),
             Effect::ReadNew(request) => self.reads.start_new(request, self.eviction.is_memory_full()),
-            Effect::Commit { number, acknowledged, counts, released } => {
+            Effect::Commit { number, acknowledged, counts, released, is_urgent } => {
                 let dead_letter_keys = self.dead_letters.assign_keys(&self.subscription, &self.dispatcher);
                 let holds_messages = self.dispatcher.outstanding() > 0;
                 self.renewal.record_holding(holds_messages);
                 let errors = self.dispatcher.errors_to_commit(counts.keys().copied());
                 let expired_ends = self.dispatcher.expired_ends();
-                self.commits.start(
-                    &self.subscription,
-                    number,
-                    CommitData {
-                        acknowledged,
-                        counts,
-                        errors,
-                        released,
-                        expired_ends,
-                        dead_letter_keys,
-                        holds_messages,
-                    },
-                );
+                let progress = CommitData {
+                    acknowledged,
+                    counts,
+                    errors,
+                    released,
+                    expired_ends,
+                    dead_letter_keys,
+                    holds_messages,
+                };
+                self.commits.start(&self.subscription, number, progress, is_urgent);
             }
             Effect::DeadLetter(dead) => self.dead_letters.queue(dead),
             Effect::Skipped(skipped) => {

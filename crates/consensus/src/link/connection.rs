@@ -1,7 +1,7 @@
 //! The task behind a link: it connects, performs the handshake, exchanges frames until the connection fails,
 //! backs off and repeats.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use trunkline_api::Status;
 use trunkline_cluster::stream::{
     Dialer, Inbound, Outbound, StreamError, expect_node, reject_during, standby_timeout,
 };
-use trunkline_ports::{Batching, NodeContext};
+use trunkline_ports::{Batching, FlushSchedule, NodeContext};
 use trunkline_rpc::process::{align_timer, failure_timeout};
 use trunkline_rpc::{Backoff, Peer, TrafficClass};
 use trunkline_types::limits::{HEARTBEAT_INTERVAL, STANDBY_INTERVAL};
@@ -21,7 +21,7 @@ use trunkline_types::{Incarnation, NodeId};
 use trunkline_wire::internal::{RaftFrames, raft_service};
 
 use super::pending::PendingRequests;
-use super::request::Request;
+use super::request::{NO_RESPONSE_ID, Request};
 use crate::rollback::RollbackGuard;
 
 const RECONNECT: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
@@ -160,6 +160,7 @@ async fn write(
     guard: &RollbackGuard,
 ) -> Result<Infallible, StreamError> {
     let (mut sent_at, mut writes, mut had_written) = (Instant::now(), guard.writes(), false);
+    let mut notifications = BTreeMap::<u32, FlushSchedule>::new();
     loop {
         let keepalive_at = match pending.busy_since() {
             Some(_) => Instant::now() + HEARTBEAT_INTERVAL,
@@ -170,9 +171,7 @@ async fn write(
             () = next_probe(&mut contact) => RaftFrames::default(),
             first = queue.recv() => {
                 let first = first.ok_or(StreamError::Closed)?;
-                let now = Instant::now();
-                let until = if batching.interval() < LINGER_INTERVAL_MIN { now } else { batching.next_tick(now) };
-                let first = linger(first, until, queue).await;
+                let first = linger(first, queue, batching, &notifications).await;
                 // Yield, so that requests of other groups that the same tick or fsync triggers join this
                 // message.
                 tokio::task::yield_now().await;
@@ -197,6 +196,9 @@ async fn write(
         outbound.ready().await?;
         outbound.send(&message).await?;
         sent_at = Instant::now();
+        for frame in message.frames.iter().filter(|frame| frame.id == NO_RESPONSE_ID) {
+            notifications.entry(frame.group).or_default().record_flush(sent_at);
+        }
     }
 }
 
@@ -205,12 +207,25 @@ async fn next_probe(contact: &mut watch::Receiver<Contact>) {
     while contact.changed().await.is_ok() && !contact.borrow_and_update().is_probing {}
 }
 
-/// Collects requests until `until`, until one arrives that needs a response, or until a message is full.
-async fn linger(first: Request, until: Instant, queue: &mut mpsc::Receiver<Request>) -> VecDeque<Request> {
+/// Collects requests until the next tick, until a message is full, or until one arrives that needs a response or follows
+/// a pause. `notifications` has the schedule of each group that has sent one.
+async fn linger(
+    first: Request,
+    queue: &mut mpsc::Receiver<Request>,
+    batching: &Batching,
+    notifications: &BTreeMap<u32, FlushSchedule>,
+) -> VecDeque<Request> {
+    let now = Instant::now();
+    let until = if batching.interval() < LINGER_INTERVAL_MIN { now } else { batching.next_tick(now) };
+    let may_wait = |request: &Request| {
+        let schedule = notifications.get(&request.frame.group);
+        request.reply.is_none()
+            && schedule.is_some_and(|schedule| !schedule.follows_pause(batching, Instant::now()))
+    };
     let mut batch = VecDeque::from([first]);
     while Instant::now() < until
         && batch.len() < FRAMES_MAX
-        && batch.back().is_some_and(|last| last.reply.is_none())
+        && batch.back().is_some_and(may_wait)
         && let Ok(Some(next)) = tokio::time::timeout_at(until, queue.recv()).await
     {
         batch.push_back(next);

@@ -57,6 +57,31 @@ async fn follower_applies_once_it_and_the_leader_have_synced() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn busy_leader_holds_back_notices_except_after_a_pause() {
+    let mut cluster = distant_datacenters();
+    // With a slow fsync, a notice cannot share a message with its own entry.
+    let id = cluster.ids()[0];
+    cluster.disks.insert(id, MemoryStorage::new().with_sync_latency(Duration::from_millis(2)));
+    let voters = start(&mut cluster).await;
+    let leader = &voters[0];
+    let idle = apply_delay_ms(leader, &voters[1]).await;
+    leader.node.ctx.batching.set_load(100);
+    for _ in 0..4 {
+        let busy = apply_delay_ms(leader, &voters[1]).await;
+        assert!(busy <= idle + 1, "{busy} ms, and {idle} ms on an idle machine");
+    }
+    let before = cluster.network.deliveries();
+    let proposals = (0..100).map(|number| async move {
+        sleep(Duration::from_millis(4 * number)).await;
+        propose(leader, number).await;
+    });
+    futures::future::join_all(proposals).await;
+    // Appends and their responses take 400 messages. Separate notices would take 200 more.
+    let messages = cluster.network.deliveries() - before;
+    assert!(messages < 550, "{messages} messages");
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_index_covers_an_entry_that_only_a_follower_has_applied() {
     let mut cluster = distant_datacenters();
     let voters = start(&mut cluster).await;

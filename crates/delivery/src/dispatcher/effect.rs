@@ -430,6 +430,8 @@ pub enum Effect<M> {
         /// IDs that become unacknowledged again. Ack mode IMMEDIATE acknowledges messages before it delivers them,
         /// and these were never delivered.
         released: IntervalSet,
+        /// `false` for a background commit, which no client waits for.
+        is_urgent: bool,
     },
     /// Push a message to the dead-letter topic exactly once, and then report it in an
     /// [`Event::DeadLettersPushed`].

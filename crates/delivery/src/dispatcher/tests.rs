@@ -216,7 +216,7 @@ impl Harness {
                     self.reads.push(read);
                     self.further.insert(read.number, further);
                 }
-                Effect::Commit { number, acknowledged, counts, released } => {
+                Effect::Commit { number, acknowledged, counts, released, .. } => {
                     self.later_commits.push((number, acknowledged));
                     (self.counts, self.released) = (counts, released);
                 }

@@ -1,15 +1,16 @@
 //! Batches the responses of a store session: order events of all groups, restart requests and heartbeats.
 //!
 //! Responses that are ready together share one message. A busy node also combines commits that leaders in
-//! different datacenters make a few milliseconds apart.
+//! different datacenters make a few milliseconds apart, unless a group's events follow a pause.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::Message as _;
 use trunkline_cluster::stream::{Outbound, StreamError};
-use trunkline_ports::Batching;
+use trunkline_ports::{Batching, FlushSchedule};
 use trunkline_rpc::process::failure_timeout;
 use trunkline_types::limits::{SESSION_BATCH_BYTES_MAX, STREAM_QUEUE_MAX};
 use trunkline_wire::internal::{SessionResponse, SessionResponses, session_response::Kind};
@@ -42,18 +43,24 @@ async fn send_all(
     batching: Batching,
 ) -> Result<(), StreamError> {
     let mut next_at = Instant::now();
+    let mut schedules = BTreeMap::<u32, FlushSchedule>::new();
     while let Some(first) = queue.recv().await {
         let now = Instant::now();
-        if now < next_at && batching.is_busy() {
+        let follows_pause = |group| schedules.entry(group).or_default().follows_pause(&batching, now);
+        if now < next_at && batching.is_busy() && !group_with_events(&first).is_some_and(follows_pause) {
             sleep_until(next_at).await;
         }
         // Yield, so that other groups that applied entries at the same tick can add their events.
         tokio::task::yield_now().await;
-        // A leader commits once per interval. The pause is shorter, so that it never delays a single group's events.
-        next_at = Instant::now() + batching.interval() * 3 / 4;
+        // A leader commits once per interval. The spacing is shorter, so that it never delays a single group's events.
+        let sent_at = Instant::now();
+        next_at = sent_at + batching.interval() * 3 / 4;
         let mut message = SessionResponses::default();
         let (mut bytes, mut next) = (0, Some(first));
         while let Some(response) = next {
+            if let Some(group) = group_with_events(&response) {
+                schedules.entry(group).or_default().record_flush(sent_at);
+            }
             bytes += response.encoded_len();
             message.responses.push(response);
             next = if bytes < SESSION_BATCH_BYTES_MAX { queue.try_recv().ok() } else { None };
@@ -61,4 +68,12 @@ async fn send_all(
         outbound.send(&message).await?;
     }
     Err(StreamError::Closed)
+}
+
+/// Returns the group whose order events `response` contains, if it contains any.
+fn group_with_events(response: &SessionResponse) -> Option<u32> {
+    match &response.kind {
+        Some(Kind::Events(events)) if !events.entries.is_empty() => Some(events.group),
+        _ => None,
+    }
 }

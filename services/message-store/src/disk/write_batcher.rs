@@ -3,7 +3,7 @@
 //!
 //! Several batches can be in flight, and they complete in order. A failed write stops the process. Records that a
 //! `LOCAL` push may wait for are written immediately. Two kinds of writes linger so that they can share an fsync:
-//! - Other records, but only while the store is busy.
+//! - Other records, but only while the store is busy. Those from another datacenter do not linger after a pause.
 //! - Index rows, because their content is already committed in Raft and no caller waits for them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -17,7 +17,7 @@ use futures::stream::FuturesOrdered;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use trunkline_ordering::store::{Catalog, LogNo, RowWrite, Run, StagedChange, TRIMMED_TOPIC};
-use trunkline_ports::{Batch, Storage, StorageError};
+use trunkline_ports::{Batch, Batching, FlushSchedule, Storage, StorageError};
 use trunkline_types::limits::{BACKGROUND_LINGER, GROUP_COMMIT_BYTES_MAX};
 use trunkline_types::{Incarnation, LogId, NodeId, ProducerId, ProducerSeq, Sequence, TopicId};
 use trunkline_wire::internal::AppliedHash;
@@ -96,6 +96,8 @@ struct OpenBatch {
     urgent: bool,
     /// The batch contains records, and not only index rows.
     has_records: bool,
+    /// Some of the records were received from another datacenter.
+    has_remote_records: bool,
     /// When to write the batch if it does not become urgent before.
     due: Option<Instant>,
 }
@@ -111,6 +113,8 @@ impl OpenBatch {
 pub(crate) struct WriteBatcher {
     storage: Arc<dyn Storage>,
     open: OpenBatch,
+    /// The writes of records that were received from another datacenter.
+    remote_writes: FlushSchedule,
     /// Peer progress that has not been added to a batch yet.
     peer_progress: BTreeMap<NodeId, PeerProgress>,
     old_runs: BTreeMap<LogNo, OldRuns>,
@@ -131,6 +135,7 @@ impl WriteBatcher {
         Self {
             storage,
             open: OpenBatch::default(),
+            remote_writes: FlushSchedule::default(),
             peer_progress: BTreeMap::new(),
             old_runs: BTreeMap::new(),
             sealed: VecDeque::new(),
@@ -192,6 +197,15 @@ impl WriteBatcher {
     /// Makes the open batch urgent if it contains records, because a push waits for them.
     pub(crate) fn expedite(&mut self) {
         self.open.urgent |= self.open.has_records;
+    }
+
+    /// Notes that records from another datacenter were added. Makes the open batch urgent if they follow a pause, because
+    /// they get no IDs before they are durable.
+    pub(crate) fn on_remote_records(&mut self, batching: &Batching) {
+        let open = &mut self.open;
+        if open.has_records && !std::mem::replace(&mut open.has_remote_records, true) {
+            open.urgent |= self.remote_writes.follows_pause(batching, Instant::now());
+        }
     }
 
     /// Defers catalog changes until the open batch is durable.
@@ -416,6 +430,9 @@ impl WriteBatcher {
     fn seal(&mut self, catalog: &Catalog) {
         if self.open.is_empty() {
             return;
+        }
+        if self.open.has_remote_records {
+            self.remote_writes.record_flush(Instant::now());
         }
         let OpenBatch { mut batch, completion, runs, marks, producers, .. } = std::mem::take(&mut self.open);
         for (log, (seq, runs)) in runs {

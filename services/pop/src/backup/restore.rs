@@ -164,7 +164,7 @@ impl Restorer {
             dead_letter_keys: BTreeMap::new(),
             holds_messages: false,
         };
-        match self.positions.commit(key, epoch, &progress).await {
+        match self.positions.commit(key, epoch, &progress, false).await {
             CommitResult::Committed { .. } => Ok(()),
             CommitResult::Rejected(_) => Err(PopError::Contended),
             CommitResult::Failed(error) => Err(error.into()),

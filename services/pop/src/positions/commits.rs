@@ -1,7 +1,7 @@
 //! Batches the commits of all local dispatchers into one call per position group.
 //!
-//! A commit is sent at once if the server is not busy and no call to its group is in flight. Otherwise it waits
-//! briefly for each call in flight and then, on a busy server, for the next batching tick.
+//! A commit waits briefly for each call in flight to its group and then, on a busy server, for the next batching tick.
+//! An urgent commit that follows a pause waits for no tick, and the time since the previous call counts toward its wait.
 //!
 //! The number of calls in flight to a group is limited. After a failed call, the batcher backs off and then
 //! sends one call at a time until one succeeds. The load on a struggling group therefore does not grow with
@@ -16,6 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use trunkline_api::{Code, Message as _, Status, status};
 use trunkline_cluster::peers::PeerSelector;
+use trunkline_ports::FlushSchedule;
 use trunkline_rpc::Backoff;
 use trunkline_rpc::process::TaskGuard;
 use trunkline_types::GroupId;
@@ -42,6 +43,7 @@ type CommitReply = Result<CommitResponse, Status>;
 
 struct PendingCommit {
     commit: CommitRequest,
+    is_urgent: bool,
     caller: oneshot::Sender<CommitReply>,
 }
 
@@ -63,11 +65,14 @@ impl CommitBatcher {
     }
 
     /// Queues a commit and waits for its result. After a timeout or transport error, the commit may still
-    /// have been applied.
-    pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest) -> CommitReply {
+    /// have been applied. `is_urgent` is `false` for a background commit, which no client waits for.
+    pub(super) async fn commit(&self, group: GroupId, commit: CommitRequest, is_urgent: bool) -> CommitReply {
         let (caller, result) = oneshot::channel();
         let queue = self.queue_for(group);
-        queue.send(PendingCommit { commit, caller }).await.map_err(|_| PopError::NoReplicaReachable)?;
+        queue
+            .send(PendingCommit { commit, is_urgent, caller })
+            .await
+            .map_err(|_| PopError::NoReplicaReachable)?;
         result.await.map_err(|_| PopError::NoReplicaReachable)?
     }
 
@@ -87,11 +92,13 @@ impl CommitBatcher {
 struct Batch {
     waiting: Vec<PendingCommit>,
     bytes: usize,
+    is_urgent: bool,
 }
 
 impl Batch {
     fn push(&mut self, waiting: PendingCommit) {
         self.bytes += waiting.commit.encoded_len();
+        self.is_urgent |= waiting.is_urgent;
         self.waiting.push(waiting);
     }
 
@@ -107,6 +114,7 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
     let mut calls = FuturesUnordered::new();
     let mut batch = Batch::default();
     let (mut send_at, mut backoff_until) = (Instant::now(), Instant::now());
+    let (mut sent_at, mut urgent_calls) = (Instant::now(), FlushSchedule::default());
     let mut calls_max = CALLS_MAX;
     loop {
         let may_send = !batch.waiting.is_empty() && calls.len() < calls_max;
@@ -123,14 +131,20 @@ async fn run(peers: PeerSelector, group: GroupId, mut queue: mpsc::Receiver<Pend
             }
             next = queue.recv(), if !batch.is_full() => {
                 let Some(next) = next else { return };
-                if batch.waiting.is_empty() {
-                    let now = Instant::now();
-                    let spacing = SPACING_PER_CALL * u32::try_from(calls.len()).unwrap_or(u32::MAX);
+                let now = Instant::now();
+                let spacing = SPACING_PER_CALL * u32::try_from(calls.len()).unwrap_or(u32::MAX);
+                if next.is_urgent && !batch.is_urgent && urgent_calls.follows_pause(batching, now) {
+                    send_at = sent_at + spacing;
+                } else if batch.waiting.is_empty() {
                     send_at = batching.flush_at(now + spacing);
                 }
                 batch.push(next);
             }
             () = wait_until(send_at.max(backoff_until)), if may_send => {
+                sent_at = Instant::now();
+                if batch.is_urgent {
+                    urgent_calls.record_flush(sent_at);
+                }
                 calls.push(send_batch(&peers, group, std::mem::take(&mut batch).waiting));
             }
         }
@@ -148,7 +162,7 @@ async fn wait_until(at: Instant) {
 /// commits.
 async fn send_batch(peers: &PeerSelector, group: GroupId, waiting: Vec<PendingCommit>) -> bool {
     let (commits, callers): (Vec<_>, Vec<_>) =
-        waiting.into_iter().map(|PendingCommit { commit, caller }| (commit, caller)).unzip();
+        waiting.into_iter().map(|PendingCommit { commit, caller, .. }| (commit, caller)).unzip();
     let results = call_group(peers, group, commits).await;
     let processed = results.iter().any(was_processed);
     for (caller, result) in callers.into_iter().zip(results) {

@@ -2,8 +2,8 @@
 //! requests.
 //!
 //! Reads of existing messages are sent immediately, together with everything else that is queued. While the server
-//! is busy, long polls wait for its next batching tick, so that they share a frame. Long polls for the same message
-//! share one request and one response.
+//! is busy, long polls wait for its next batching tick, so that they share a frame, unless they follow a pause.
+//! Long polls for the same message share one request and one response.
 //!
 //! When a stream ends, pending reads are sent again on the next one, which is safe because reads are
 //! idempotent. If the store is unresponsive or reconnecting fails, they fail, and the caller can try another

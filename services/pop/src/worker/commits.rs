@@ -39,7 +39,7 @@ impl Commits {
     }
 
     /// Starts commit `number`. The delays in `progress` are on the state machine's clock.
-    pub(super) fn start(&mut self, of: &Dispatched, number: u64, mut progress: CommitData) {
+    pub(super) fn start(&mut self, of: &Dispatched, number: u64, mut progress: CommitData, is_urgent: bool) {
         if progress.counts.values().any(|counts| counts.delay.is_some()) {
             let now_ms = of.now_ms();
             let commit_time_ms = of.context.topics.client().estimated_commit_time(of.key.topic);
@@ -50,7 +50,7 @@ impl Commits {
         let (positions, key, epoch) = (of.context.positions.clone(), of.key.clone(), of.epoch);
         let started_at = Instant::now();
         self.in_flight.push(Box::pin(async move {
-            let result = positions.commit(&key, epoch, &progress).await;
+            let result = positions.commit(&key, epoch, &progress, is_urgent).await;
             (number, started_at.elapsed(), result)
         }));
     }

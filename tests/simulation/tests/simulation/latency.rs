@@ -25,8 +25,8 @@ const MEASURED: Duration = Duration::from_secs(5);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Budget for a push that waits for no other datacenter: two disk writes and two hops.
 const LOCAL_MS: u128 = 10;
-/// Budget on top of the WAN delay, for disk writes and for hops within a datacenter. The machines are idle,
-/// so nothing waits for a tick.
+/// Budget on top of the WAN delay, for disk writes and for hops within a datacenter. It does not allow
+/// waiting for ticks.
 const BATCHING_MS: u128 = 15;
 
 /// Latency samples in milliseconds, by label.
@@ -171,6 +171,37 @@ async fn measured(world: World) {
 #[test]
 fn latency_meets_budget_on_real_wan() {
     Simulation::check(1, measured);
+}
+
+/// Pushes one message at a time on fully loaded machines, so that its work follows a pause at every step.
+async fn sparse_on_busy_machines(world: World) {
+    let map = MapBuilder::three_datacenters().round_trips(150).groups(1, 1).build();
+    let options = Options { load_percent: 100, ..Options::default() };
+    let mut cluster = Cluster::new(&world, &map, Arc::new(NoHooks), options);
+    cluster.start_all().await;
+    sleep(BALANCING + WARM_UP).await;
+    let topic = Topic::new(&map, "topic".to_owned());
+    for client in cluster.clients_everywhere() {
+        let mut took_ms = Vec::new();
+        for _ in 0..9 {
+            sleep(Duration::from_millis(130)).await;
+            let started = Instant::now();
+            client
+                .push(&topic.name, "message", AckLevel::Ordered, PUSH_TIMEOUT)
+                .await
+                .expect("no fault is active");
+            took_ms.push(started.elapsed().as_millis());
+        }
+        let wan_ms = if topic.leader == client.name() { 300 } else { 150 };
+        // The first push creates the topic or opens a log, and another may directly follow a periodic Raft entry.
+        let late = took_ms.iter().filter(|ms| **ms > wan_ms + BATCHING_MS).count();
+        assert!(late <= 2, "{}: {took_ms:?} ms", client.name());
+    }
+}
+
+#[test]
+fn sparse_pushes_meet_budget_on_busy_machines() {
+    Simulation::check(1, sparse_on_busy_machines);
 }
 
 /// Pushes only from the leader's datacenter, until the leader has moved away and a push takes one round trip.

@@ -317,7 +317,8 @@ impl AckTracker {
             return;
         }
         self.commits += 1;
-        self.is_urgent = false;
+        let is_requested = std::mem::take(&mut self.is_urgent) || !self.acks.is_empty();
+        let is_urgent = is_requested || at_once || self.window.is_half_full();
         // The position group rejects a commit with more counts, and would keep only those of the lowest IDs.
         while self.counts.len() > DELIVERY_COUNTS_MAX {
             self.counts.pop_last();
@@ -337,6 +338,7 @@ impl AckTracker {
             counts: commit.counts.clone(),
             // A dispatcher that withdraws reservations ends if a commit fails, so it never repeats them.
             released: std::mem::take(&mut self.released),
+            is_urgent,
         });
         self.in_flight.push_back(commit);
     }
@@ -509,6 +511,21 @@ mod tests {
             tracker.acknowledge(id + 1..id + 2, 0);
         }
         assert_eq!(tracker.acked_here.range_count(), ACKED_BY_MAX);
+    }
+
+    #[test]
+    fn background_commit_is_not_urgent() {
+        for is_requested in [false, true] {
+            let mut tracker = AckTracker::new(FencingToken(1), MessageId(1), IntervalSet::new());
+            tracker.acknowledge(MessageId(1)..MessageId(2), 0);
+            if is_requested {
+                tracker.request_commit();
+            }
+            let mut effects = Vec::<Effect<()>>::new();
+            tracker.commit_if_due(COMMIT_INTERVAL_MS, false, &mut effects);
+            let [Effect::Commit { is_urgent, .. }] = &effects[..] else { panic!("no commit has started") };
+            assert_eq!(*is_urgent, is_requested);
+        }
     }
 
     #[test]

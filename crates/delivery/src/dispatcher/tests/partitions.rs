@@ -153,7 +153,7 @@ impl World {
             Effect::ReadRanges(read, further) => return Some(self.read(read, &further)),
             Effect::ReadNew(read) if read.wait => self.long_poll = Some(read),
             Effect::ReadNew(read) => return Some(self.read_new(read)),
-            Effect::Commit { number, acknowledged, counts, released } => {
+            Effect::Commit { number, acknowledged, counts, released, .. } => {
                 acknowledged.iter().for_each(|ids| _ = self.committed.insert(ids));
                 released.iter().for_each(|ids| self.committed.remove(ids));
                 self.ownership.counts.extend(counts);

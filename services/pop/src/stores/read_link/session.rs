@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use trunkline_api::Status;
 use trunkline_cluster::stream::{Dialer, Inbound, Outbound, StreamError, expect_node, reject_during};
-use trunkline_ports::NodeContext;
+use trunkline_ports::{FlushSchedule, NodeContext};
 use trunkline_rpc::{Backoff, Peer};
 use trunkline_types::NodeId;
 use trunkline_types::limits::HEARTBEAT_INTERVAL;
@@ -77,7 +77,8 @@ impl ReadSession {
         mut inbound: Inbound<ReadsResponse>,
     ) -> Result<(), StreamError> {
         let mut reads = Vec::with_capacity(RECV_BATCH_MAX);
-        let (mut must_send, mut tick_at, mut last_used) = (false, None, Instant::now());
+        let (mut must_send, mut send_at, mut last_used) = (false, None::<Instant>, Instant::now());
+        let mut long_polls = FlushSchedule::default();
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -91,7 +92,10 @@ impl ReadSession {
                     }
                     ready?;
                     outbound.send(&self.pending.next_message()).await?;
-                    (must_send, tick_at) = (false, None);
+                    must_send = false;
+                    if send_at.take().is_some() {
+                        long_polls.record_flush(Instant::now());
+                    }
                 }
                 now = heartbeat.tick() => {
                     self.pending.remove_cancelled();
@@ -113,11 +117,11 @@ impl ReadSession {
                     }
                     reads.drain(..).for_each(|read| self.pending.add(read));
                 }
-                Some(()) = OptionFuture::from(tick_at.map(sleep_until)), if !must_send => {}
+                Some(()) = OptionFuture::from(send_at.map(sleep_until)), if !must_send => {}
             }
             let (now, (due, urgent)) = (Instant::now(), self.pending.due());
-            must_send |=
-                urgent || (due && *tick_at.get_or_insert_with(|| self.ctx.batching.flush_at(now)) <= now);
+            let flush_at = || long_polls.flush_at(&self.ctx.batching, now);
+            must_send = must_send || urgent || (due && *send_at.get_or_insert_with(flush_at) <= now);
         }
     }
 }
