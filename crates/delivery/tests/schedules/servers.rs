@@ -93,7 +93,7 @@ impl World {
             Effect::Read(request) | Effect::ReadRanges(request, _) => {
                 state.reads[usize::from(request.wait)] = Some(request)
             }
-            Effect::Commit { number, acknowledged, counts, released } => {
+            Effect::Commit { number, acknowledged, counts, released, .. } => {
                 let subscription = state.subscription.as_ref().unwrap();
                 let (instance, generation, token) =
                     (subscription.instance, subscription.generation, subscription.fencing_token);

@@ -136,17 +136,21 @@ impl Scenario {
             | Mutant::TwoDatacentersNeedOne
             | Mutant::TimeNeedsThreeDatacenters => case(Case::RemoveDatacenters),
             Mutant::EverywhereOmitsAddedDatacenter => case(Case::GrowFromOneProcess),
-            Mutant::CommitsBeforeLeaderSyncs => Self::EarlyCommits(Script::SlowLeaderDisk),
-            Mutant::CommitsBeforeOwnSync | Mutant::IgnoresProposalContent => {
-                Self::EarlyCommits(Script::SlowFollowerDisk)
-            }
-            Mutant::CommitsEarlierTerm => Self::EarlyCommits(Script::EarlierTerm),
-            Mutant::CommitsDuringMembershipChange => Self::EarlyCommits(Script::MembershipChange),
-            Mutant::CommitsWithoutMajority => Self::EarlyCommits(Script::FiveVoters),
-            Mutant::LearnerCommits => Self::EarlyCommits(Script::Learner),
-            Mutant::ReadIgnoresNotices => Self::EarlyCommits(Script::LaggingReader),
-            Mutant::ConfusesProposals => Self::EarlyCommits(Script::EqualProposals),
-            _ => Self::Faults(Profile::Basic),
+            _ => Self::early_commit_script(mutant).map_or(Self::Faults(Profile::Basic), Self::EarlyCommits),
+        }
+    }
+
+    fn early_commit_script(mutant: Mutant) -> Option<Script> {
+        match mutant {
+            Mutant::CommitsBeforeLeaderSyncs => Some(Script::SlowLeaderDisk),
+            Mutant::CommitsBeforeOwnSync | Mutant::IgnoresProposalContent => Some(Script::SlowFollowerDisk),
+            Mutant::CommitsEarlierTerm => Some(Script::EarlierTerm),
+            Mutant::CommitsDuringMembershipChange => Some(Script::MembershipChange),
+            Mutant::CommitsWithoutMajority => Some(Script::FiveVoters),
+            Mutant::LearnerCommits => Some(Script::Learner),
+            Mutant::ReadIgnoresNotices => Some(Script::LaggingReader),
+            Mutant::ConfusesProposals => Some(Script::EqualProposals),
+            _ => None,
         }
     }
 
