@@ -42,6 +42,8 @@ const POLLED_TOPICS: u32 = 100;
 const POLLED_SUBSCRIPTIONS: u32 = 10 * POLLED_TOPICS;
 const POLL_INTERVAL: Duration = Duration::from_secs(25);
 const POLLED_PUSH_INTERVAL: Duration = Duration::from_millis(69);
+/// One period of the sweep for deleted topics, whose burst of lookups would distort a shorter measurement.
+const POLLS_MEASURED: Duration = Duration::from_secs(30);
 /// Limit on the frames for one pop of three or four messages, including pushing and ordering them.
 const FRAMES_PER_POP_MAX: f64 = 25.0;
 
@@ -191,7 +193,7 @@ async fn count_polled(world: World) {
     };
     let _publisher = process.spawn("publisher", publisher).abort_on_drop();
     sleep(3 * POLL_INTERVAL).await;
-    let busy = rates(&world, MEASURED).await;
+    let busy = rates(&world, POLLS_MEASURED).await;
     let pops = f64::from(POLLED_SUBSCRIPTIONS) / POLL_INTERVAL.as_secs_f64();
     let per_pop = total("frames for each pop, with the idle ones", &busy, pops) - idle / pops;
     assert!(per_pop <= FRAMES_PER_POP_MAX, "{per_pop:.1} frames for each pop");
