@@ -47,8 +47,9 @@ const ACK_DEADLINE: Duration = Duration::from_secs(4);
 const PROCESSING_TIME: Duration = Duration::from_secs(8);
 const EXTEND_INTERVAL: Duration = Duration::from_millis(1_500);
 const IDLE_LIMIT: Duration = Duration::from_secs(10);
-/// The documented delay of an idle deletion, and some slack.
-const DELETION_LATE_MAX: Duration = Duration::from_secs(45);
+/// The documented delay of an idle deletion, and some slack. The time starts again once more if the group's leader is
+/// balanced after the recovery.
+const DELETION_LATE_MAX: Duration = Duration::from_secs(100);
 /// Use counts only if it is committed. A stream's use is committed every 20 s, so an outage of this length can let the
 /// idle limit and its grace period pass.
 const OUTAGE_MIN: Duration = Duration::from_secs(15);
