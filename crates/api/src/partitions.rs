@@ -103,7 +103,7 @@ impl TopicOptions {
     ///
     /// Partition 0 stands for the topic, and has its options unchanged. Each other partition has its own `restore` and
     /// `declared_lost_below`, and no labels, Kafka settings or fields that concern other partitions. Its options are
-    /// therefore small, and change only the first time that partitions are added.
+    /// therefore small. Adding partitions changes them only once, by setting `partitions_added`.
     pub fn per_partition(&self) -> Vec<Self> {
         let shared = Self {
             labels: BTreeMap::new(),

@@ -85,7 +85,7 @@ impl Batching {
     }
 
     /// Returns when to flush work that became ready at `now`: the next tick if the node is busy, and `now`
-    /// otherwise. Work that a client waits for uses [`FlushSchedule::flush_at`] instead.
+    /// otherwise. [`FlushSchedule::flush_at`] also takes pauses into account.
     ///
     /// Compare the result with the current time before sleeping, because Tokio's timers round up to a millisecond.
     pub fn flush_at(&self, now: Instant) -> Instant {

@@ -48,7 +48,8 @@ struct Session {
     reopen: Arc<AtomicBool>,
     aliases: AliasEncoder,
     hello_due: bool,
-    /// A report follows a pause of its group, so the next flush does not wait for a tick.
+    /// A log has changed after a pause in its group's reports, so the next flush does not wait for a tick. That flush
+    /// includes the other groups, even if the change leads to no report.
     is_urgent: bool,
     periodic: VecDeque<PeriodicRequest>,
     /// The stream was full, so sending resumes as soon as it has capacity, without waiting for a tick.
