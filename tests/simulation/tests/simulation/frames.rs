@@ -45,7 +45,7 @@ const POLLED_PUSH_INTERVAL: Duration = Duration::from_millis(69);
 /// One period of the sweep for deleted topics, whose burst of lookups would distort a shorter measurement.
 const POLLS_MEASURED: Duration = Duration::from_secs(30);
 /// Limit on the frames for one pop of three or four messages, including pushing and ordering them.
-const FRAMES_PER_POP_MAX: f64 = 25.0;
+const FRAMES_PER_POP_MAX: f64 = 22.0;
 
 fn topic(number: usize) -> String {
     format!("topic-{}", number % TOPICS)
