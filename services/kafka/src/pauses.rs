@@ -1,7 +1,7 @@
-//! Detects that this process was paused for so long that other brokers may have taken over its clients.
+//! Detects a long pause of this process.
 //!
-//! The requests that waited in its sockets can then be older than writes through those brokers. No store can detect that,
-//! because their age is unknown.
+//! During a pause, a client can switch to another broker and write a newer value there. The requests that waited in this
+//! process's sockets are then outdated. No store can detect that, because their age is unknown.
 
 use std::sync::{Mutex, PoisonError};
 
