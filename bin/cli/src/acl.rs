@@ -1,11 +1,12 @@
-//! `trunkline acl`: grants, revokes and lists permissions.
+//! `trunkline acl` grants, revokes and lists permissions. `trunkline whoami` shows those of the caller.
 
 use clap::ValueEnum;
 use serde::Serialize;
-use trunkline_types::access::{Permission, PrincipalName};
+use trunkline_types::TopicName;
+use trunkline_types::access::{Grantee, Permission};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
-    self, AccessGrant, GrantRequest, ListGrantsRequest, RevokeRequest, access_service,
+    self, AccessGrant, DescribeCallerRequest, GrantRequest, ListGrantsRequest, RevokeRequest, access_service,
 };
 
 use crate::admin::{call, read};
@@ -18,46 +19,47 @@ use crate::printer::Listing;
 const PREFIX_HELP: &str = "The topics, or for `group` the consumer groups, whose names start with this text. End it \
                            with a separator: `orders` also matches `orders2`";
 
+pub(crate) const WHOAMI_EXAMPLES: &str = "Examples:
+  trunkline whoami
+  trunkline whoami --token alice.token --json";
+
 /// The subcommands of `trunkline acl`.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Command {
-    /// Give a principal permissions on topics or consumer groups, or make it a cluster administrator. Safe to repeat
+    /// Give a principal or an identity group permissions on topics, on consumer groups or on the cluster. Safe to repeat
     #[command(after_help = "Examples:
   trunkline acl grant shop push,manage --prefix orders.
   trunkline acl grant corp:auditor consume --all-topics
+  trunkline acl grant group:corp:/billing consume --topic orders.paid
   trunkline acl grant shop group --prefix billing.
+  trunkline acl grant nightly backup
   trunkline acl grant alice admin", mut_arg("prefix", |arg| arg.help(PREFIX_HELP)))]
     Grant {
-        /// The subject of a token, or the common name of a client certificate
-        principal: PrincipalName,
-        /// One or more permissions, separated by commas. Only admin includes others
+        /// The subject of a token, the common name of a client certificate, or group:ISSUER:NAME for a group or role of an
+        /// identity provider
+        principal: Grantee,
+        /// One or more permissions, separated by commas
         #[arg(value_enum, value_delimiter = ',', required = true)]
         permissions: Vec<PermissionArg>,
         #[command(flatten)]
-        topics: TopicsArgs,
-        /// All consumer groups
-        #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
-        all_groups: bool,
+        names: NamesArgs,
         #[command(flatten)]
         connection: AdminConnection,
     },
-    /// Remove grants, and end the open streams that need them. The prefix must be exactly that of the grant
+    /// Remove grants, and end the open streams that need them. The name or prefix must be exactly that of the grant
     #[command(after_help = "Examples:
   trunkline acl revoke shop manage --prefix orders.
   trunkline acl revoke shop --all", mut_arg("prefix", |arg| arg.help(PREFIX_HELP)))]
     Revoke {
-        /// The principal, as shown by `trunkline acl list`
-        principal: PrincipalName,
+        /// The principal or identity group, as shown by `trunkline acl list`
+        principal: Grantee,
         /// One or more permissions, separated by commas
         #[arg(value_enum, value_delimiter = ',', required_unless_present = "all")]
         permissions: Vec<PermissionArg>,
         #[command(flatten)]
-        topics: TopicsArgs,
-        /// All consumer groups
-        #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
-        all_groups: bool,
-        /// Remove every grant of the principal
-        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics", "all_groups"])]
+        names: NamesArgs,
+        /// Remove all of its grants. A principal keeps those of its identity groups
+        #[arg(long, conflicts_with_all = ["permissions", "prefix", "all_topics", "topic", "consumer_group", "all_groups"])]
         all: bool,
         #[command(flatten)]
         connection: AdminConnection,
@@ -65,11 +67,44 @@ pub enum Command {
     /// List grants. The superusers in the servers' configuration need none, and are not listed
     #[command(after_help = "Examples:\n  trunkline acl list\n  trunkline acl list shop --json")]
     List {
-        /// Show only the grants of this principal
-        principal: Option<PrincipalName>,
+        /// Show only the grants to this principal or identity group
+        principal: Option<Grantee>,
         #[command(flatten)]
         connection: AdminConnection,
     },
+}
+
+/// The flags that select the topics or consumer groups of a grant.
+#[derive(Clone, Debug, clap::Args)]
+pub struct NamesArgs {
+    /// Only the topic with this name
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_parser = |text: &str| TopicName::new(text),
+        conflicts_with_all = ["prefix", "all_topics", "consumer_group", "all_groups"]
+    )]
+    topic: Option<TopicName>,
+    #[command(flatten)]
+    topics: TopicsArgs,
+    /// Only the consumer group with this name
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_parser = |text: &str| TopicName::new(text),
+        conflicts_with_all = ["prefix", "all_topics", "all_groups"]
+    )]
+    consumer_group: Option<TopicName>,
+    /// All consumer groups
+    #[arg(long, conflicts_with_all = ["prefix", "all_topics"])]
+    all_groups: bool,
+}
+
+/// The arguments of `trunkline whoami`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct WhoamiArgs {
+    #[command(flatten)]
+    connection: AdminConnection,
 }
 
 /// A permission on the command line.
@@ -83,17 +118,26 @@ pub enum PermissionArg {
     Manage,
     /// Join, describe, reset and delete Kafka's consumer groups, and commit their offsets
     Group,
-    /// Make every call on every topic, and change grants, quotas and nodes
+    /// Read the status, the metrics, and all names, options and lags, but no message
+    Monitor,
+    /// Create backups and exports, which contain every message. Includes monitor
+    Backup,
+    /// Change nodes and datacenters, but read no message. Includes monitor
+    Operate,
+    /// Make every call on every topic, restore backups, and change grants, quotas and nodes
     Admin,
 }
 
-impl From<PermissionArg> for internal::Permission {
+impl From<PermissionArg> for Permission {
     fn from(permission: PermissionArg) -> Self {
         match permission {
             PermissionArg::Push => Self::Push,
             PermissionArg::Consume => Self::Consume,
             PermissionArg::Manage => Self::Manage,
             PermissionArg::Group => Self::Group,
+            PermissionArg::Monitor => Self::Monitor,
+            PermissionArg::Backup => Self::Backup,
+            PermissionArg::Operate => Self::Operate,
             PermissionArg::Admin => Self::Admin,
         }
     }
@@ -101,31 +145,31 @@ impl From<PermissionArg> for internal::Permission {
 
 pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), Failure> {
     match command {
-        Command::Grant { principal, permissions, topics, all_groups, connection } => {
-            let request = grant_request(&principal, &permissions, &topics, all_groups)?;
+        Command::Grant { principal, permissions, names, connection } => {
+            let request = grant_request(&principal, &permissions, &names)?;
             let response = call(context, &connection, access_service::GRANT, &request).await?;
             let verb = if response.changed { "now has" } else { "already has" };
-            let text = format!("{principal} {verb} {}", describe(&request.permissions, &request.prefix));
-            print_change(context, &response, &text)
+            let grants = describe(&request.permissions, &request.prefix, request.exact);
+            print_change(context, &response, &format!("{principal} {verb} {grants}"))
         }
-        Command::Revoke { principal, permissions, topics, all_groups, all, connection } => {
-            let ends_pushes = all
-                || permissions.iter().any(|one| matches!(one, PermissionArg::Push | PermissionArg::Admin));
-            let GrantRequest { permissions, prefix, .. } = if all {
-                GrantRequest::default()
-            } else {
-                grant_request(&principal, &permissions, &topics, all_groups)?
-            };
-            let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix) };
-            let request = RevokeRequest { principal: principal.to_string(), permissions, prefix, all };
+        Command::Revoke { principal, permissions, names, all, connection } => {
+            let ends_pushes =
+                all || permissions.iter().any(|&one| Permission::from(one).includes(Permission::Push));
+            let GrantRequest { permissions, prefix, exact, .. } =
+                if all { GrantRequest::default() } else { grant_request(&principal, &permissions, &names)? };
+            let grants = if all { "any grant".to_owned() } else { describe(&permissions, &prefix, exact) };
+            let request = RevokeRequest { principal: principal.to_string(), permissions, prefix, all, exact };
             let response = call(context, &connection, access_service::REVOKE, &request).await?;
             let text = match response.changed {
                 true => format!("{principal} no longer has {grants}"),
                 false => format!("nothing was revoked: {principal} has no such grant"),
             };
             print_change(context, &response, &text)?;
-            for AccessGrant { permission, prefix, .. } in &response.overlapping {
-                context.note(&format!("warning: {principal} still has {}", describe(&[*permission], prefix)));
+            for AccessGrant { permission, prefix, exact, .. } in &response.overlapping {
+                context.note(&format!(
+                    "warning: {principal} still has {}",
+                    describe(&[*permission], prefix, *exact)
+                ));
             }
             if response.changed && ends_pushes {
                 context.note(&format!(
@@ -141,39 +185,44 @@ pub(crate) async fn run(command: Command, context: &mut Context) -> Result<(), F
 
 /// Checks that the flags select the kind of names to which the permissions apply.
 fn grant_request(
-    principal: &PrincipalName,
+    principal: &Grantee,
     permissions: &[PermissionArg],
-    topics: &TopicsArgs,
-    all_groups: bool,
+    names: &NamesArgs,
 ) -> Result<GrantRequest, Failure> {
-    let has_group = permissions.contains(&PermissionArg::Group);
-    // An empty prefix would apply to both kinds, although each flag names only one.
-    if (all_groups && permissions != [PermissionArg::Group]) || (has_group && topics.prefix() == Some("")) {
-        let problem = "--all-groups applies only to group, and --all-topics only to the other permissions; use a command for each";
-        return Err(Failure::Usage(problem.to_owned()));
+    let usage = |problem: &str| Failure::Usage(problem.to_owned());
+    let permissions = Vec::from_iter(permissions.iter().copied().map(Permission::from));
+    let has_group = permissions.contains(&Permission::Group);
+    // Each of these flags names only one kind, but the request would apply it to both.
+    let selects_groups = names.all_groups || names.consumer_group.is_some();
+    let selects_topics = names.topic.is_some() || names.topics.prefix() == Some("");
+    if (selects_groups && permissions != [Permission::Group]) || (selects_topics && has_group) {
+        return Err(usage(
+            "--consumer-group and --all-groups apply only to group, and --topic and --all-topics only to push, consume \
+             and manage; use a command for each",
+        ));
     }
-    let prefix = match (
-        permissions.contains(&PermissionArg::Admin),
-        topics.prefix().or(all_groups.then_some("")),
-    ) {
-        (false, Some(prefix)) => prefix,
-        (false, None) if has_group => {
-            return Err(Failure::Usage(
-                "select the consumer groups with --prefix or --all-groups".to_owned(),
+    let name = names.topic.as_ref().or(names.consumer_group.as_ref()).map(TopicName::as_str);
+    let selected = name.or(names.topics.prefix()).or(names.all_groups.then_some(""));
+    let prefix = match (permissions.iter().filter(|one| one.is_cluster_wide()).count(), selected) {
+        (0, Some(prefix)) => prefix,
+        (0, None) if has_group => {
+            return Err(usage("select the consumer groups with --consumer-group, --prefix or --all-groups"));
+        }
+        (0, None) => return Err(usage("select the topics with --topic, --prefix or --all-topics")),
+        (count, None) if count == permissions.len() => "",
+        _ => {
+            return Err(usage(
+                "admin, monitor, backup and operate apply to the whole cluster; give them without other permissions, \
+                 --topic, --prefix or --all-topics",
             ));
         }
-        (false, None) => {
-            return Err(Failure::Usage("select the topics with --prefix or --all-topics".to_owned()));
-        }
-        (true, None) if permissions.len() == 1 => "",
-        (true, _) => {
-            let problem = "admin applies to the whole cluster; give it without other permissions, --prefix or --all-topics";
-            return Err(Failure::Usage(problem.to_owned()));
-        }
     };
-    let permissions =
-        permissions.iter().map(|&permission| internal::Permission::from(permission).into()).collect();
-    Ok(GrantRequest { principal: principal.to_string(), permissions, prefix: prefix.to_owned() })
+    Ok(GrantRequest {
+        principal: principal.to_string(),
+        permissions: permissions.into_iter().map(|one| internal::Permission::from(one).into()).collect(),
+        prefix: prefix.to_owned(),
+        exact: name.is_some(),
+    })
 }
 
 #[derive(Debug, Serialize)]
@@ -181,10 +230,34 @@ struct Line<'a> {
     principal: &'a str,
     permission: String,
     prefix: &'a str,
+    exact: bool,
+    /// The names to which the grant applies, as text.
+    #[serde(skip)]
+    applies_to: String,
+}
+
+impl<'a> Line<'a> {
+    fn new(grant: &'a AccessGrant) -> Self {
+        let applies_to = match (grant.prefix.as_str(), permission(grant.permission)) {
+            (_, Some(granted)) if granted.is_cluster_wide() => "(the cluster)".to_owned(),
+            ("", Some(Permission::Group)) => "(all consumer groups)".to_owned(),
+            ("", _) => "(all topics)".to_owned(),
+            (name, _) if grant.exact => name.to_owned(),
+            (prefix, _) => format!("{prefix}*"),
+        };
+        let permission = permission_name(grant.permission);
+        Self {
+            principal: &grant.principal,
+            permission,
+            prefix: &grant.prefix,
+            exact: grant.exact,
+            applies_to,
+        }
+    }
 }
 
 async fn list(
-    principal: Option<PrincipalName>,
+    principal: Option<Grantee>,
     connection: &AdminConnection,
     context: &mut Context,
 ) -> Result<(), Failure> {
@@ -192,19 +265,49 @@ async fn list(
     let response =
         read(context, connection, access_service::LIST_GRANTS, &request, |listed| !listed.stale).await?;
     note_stale(context, response.stale);
-    let mut table = Listing::new(&["principal", "permission", "prefix"], &[]);
-    for AccessGrant { principal, permission, prefix } in &response.grants {
-        let line = Line { principal, permission: permission_name(*permission), prefix };
-        context.out.add_row(&mut table, &line, |line| {
-            let prefix = match (line.prefix, line.permission == Permission::Group.to_string()) {
-                ("", true) => "(all consumer groups)",
-                ("", false) => "(all topics)",
-                (prefix, _) => prefix,
-            };
-            vec![line.principal.to_owned(), line.permission.clone(), prefix.to_owned()]
+    let mut table = Listing::new(&["principal", "permission", "applies to"], &[]);
+    for grant in &response.grants {
+        context.out.add_row(&mut table, &Line::new(grant), |line| {
+            vec![line.principal.to_owned(), line.permission.clone(), line.applies_to.clone()]
         })?;
     }
     Ok(context.out.print_listing(&table)?)
+}
+
+/// The result of `trunkline whoami`.
+#[derive(Debug, Serialize)]
+struct Identity<'a> {
+    /// Empty if the call needed no credential.
+    principal: &'a str,
+    superuser: bool,
+    identity_groups: &'a [String],
+    grants: Vec<Line<'a>>,
+}
+
+pub(crate) async fn whoami(args: WhoamiArgs, context: &mut Context) -> Result<(), Failure> {
+    let caller =
+        call(context, &args.connection, access_service::DESCRIBE_CALLER, &DescribeCallerRequest {}).await?;
+    let identity = Identity {
+        principal: &caller.principal,
+        superuser: caller.superuser,
+        identity_groups: &caller.identity_groups,
+        grants: caller.grants.iter().map(Line::new).collect(),
+    };
+    context.out.print(&identity, |identity, out| {
+        match identity.principal {
+            "" => writeln!(out, "anonymous: this connection needs no credential, and may make every call")?,
+            name if identity.superuser => writeln!(out, "{name} is a superuser, and may make every call")?,
+            name => writeln!(out, "{name}")?,
+        }
+        for name in identity.identity_groups {
+            writeln!(out, "  is a member of {name}")?;
+        }
+        for Line { principal, permission, applies_to, .. } in &identity.grants {
+            writeln!(out, "  has {permission} on {applies_to}, granted to {principal}")?;
+        }
+        Ok(())
+    })?;
+    Ok(())
 }
 
 fn permission_name(number: i32) -> String {
@@ -212,16 +315,17 @@ fn permission_name(number: i32) -> String {
 }
 
 /// Returns a phrase such as `push, manage on all topics`.
-fn describe(permissions: &[i32], prefix: &str) -> String {
-    if permissions.iter().any(|&number| permission(number) == Some(Permission::Admin)) {
-        return "admin on the cluster".to_owned();
-    }
+fn describe(permissions: &[i32], prefix: &str, exact: bool) -> String {
     let is_group = |number: &i32| permission(*number) == Some(Permission::Group);
     let names = Vec::from_iter(permissions.iter().copied().filter(|one| !is_group(one)).map(permission_name));
-    let on_topics =
-        (!names.is_empty()).then(|| format!("{} on {}", names.join(", "), describe_topics(prefix)));
+    if permissions.iter().any(|&number| permission(number).is_some_and(Permission::is_cluster_wide)) {
+        return format!("{} on the cluster", names.join(", "));
+    }
+    let topics = if exact { format!("the topic {prefix:?}") } else { describe_topics(prefix) };
+    let on_topics = (!names.is_empty()).then(|| format!("{} on {topics}", names.join(", ")));
     let on_groups = permissions.iter().any(is_group).then(|| match prefix {
         "" => "group on all consumer groups".to_owned(),
+        _ if exact => format!("group on the consumer group {prefix:?}"),
         _ => format!("group on the consumer groups that start with {prefix:?}"),
     });
     Vec::from_iter(on_topics.into_iter().chain(on_groups)).join(", and ")

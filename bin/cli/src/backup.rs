@@ -99,7 +99,7 @@ pub struct RestoreArgs {
     /// Do not restore grants and quotas
     #[arg(long)]
     no_acls: bool,
-    /// Restore all grants and quotas, even those that were revoked or changed after the backup
+    /// Restore all grants and quotas, even those that were revoked or changed after the backup, and grants of admin and operate
     #[arg(long, conflicts_with_all = ["no_acls", "topic"])]
     force_acls: bool,
     /// Maximum bytes per second, such as 50MB [default: no limit]
@@ -388,8 +388,8 @@ fn note_omissions(context: &mut Context, report: &RestoreReport) {
     }
     if !report.withheld.is_empty() {
         context.note(&format!(
-            "warning: not restored, because they were revoked or changed after the backup: {}; add --force-acls to \
-             restore them",
+            "warning: not restored, because they were revoked or changed after the backup, or give control of the \
+             cluster: {}; add --force-acls to restore them",
             report.withheld.join(", ")
         ));
     }

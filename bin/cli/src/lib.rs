@@ -114,9 +114,12 @@ pub enum Command {
     /// Show how far consumers are behind, and why they are stalled. The greatest lag comes first
     #[command(after_help = lag::EXAMPLES)]
     Lag(lag::Args),
-    /// Grant, revoke and list the permissions of principals
+    /// Grant, revoke and list the permissions of principals and identity groups
     #[command(subcommand)]
     Acl(acl::Command),
+    /// Show the principal, the identity groups and the grants of your credential
+    #[command(after_help = acl::WHOAMI_EXAMPLES)]
+    Whoami(acl::WhoamiArgs),
     /// Limit the traffic of principals, and the topics, subscriptions and retention of topic prefixes
     #[command(subcommand)]
     Quota(quota::Command),
@@ -186,6 +189,7 @@ pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -
         Command::Delayed(command) => delayed::run(command, &mut context).await,
         Command::Lag(args) => lag::run(args, &mut context).await,
         Command::Acl(command) => acl::run(command, &mut context).await,
+        Command::Whoami(args) => acl::whoami(args, &mut context).await,
         Command::Quota(command) => quota::run(command, &mut context).await,
         Command::Backup(command) => Box::pin(backup::run(command, &mut context)).await,
         Command::Export(args) => Box::pin(backup::lines::export(args, &mut context)).await,

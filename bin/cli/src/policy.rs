@@ -48,8 +48,7 @@ pub(crate) fn print_change(
     response: &AccessChangeResponse,
     message: &str,
 ) -> Result<(), Failure> {
-    let grant =
-        |grant: &AccessGrant| json!({ "permission": permission(grant.permission), "prefix": grant.prefix });
+    let grant = |grant: &AccessGrant| json!({ "permission": permission(grant.permission), "prefix": grant.prefix, "exact": grant.exact });
     let line = Line {
         message,
         changed: response.changed,

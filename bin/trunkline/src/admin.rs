@@ -29,7 +29,7 @@ use trunkline_wire::internal::{
     access_service, admin_service,
 };
 
-use self::state::{administrative, rejected};
+use self::state::{monitoring, operating, rejected};
 use crate::environment::Environment;
 use crate::map_cache::MapCache;
 use crate::node::NodeMap;
@@ -157,22 +157,20 @@ fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
 impl AdminService for AdminState {
     type Error = Status;
 
-    // Monitoring and the console call these three methods every few seconds, and they change nothing.
-    const STATUS: Declaration<StatusRequest> = administrative(Audit::Denials);
-    const GET_SLOS: Declaration<GetSlosRequest> = administrative(Audit::Denials);
-    const GET_CHANGE: Declaration<GetChangeRequest> = administrative(Audit::Denials);
+    const STATUS: Declaration<StatusRequest> = monitoring();
+    const GET_SLOS: Declaration<GetSlosRequest> = monitoring();
+    const GET_CHANGE: Declaration<GetChangeRequest> = monitoring();
     const CONFIRM_COMMIT_TIME: Declaration<AdminConfirmCommitTimeRequest> =
-        administrative(Audit::Target(|_| String::new()));
-    const CUT: Declaration<CutRequest> = administrative(Audit::Target(all_fields));
-    const HEAL: Declaration<HealRequest> = administrative(Audit::Target(all_fields));
-    const STOP_NODE: Declaration<StopNodeRequest> = administrative(Audit::Target(all_fields));
-    const START_NODE: Declaration<StartNodeRequest> = administrative(Audit::Target(all_fields));
-    const DECLARE_DATACENTER: Declaration<DeclareDatacenterRequest> =
-        administrative(Audit::Target(all_fields));
-    const CHANGE_CLUSTER: Declaration<ChangeClusterRequest> = administrative(Audit::Target(all_fields));
-    const CANCEL_CHANGE: Declaration<CancelChangeRequest> = administrative(Audit::Target(all_fields));
-    const SET_CHANGE_RATE: Declaration<SetChangeRateRequest> = administrative(Audit::Target(all_fields));
-    const SCRUB: Declaration<ScrubRequest> = administrative(Audit::Target(all_fields));
+        operating(Audit::Target(|_| String::new()));
+    const CUT: Declaration<CutRequest> = operating(Audit::Target(all_fields));
+    const HEAL: Declaration<HealRequest> = operating(Audit::Target(all_fields));
+    const STOP_NODE: Declaration<StopNodeRequest> = operating(Audit::Target(all_fields));
+    const START_NODE: Declaration<StartNodeRequest> = operating(Audit::Target(all_fields));
+    const DECLARE_DATACENTER: Declaration<DeclareDatacenterRequest> = operating(Audit::Target(all_fields));
+    const CHANGE_CLUSTER: Declaration<ChangeClusterRequest> = operating(Audit::Target(all_fields));
+    const CANCEL_CHANGE: Declaration<CancelChangeRequest> = operating(Audit::Target(all_fields));
+    const SET_CHANGE_RATE: Declaration<SetChangeRateRequest> = operating(Audit::Target(all_fields));
+    const SCRUB: Declaration<ScrubRequest> = operating(Audit::Target(all_fields));
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)

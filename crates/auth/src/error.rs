@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use humantime::format_rfc3339_seconds;
 use thiserror::Error;
 use trunkline_types::access::InvalidPrincipalName;
+use trunkline_types::limits::IDENTITY_GROUPS_MAX;
 
 const QUOTED_CHARS_MAX: usize = 100;
 
@@ -105,6 +106,12 @@ pub enum TokenError {
         /// The name of the claim.
         claim: Quoted,
     },
+    /// The claims in the issuer's `groups-claims` have this many different values.
+    #[error(
+        "the token lists {0} groups and roles, at most {IDENTITY_GROUPS_MAX} are allowed; let the identity provider \
+         include fewer"
+    )]
+    TooManyIdentityGroups(usize),
     /// The common name of a client certificate is not a valid name.
     #[error("the certificate's subject (common name) {InvalidPrincipalName}")]
     InvalidCommonName,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use http::Uri;
 use serde::{Deserialize, Serialize};
-use trunkline_types::access::PrincipalName;
+use trunkline_types::access::{IDENTITY_GROUP_MARKER, PrincipalName};
 
 use crate::{ADMIN_PRINCIPAL, OWN_ISSUER_NAME};
 
@@ -27,7 +27,7 @@ pub struct Options {
     /// a client's call. Set it only if the client listener is reachable only through a proxy that sets this header.
     pub trust_forwarded_for: bool,
     /// The external identity providers whose tokens are accepted. Each is a table with the keys `name`, `issuer`
-    /// and `audience`, and optionally `jwks-file`, `jwks-url`, `ca` and `subject-claim`.
+    /// and `audience`, and optionally `jwks-file`, `jwks-url`, `ca`, `subject-claim` and `groups-claims`.
     pub issuers: Vec<IssuerOptions>,
 }
 
@@ -36,7 +36,7 @@ pub struct Options {
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub struct IssuerOptions {
     /// The namespace of the provider's principals: the subject `alice` of the provider `corp` is the principal
-    /// `corp:alice`. 1 to 32 lower-case letters, digits and hyphens, but not `system`.
+    /// `corp:alice`. 1 to 32 lower-case letters, digits and hyphens, but not `system` or `group`.
     pub name: String,
     /// The `iss` claim of the provider's tokens. Without `jwks-file` and `jwks-url`, it is also the URL at which
     /// OpenID Connect discovery starts.
@@ -52,6 +52,10 @@ pub struct IssuerOptions {
     /// The claim that names the principal. Default: `sub`.
     #[serde(default = "default_subject_claim")]
     pub subject_claim: String,
+    /// The claims that list a principal's groups or roles, such as `groups`, or `realm_access.roles` for a nested one. The
+    /// value `ops` of the provider `corp` is the identity group `group:corp:ops`, which can hold grants. Default: none.
+    #[serde(default)]
+    pub groups_claims: Vec<String>,
 }
 
 fn default_subject_claim() -> String {
@@ -99,6 +103,7 @@ impl IssuerOptions {
             jwks_url: None,
             ca: None,
             subject_claim: default_subject_claim(),
+            groups_claims: Vec::new(),
         }
     }
 
@@ -113,6 +118,12 @@ impl IssuerOptions {
             return Err(format!(
                 "name must not be {OWN_ISSUER_NAME:?}, which is reserved for built-in principals"
             ));
+        }
+        if IDENTITY_GROUP_MARKER.strip_suffix(':') == Some(self.name.as_str()) {
+            return Err(format!("name must not be {:?}, which is reserved for identity groups", self.name));
+        }
+        if self.groups_claims.iter().any(String::is_empty) {
+            return Err("groups-claims must not contain an empty name".into());
         }
         for (key, value) in
             [("issuer", &self.issuer), ("audience", &self.audience), ("subject-claim", &self.subject_claim)]
@@ -185,6 +196,8 @@ mod tests {
     fn errors_name_the_key() {
         for (change, expected) in [
             (json!({"name": "system"}), "auth.issuers[0].name must not be"),
+            (json!({"name": "group"}), "reserved for identity groups"),
+            (json!({"groups-claims": [""]}), "groups-claims must not"),
             (json!({"name": "a:b"}), "name must be 1 to 32"),
             (json!({"name": ""}), "name must be 1 to 32"),
             (json!({"audience": ""}), "audience must not be empty"),

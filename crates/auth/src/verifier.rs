@@ -2,6 +2,7 @@
 
 pub(crate) mod ticket;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -12,7 +13,8 @@ use jsonwebtoken::{AlgorithmFamily, Header};
 use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
-use trunkline_types::access::{Principal, PrincipalName};
+use trunkline_types::access::{Grantee, Principal, PrincipalName};
+use trunkline_types::limits::IDENTITY_GROUPS_MAX;
 
 use crate::error::{Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
@@ -22,7 +24,7 @@ use crate::{OWN_ISSUER_NAME, clock, key_file, own_issuer};
 
 /// The size of the largest token that is accepted.
 pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
-/// The number of cached tokens. They take 32 MiB if all have the largest size.
+/// The number of cached tokens. They take 32 MiB if all have the largest size, and their identity groups at most 100 MiB.
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// How far an issuer's clock may be ahead. Expiry has no leeway, because streams must end when their token expires.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
@@ -161,7 +163,7 @@ impl TokenVerifier {
     /// Verifies a token, and returns its principal.
     ///
     /// # Errors
-    /// Reports the first check that fails, in this order: form, issuer, key, signature, audience, time, subject.
+    /// Reports the first check that fails, in this order: form, issuer, key, signature, audience, time, subject, groups.
     pub fn verify(&self, token: &str) -> Result<VerifiedToken, TokenError> {
         if token.is_empty() {
             return Err(TokenError::Missing);
@@ -289,7 +291,7 @@ impl TokenVerifier {
             return self.local_principal(subject);
         }
         let name = PrincipalName::new(format!("{}:{subject}", issuer.name)).map_err(|_| invalid())?;
-        Ok(self.principal(name))
+        Ok(Arc::new(self.principal(name).with_identity_groups(identity_groups(issuer, claims)?)))
     }
 
     /// Returns a principal that the cluster's own CA or token key vouches for.
@@ -338,6 +340,30 @@ impl Issuer {
             found => found,
         }
     }
+}
+
+/// Returns the identity groups in the `groups-claims` of `issuer`. Each claim is a string or a list of strings.
+///
+/// A value that no grant can name is left out, which is safe because a grant never denies anything.
+fn identity_groups(issuer: &IssuerOptions, claims: &Claims) -> Result<BTreeSet<Grantee>, TokenError> {
+    let mut found = BTreeSet::new();
+    for claim in issuer.groups_claims.iter().filter_map(|path| find_claim(claims, path)) {
+        let values = claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice);
+        let names = values.iter().filter_map(Value::as_str);
+        found.extend(names.filter_map(|name| Grantee::identity_group(&issuer.name, name).ok()));
+    }
+    if found.len() > IDENTITY_GROUPS_MAX {
+        return Err(TokenError::TooManyIdentityGroups(found.len()));
+    }
+    Ok(found)
+}
+
+/// Returns the claim at `path`, in which dots separate the keys of nested objects. A key can itself contain dots, as a URL does.
+fn find_claim<'a>(claims: &'a Claims, path: &str) -> Option<&'a Value> {
+    claims.get(path).or_else(|| {
+        path.match_indices('.')
+            .find_map(|(at, _)| find_claim(claims.get(&path[..at])?.as_object()?, &path[at + 1..]))
+    })
 }
 
 fn check_audience(claims: &Claims, expected: &str) -> Result<(), TokenError> {

@@ -1,6 +1,7 @@
-//! Decides which saved grants and quotas a restore adds. It must not undo a revocation of which it can know.
+//! Decides which saved grants and quotas a restore adds. It must not undo a revocation of which it can know, or give
+//! control of the cluster to a backup job, which can write any grant into a backup.
 
-use trunkline_types::access::{AccessPolicy, Grant};
+use trunkline_types::access::{AccessPolicy, Grant, Grantee, Permission};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -36,28 +37,36 @@ pub(crate) async fn plan(
         }
         return Ok(PolicyPlan { add: None, withheld });
     }
-    let withheld = match Selection::new(location, None, None, None).await.and_then(|newest| newest.policy()) {
-        Ok(newest) => remove_revoked(&mut saved, &newest),
-        // Damage to the newest backup is a reason to restore an older one.
-        Err(Error::Damaged(_)) => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    let mut withheld =
+        match Selection::new(location, None, None, None).await.and_then(|newest| newest.policy()) {
+            Ok(newest) => remove_revoked(&mut saved, &newest),
+            // Damage to the newest backup is a reason to restore an older one.
+            Err(Error::Damaged(_)) => Vec::new(),
+            Err(error) => return Err(error),
+        };
+    withheld.extend(remove_grants(&mut saved, |_, grant| !grant.permission.includes(Permission::Operate)));
     Ok(PolicyPlan { add: Some(saved), withheld })
 }
 
 /// Removes the grants that `later` does not have from `saved`, and describes them.
 fn remove_revoked(saved: &mut AccessPolicy, later: &AccessPolicy) -> Vec<String> {
-    let mut revoked = Vec::new();
-    saved.grants.retain(|principal, grants| {
+    remove_grants(saved, |grantee, grant| later.grants.get(grantee).is_some_and(|kept| kept.contains(grant)))
+}
+
+/// Removes the grants for which `is_kept` is false, and describes them.
+fn remove_grants(saved: &mut AccessPolicy, is_kept: impl Fn(&Grantee, &Grant) -> bool) -> Vec<String> {
+    let mut removed = Vec::new();
+    saved.grants.retain(|grantee, grants| {
         grants.retain(|grant| {
-            let is_kept = later.grants.get(principal).is_some_and(|kept| kept.contains(grant));
-            if !is_kept {
-                let Grant { permission, prefix } = grant;
-                revoked.push(format!("the grant of {permission} on {prefix}* to {principal}"));
+            if is_kept(grantee, grant) {
+                return true;
             }
-            is_kept
+            let Grant { permission, prefix, exact } = grant;
+            let wildcard = if *exact { "" } else { "*" };
+            removed.push(format!("the grant of {permission} on {prefix}{wildcard} to {grantee}"));
+            false
         });
         !grants.is_empty()
     });
-    revoked
+    removed
 }

@@ -54,7 +54,8 @@ pub struct RestoreReport {
     pub skipped_topics: Vec<String>,
     /// Whether the restore includes the grants and quotas, apart from `withheld`.
     pub policy: bool,
-    /// Describes the saved grants and quotas that were not restored, because a later policy lacks them.
+    /// Describes the saved grants and quotas that were not restored, because a later policy lacks them, or
+    /// because they grant admin or operate.
     pub withheld: Vec<String>,
     /// The data of the selected topics that the backup lacks.
     pub missing: Vec<Gap>,

@@ -37,7 +37,7 @@ const KEEP_ONE: PruneOptions = PruneOptions { keep: 1, keep_since: None, dry_run
 /// Returns a cluster with a grant and two topics. `orders` has eight messages, of which 4 and 8 are large.
 fn source() -> FakeCluster {
     let cluster = FakeCluster::new(1);
-    let grant = Grant { permission: Permission::Push, prefix: "orders".parse().unwrap() };
+    let grant = Grant { permission: Permission::Push, prefix: "orders".parse().unwrap(), exact: false };
     cluster.policy.borrow_mut().grants.insert("shop".parse().unwrap(), [grant].into());
     cluster.topic("empty");
     push(&cluster, "orders", 8);

@@ -20,7 +20,8 @@ const EXTRA_TIME: Duration = Duration::from_secs(15);
 
 /// The calls that `trunkline backup` makes to read and restore topics, created by [`Client::backup`].
 ///
-/// All calls need the admin permission. They are idempotent, and are retried like the other calls of the client. A call
+/// Reading needs the backup permission, and restoring needs admin.
+/// All calls are idempotent, and are retried like the other calls of the client. A call
 /// fails with `NOT_FOUND` if its topic does not exist or has another ID. A call that adds to a restore fails with
 /// `FAILED_PRECONDITION` if the restore is complete.
 #[derive(Clone, Debug)]

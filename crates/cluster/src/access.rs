@@ -12,7 +12,7 @@ use thiserror::Error;
 use tokio::sync::watch;
 use trunkline_api::{Status, status};
 use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::access::Permission;
+use trunkline_types::access::{AccessPolicy, NamePattern, Permission, Principal};
 use trunkline_types::limits::NAME_BYTES_MAX;
 use trunkline_types::{ClusterMap, ConsumerGroupName, TopicName};
 
@@ -91,16 +91,16 @@ impl Authorizer {
         ))
     }
 
-    /// Checks that `caller` has the admin permission.
+    /// Checks that `caller` has a [cluster-wide](Permission::is_cluster_wide) `permission`.
     ///
     /// # Errors
     /// `PERMISSION_DENIED` if it does not.
-    pub fn check_admin(&self, caller: &Caller) -> Result<(), Status> {
-        if self.allows_all_topics(caller, Permission::Admin) {
+    pub fn check_cluster(&self, caller: &Caller, permission: Permission) -> Result<(), Status> {
+        if self.allows_all_topics(caller, permission) {
             return Ok(());
         }
         Err(status::permission_denied(format!(
-            "{} does not have the admin permission, which backups and restores need; see `trunkline acl grant`",
+            "{} does not have the {permission} permission; see `trunkline acl grant`",
             caller.authentication
         )))
     }
@@ -121,14 +121,15 @@ impl Authorizer {
         }
     }
 
-    /// Returns the prefixes of the topics on which `caller` has any permission. They are sorted, and none starts with
-    /// another.
-    pub fn visible_prefixes(&self, caller: &Caller) -> Vec<String> {
+    /// Returns the names that `select`, such as [`AccessPolicy::visible_topics`], shows to `caller`.
+    pub fn visible(
+        &self,
+        caller: &Caller,
+        select: fn(&AccessPolicy, &Principal) -> Vec<NamePattern>,
+    ) -> Vec<NamePattern> {
         match &caller.authentication {
-            Authentication::Disabled => vec![String::new()],
-            Authentication::Principal(principal) => {
-                self.map.borrow().policy.visible_prefixes(principal).into_iter().map(String::from).collect()
-            }
+            Authentication::Disabled => vec![NamePattern::default()],
+            Authentication::Principal(principal) => select(&self.map.borrow().policy, principal),
             Authentication::Anonymous | Authentication::Node(_) => Vec::new(),
         }
     }
@@ -143,9 +144,9 @@ impl Authorizer {
         self.until_denied(caller, || self.check(caller, permission, topic)).await
     }
 
-    /// Like [`Self::revoked`], for the admin permission.
-    pub async fn admin_revoked(&self, caller: &Caller) -> Status {
-        self.until_denied(caller, || self.check_admin(caller)).await
+    /// Like [`Self::revoked`], for a cluster-wide permission.
+    pub async fn cluster_revoked(&self, caller: &Caller, permission: Permission) -> Status {
+        self.until_denied(caller, || self.check_cluster(caller, permission)).await
     }
 
     /// Runs `check` now and after each change of the policy, and returns its first error.

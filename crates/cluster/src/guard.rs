@@ -73,8 +73,12 @@ impl Guard for ClientGuard {
         Err(status::wrong_address(reason::DRAINING, message))
     }
 
-    fn check_admin(&self, caller: &Caller) -> Result<(), Status> {
-        self.authorizer.check_admin(caller)
+    fn check_cluster(&self, caller: &Caller, permission: Permission) -> Result<(), Status> {
+        self.authorizer.check_cluster(caller, permission)
+    }
+
+    fn allows(&self, caller: &Caller, permission: Permission, name: &str) -> bool {
+        self.authorizer.allows(caller, permission, name)
     }
 
     fn check_topic(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> Result<(), Status> {

@@ -29,7 +29,11 @@ impl Guard for Grants {
         Ok(())
     }
 
-    fn check_admin(&self, _: &Caller) -> Result<(), Status> {
+    fn allows(&self, _: &Caller, _: Permission, _: &str) -> bool {
+        !self.denies_all
+    }
+
+    fn check_cluster(&self, _: &Caller, _: Permission) -> Result<(), Status> {
         if self.denies_all { Err(Status::permission_denied("admin")) } else { Ok(()) }
     }
 
@@ -60,7 +64,7 @@ impl PushService for Server {
         Audit::Denials,
     );
     const PUSH_STREAM: Declaration<v1::PushStreamRequest> =
-        Declaration::new(Limits::SHORT, Needs::Admin, Audit::Denials);
+        Declaration::new(Limits::SHORT, Needs::Cluster(Permission::Admin), Audit::Denials);
     const GET_RECEIPT: Declaration<v1::GetReceiptRequest> =
         Declaration::new(Limits::SHORT, Needs::Handler, Audit::Denials);
 

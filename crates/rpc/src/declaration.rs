@@ -38,7 +38,7 @@ impl<Q> Declaration<Q> {
     /// audited, and otherwise a lookup. The handlers of the other classes count their messages instead.
     pub const fn new(limits: Limits, needs: Needs<Q>, audit: Audit<Q>) -> Self {
         let cost = match (&needs, limits.class, &audit) {
-            (Needs::Listener | Needs::Admin, _, _) => None,
+            (Needs::Listener | Needs::Cluster(_), _, _) => None,
             (_, CallClass::Other, Audit::Denials) => Some(Cost::Lookup),
             (_, CallClass::Other, _) => Some(Cost::Change),
             _ => None,
@@ -68,7 +68,7 @@ pub struct Limits {
     pub class: CallClass,
     /// The effect of responses that the client has not read.
     pub backpressure: Backpressure,
-    /// The maximum size of one request or response message.
+    /// The maximum size of one request or response message. A response may always have [`FRAME_BYTES_MAX`].
     pub message_bytes_max: usize,
     /// Checks a client's encoded request of the method at `path`, and returns the bytes that decoding will allocate.
     /// See [`entries::check`].
@@ -132,15 +132,16 @@ pub enum Needs<Q> {
     /// Nothing beyond the listener's own check. The client listener accepts every principal with a grant, the admin
     /// listener only administrators, and an internal listener the roles in the role table.
     Listener,
-    /// The admin permission.
-    Admin,
+    /// A [cluster-wide](Permission::is_cluster_wide) permission. The calls count toward no quota.
+    Cluster(Permission),
     /// The permission on the topic that the function returns. The function can also reject an invalid request. Only for
     /// unary methods.
     Topic(Permission, fn(&Q) -> Result<TopicName, Status>),
     /// The handler checks permissions itself, for example on several topics or for as long as it runs. The handler of a
     /// gateway does so by calling other methods. Any permission may be enough.
     Handler,
-    /// Like `Handler`, but no call succeeds without one of these permissions.
+    /// Like `Handler`, but no call succeeds without one of these permissions. On an admin listener, which checks them
+    /// itself, they must be cluster-wide, or else [`Permission::ALL`] for any grant.
     OneOf(&'static [Permission]),
 }
 
@@ -153,18 +154,18 @@ impl<Q> Needs<Q> {
     pub const MANAGE: Self = Self::OneOf(&[Permission::Manage]);
     /// The handler checks the group permission.
     pub const GROUP: Self = Self::OneOf(&[Permission::Group]);
-    /// The handler accepts the consume or the manage permission.
-    pub const CONSUME_OR_MANAGE: Self = Self::OneOf(&[Permission::Consume, Permission::Manage]);
+    /// The handler accepts the permissions that show a subscription.
+    pub const SUBSCRIPTION_VIEW: Self =
+        Self::OneOf(&[Permission::Consume, Permission::Manage, Permission::Monitor]);
 
     /// See [`Route::permissions`](crate::Route::permissions).
     pub(crate) fn permissions(&self) -> &'static [Permission] {
         match self {
             Self::Listener | Self::Handler => &[],
-            Self::Topic(Permission::Push, _) => &[Permission::Push],
-            Self::Topic(Permission::Consume, _) => &[Permission::Consume],
-            Self::Topic(Permission::Manage, _) => &[Permission::Manage],
-            Self::Topic(Permission::Group, _) => &[Permission::Group],
-            Self::Topic(Permission::Admin, _) | Self::Admin => &[Permission::Admin],
+            Self::Topic(permission, _) | Self::Cluster(permission) => {
+                let found = Permission::ALL.iter().find(|one| *one == permission);
+                std::slice::from_ref(found.expect("the list has every permission"))
+            }
             Self::OneOf(permissions) => permissions,
         }
     }
@@ -178,11 +179,14 @@ pub trait Guard: Debug + Send + Sync {
     /// `UNAVAILABLE` if clients must use another server.
     fn check_available(&self) -> Result<(), Status>;
 
-    /// Checks that `caller` has the admin permission.
+    /// Checks that `caller` has a cluster-wide `permission`.
     ///
     /// # Errors
     /// `PERMISSION_DENIED`.
-    fn check_admin(&self, caller: &Caller) -> Result<(), Status>;
+    fn check_cluster(&self, caller: &Caller, permission: Permission) -> Result<(), Status>;
+
+    /// Returns whether `caller` has `permission` on the topic or consumer group `name`.
+    fn allows(&self, caller: &Caller, permission: Permission, name: &str) -> bool;
 
     /// Checks that `caller` has `permission` on `topic`.
     ///

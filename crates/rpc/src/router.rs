@@ -16,7 +16,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 use trunkline_api::method::{Streaming, Unary};
 use trunkline_api::{Status, status};
-use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
 use crate::budget::{Reservation, ResponseMeter};
@@ -255,13 +254,16 @@ impl Router {
         needs: Needs<Q>,
     ) -> impl Fn(&CallContext, Option<&Q>) -> Result<(), Status> + Send + Sync + use<Q> {
         let guard = self.guard.clone();
-        assert!(guard.is_some() || !matches!(needs, Needs::Admin | Needs::Topic(..)), "{path} needs a guard");
+        assert!(
+            guard.is_some() || !matches!(needs, Needs::Cluster(_) | Needs::Topic(..)),
+            "{path} needs a guard"
+        );
         move |context, request| {
             let Some(guard) = &guard else { return Ok(()) };
             guard.check_available()?;
             match needs {
                 Needs::Listener | Needs::Handler | Needs::OneOf(_) => Ok(()),
-                Needs::Admin => guard.check_admin(&context.caller),
+                Needs::Cluster(permission) => guard.check_cluster(&context.caller, permission),
                 Needs::Topic(permission, topic) => guard.check_topic(
                     &context.caller,
                     permission,
@@ -339,9 +341,10 @@ impl Router {
         self.route(path).map(|route| &route.handler)
     }
 
-    /// Returns whether `caller` has `permission` on `topic`, without making a call. A router without a guard allows all.
-    pub fn allows(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> bool {
-        self.guard.as_ref().is_none_or(|guard| guard.check_topic(caller, permission, topic).is_ok())
+    /// Returns whether `caller` has `permission` on the topic or consumer group `name`, without making a call. A router
+    /// without a guard allows all.
+    pub fn allows(&self, caller: &Caller, permission: Permission, name: &str) -> bool {
+        self.guard.as_ref().is_none_or(|guard| guard.allows(caller, permission, name))
     }
 
     /// Returns the paths of all registered methods.

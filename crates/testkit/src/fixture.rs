@@ -155,14 +155,25 @@ pub fn principal(name: &str) -> Authentication {
     Authentication::Principal(Arc::new(Principal::new(name.parse().expect("a valid name"), false)))
 }
 
-/// Returns a policy with these grants, each a principal, a permission and a topic prefix.
+/// Like [`principal`], for a member of one identity group.
+///
+/// # Panics
+/// Panics if a name is invalid.
+pub fn member(name: &str, identity_group: &str) -> Authentication {
+    let groups = [identity_group.parse().expect("a valid name")].into();
+    let principal = Principal::new(name.parse().expect("a valid name"), false);
+    Authentication::Principal(Arc::new(principal.with_identity_groups(groups)))
+}
+
+/// Returns a policy with these grants, each a grantee, a permission and a topic prefix. `=NAME` stands for an exact name.
 ///
 /// # Panics
 /// Panics if a name or a prefix is invalid.
 pub fn policy(grants: &[(&str, Permission, &str)]) -> AccessPolicy {
     let mut policy = AccessPolicy::default();
     for &(name, permission, prefix) in grants {
-        let grant = Grant { permission, prefix: prefix.parse().expect("a valid prefix") };
+        let (exact, prefix) = (prefix.starts_with('='), prefix.trim_start_matches('='));
+        let grant = Grant { permission, prefix: prefix.parse().expect("a valid prefix"), exact };
         policy.grants.entry(name.parse().expect("a valid name")).or_default().insert(grant);
     }
     policy

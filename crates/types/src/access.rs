@@ -15,19 +15,22 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 
+use crate::BACKUP_STATUS_TOPIC;
 use crate::ids::{ProducerId, ProducerOwner};
 use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName};
 
 pub use change::{InvalidPolicy, LimitChange, PolicyChange};
 
-/// The principal of the probes. Without a grant, it has every permission but `admin` on [`PROBE_TOPIC_PREFIX`], and it may list
-/// all subscriptions in order to monitor their lag.
+/// The principal of the probes. Without a grant, it may use the topics and consumer groups with [`PROBE_TOPIC_PREFIX`],
+/// and may list all subscriptions in order to monitor their lag.
 pub const PROBE_PRINCIPAL: &str = "system:probe";
 /// The principal of Prometheus. It sees the names of all topics and consumers in the metrics, and has no other permission.
 pub const METRICS_PRINCIPAL: &str = "system:metrics";
 /// The start of the names of all topics that probes use.
 pub const PROBE_TOPIC_PREFIX: &str = "trunkline-probe.";
+/// The start of the name of every identity group. No principal's name starts with it.
+pub const IDENTITY_GROUP_MARKER: &str = "group:";
 
 /// The name of an authenticated client: the subject of its token, or the common name of its certificate.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -36,23 +39,81 @@ pub struct PrincipalName(String);
 
 /// The error of [`PrincipalName::new`]. The message has no subject, so that the caller can put a field name before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("must be 1 to {NAME_BYTES_MAX} printable ASCII characters, without spaces at the ends")]
+#[error(
+    "must be 1 to {NAME_BYTES_MAX} printable ASCII characters, without spaces at the ends, and must not start with \
+     \"{IDENTITY_GROUP_MARKER}\""
+)]
 pub struct InvalidPrincipalName;
 
 impl PrincipalName {
     /// Validates a name.
     ///
     /// # Errors
-    /// Fails unless `name` has 1 to 255 printable ASCII characters, and no space at either end.
+    /// Fails unless `name` has 1 to 255 printable ASCII characters, has no space at either end, and does not start with
+    /// [`IDENTITY_GROUP_MARKER`].
     pub fn new(name: impl Into<String>) -> Result<Self, InvalidPrincipalName> {
         let name = name.into();
-        let is_printable = name.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
-        let is_valid = is_printable && name.trim() == name && (1..=NAME_BYTES_MAX).contains(&name.len());
+        let is_valid = is_printable_name(&name) && !name.starts_with(IDENTITY_GROUP_MARKER);
         is_valid.then_some(Self(name)).ok_or(InvalidPrincipalName)
     }
 
     /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+fn is_printable_name(name: &str) -> bool {
+    let is_printable = name.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
+    is_printable && name.trim() == name && (1..=NAME_BYTES_MAX).contains(&name.len())
+}
+
+/// The holder of a grant: the name of a principal, or an identity group as `group:ISSUER:NAME`.
+///
+/// An identity group is a group or a role that an identity provider lists in its tokens.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Grantee(String);
+
+/// The error of [`Grantee::new`]. The message has no subject, so that the caller can put a field name before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error(
+    "must be a principal's name or {IDENTITY_GROUP_MARKER}ISSUER:NAME, in 1 to {NAME_BYTES_MAX} printable ASCII \
+     characters without spaces at the ends"
+)]
+pub struct InvalidGrantee;
+
+impl Grantee {
+    /// Validates a name.
+    ///
+    /// # Errors
+    /// Fails unless `name` is a valid [`PrincipalName`], or has the same limits and the form `group:ISSUER:NAME`.
+    pub fn new(name: impl Into<String>) -> Result<Self, InvalidGrantee> {
+        let name = name.into();
+        let has_both_parts = |rest: &str| {
+            rest.split_once(':').is_some_and(|(issuer, own)| !issuer.is_empty() && !own.is_empty())
+        };
+        let is_valid =
+            is_printable_name(&name) && name.strip_prefix(IDENTITY_GROUP_MARKER).is_none_or(has_both_parts);
+        is_valid.then_some(Self(name)).ok_or(InvalidGrantee)
+    }
+
+    /// Returns the identity group `name` of `issuer`, whose own name must not contain a colon.
+    ///
+    /// # Errors
+    /// Those of [`Self::new`].
+    pub fn identity_group(issuer: &str, name: &str) -> Result<Self, InvalidGrantee> {
+        Self::new(format!("{IDENTITY_GROUP_MARKER}{issuer}:{name}"))
+    }
+
+    /// Returns the name as a string slice.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Borrow<str> for Grantee {
+    fn borrow(&self) -> &str {
         &self.0
     }
 }
@@ -126,13 +187,15 @@ macro_rules! string_conversions {
 }
 
 string_conversions!(PrincipalName, InvalidPrincipalName);
+string_conversions!(Grantee, InvalidGrantee);
 string_conversions!(TopicPrefix, InvalidName);
 
-/// An authenticated client.
+/// An authenticated client. Two tokens with the same name can have different identity groups, and so different permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
     name: PrincipalName,
     is_superuser: bool,
+    identity_groups: BTreeSet<Grantee>,
     /// SHA-256 of the name.
     digest: [u8; 32],
 }
@@ -140,7 +203,28 @@ pub struct Principal {
 impl Principal {
     /// Creates a principal. A superuser is listed in the setting `auth.superusers`, and needs no grants.
     pub fn new(name: PrincipalName, is_superuser: bool) -> Self {
-        Self { digest: Sha256::digest(name.as_str()).into(), name, is_superuser }
+        Self {
+            digest: Sha256::digest(name.as_str()).into(),
+            name,
+            is_superuser,
+            identity_groups: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the same principal with these identity groups, in place of its own.
+    #[must_use]
+    pub fn with_identity_groups(&self, identity_groups: BTreeSet<Grantee>) -> Self {
+        Self {
+            name: self.name.clone(),
+            is_superuser: self.is_superuser,
+            identity_groups,
+            digest: self.digest,
+        }
+    }
+
+    /// Returns the identity groups that the principal's token lists. It has their grants in addition to its own.
+    pub fn identity_groups(&self) -> &BTreeSet<Grantee> {
+        &self.identity_groups
     }
 
     /// Returns the name to which grants and quotas refer.
@@ -184,7 +268,7 @@ pub struct TicketScope {
     pub topic_id: u64,
 }
 
-/// The right to make a group of calls. The first three apply to topics, and none of them implies another.
+/// The right to make a set of calls. The first three apply to topics, and none of them includes another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Permission {
@@ -194,10 +278,42 @@ pub enum Permission {
     Consume,
     /// Create, update and delete topics. Seek, update and delete subscriptions.
     Manage,
-    /// Make every call, including those that change grants, quotas and nodes.
+    /// Make every call, including restores and changes of grants and quotas.
     Admin,
     /// Join, describe and delete consumer groups, and use their offsets. Its prefix applies to their names, not to topics.
     Group,
+    /// Read the status of the cluster, all metrics, and the names, options and lag of all topics, subscriptions and consumer
+    /// groups. It reveals no message.
+    Monitor,
+    /// Read all that a backup contains, and record the backup in [`BACKUP_STATUS_TOPIC`].
+    Backup,
+    /// Change nodes and datacenters. It reveals no message, and changes no grant.
+    Operate,
+}
+
+impl Permission {
+    /// Every permission.
+    pub const ALL: &'static [Self] = &[
+        Self::Push,
+        Self::Consume,
+        Self::Manage,
+        Self::Admin,
+        Self::Group,
+        Self::Monitor,
+        Self::Backup,
+        Self::Operate,
+    ];
+
+    /// Returns whether the permission applies to the whole cluster, so that its grant has no name or prefix.
+    pub fn is_cluster_wide(self) -> bool {
+        matches!(self, Self::Admin | Self::Monitor | Self::Backup | Self::Operate)
+    }
+
+    /// Returns whether this permission allows all that `other` allows.
+    pub fn includes(self, other: Self) -> bool {
+        self == other
+            || matches!((self, other), (Self::Admin, _) | (Self::Backup | Self::Operate, Self::Monitor))
+    }
 }
 
 impl fmt::Display for Permission {
@@ -208,18 +324,51 @@ impl fmt::Display for Permission {
             Self::Manage => "manage",
             Self::Admin => "admin",
             Self::Group => "group",
+            Self::Monitor => "monitor",
+            Self::Backup => "backup",
+            Self::Operate => "operate",
         })
     }
 }
 
-/// A permission on all topics, or for [`Permission::Group`] all consumer groups, whose names start with a prefix.
+/// A permission on the topics, or for [`Permission::Group`] the consumer groups, with one name or one prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub struct Grant {
     /// The granted permission.
     pub permission: Permission,
-    /// The topics to which it applies. Always empty for [`Permission::Admin`].
+    /// The topics to which it applies. Always empty for a [cluster-wide](Permission::is_cluster_wide) permission.
     pub prefix: TopicPrefix,
+    /// Whether `prefix` is a whole name, so that the grant applies to no longer one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exact: bool,
+}
+
+impl Grant {
+    /// Returns whether the grant applies to the topic or consumer group `name`.
+    fn matches(&self, name: &str) -> bool {
+        is_match(self.prefix.as_str(), self.exact, name)
+    }
+}
+
+/// One name, or all names with a prefix. The default matches every name.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct NamePattern {
+    /// The start of the names.
+    pub prefix: String,
+    /// Whether `prefix` is the whole name.
+    pub exact: bool,
+}
+
+impl NamePattern {
+    /// Returns whether `name` is one of the names.
+    pub fn matches(&self, name: &str) -> bool {
+        is_match(&self.prefix, self.exact, name)
+    }
+}
+
+fn is_match(prefix: &str, exact: bool, name: &str) -> bool {
+    if exact { name == prefix } else { name.starts_with(prefix) }
 }
 
 /// Limits on one principal's traffic. Each push server and each pop server counts separately. `None` means no limit.
@@ -281,8 +430,8 @@ impl PrefixQuota {
 pub struct AccessPolicy {
     /// Increases with each change of the policy. It is independent of the version of the cluster map.
     pub version: u64,
-    /// The grants of each principal that has any.
-    pub grants: BTreeMap<PrincipalName, BTreeSet<Grant>>,
+    /// The grants of each grantee that has any.
+    pub grants: BTreeMap<Grantee, BTreeSet<Grant>>,
     /// The quota of principals that have none of their own.
     pub default_quota: PrincipalQuota,
     /// The quotas of individual principals.
@@ -300,9 +449,8 @@ impl AccessPolicy {
     /// Returns whether `principal` has `permission` on the topic named `topic`. For [`Permission::Group`], that is the
     /// name of a consumer group.
     pub fn allows(&self, principal: &Principal, permission: Permission, topic: &str) -> bool {
-        self.scopes(principal).any(|(granted, prefix)| {
-            granted == Permission::Admin || (granted == permission && topic.starts_with(prefix))
-        })
+        self.scopes(principal)
+            .any(|(granted, prefix, exact)| granted.includes(permission) && is_match(prefix, exact, topic))
     }
 
     /// Returns whether `principal` is a cluster administrator.
@@ -317,41 +465,54 @@ impl AccessPolicy {
 
     /// Returns whether `principal` has one of `permissions` on some topic. An empty list stands for any permission.
     pub fn allows_somewhere(&self, principal: &Principal, permissions: &[Permission]) -> bool {
-        self.scopes(principal).any(|(granted, _)| {
-            permissions.is_empty() || granted == Permission::Admin || permissions.contains(&granted)
+        self.scopes(principal).any(|(granted, ..)| {
+            permissions.is_empty() || permissions.iter().any(|needed| granted.includes(*needed))
         })
     }
 
     /// Returns whether `principal` may see every name in the metrics.
     pub fn allows_all_metrics(&self, principal: &Principal) -> bool {
-        principal.name.as_str() == METRICS_PRINCIPAL || self.is_admin(principal)
+        principal.name.as_str() == METRICS_PRINCIPAL || self.allows(principal, Permission::Monitor, "")
     }
 
-    /// Returns the prefixes of the topics on which `principal` has any permission. They are sorted, and none starts
-    /// with another.
-    pub fn visible_prefixes(&self, principal: &Principal) -> Vec<&str> {
-        let scopes = self.scopes(principal).filter(|(permission, _)| *permission != Permission::Group);
-        shortest(scopes.map(|(_, prefix)| prefix))
+    /// Returns the topics that `principal` may list. The patterns are sorted, and no name matches two.
+    pub fn visible_topics(&self, principal: &Principal) -> Vec<NamePattern> {
+        self.patterns(principal, &[Permission::Push, Permission::Consume, Permission::Manage])
     }
 
-    /// Returns the prefixes of the consumer groups that `principal` may use. They are sorted, and none starts with another.
-    pub fn consumer_group_prefixes(&self, principal: &Principal) -> Vec<&str> {
-        let scopes = self
-            .scopes(principal)
-            .filter(|(permission, _)| matches!(permission, Permission::Group | Permission::Admin));
-        shortest(scopes.map(|(_, prefix)| prefix))
+    /// Like [`Self::visible_topics`], for consumer groups.
+    pub fn visible_consumer_groups(&self, principal: &Principal) -> Vec<NamePattern> {
+        self.patterns(principal, &[Permission::Group])
     }
 
-    /// Returns the prefixes of the topics whose subscriptions `principal` may list. They are sorted, and none starts with
-    /// another.
-    pub fn subscription_prefixes(&self, principal: &Principal) -> Vec<&str> {
+    /// Like [`Self::visible_topics`], for the topics whose subscriptions `principal` may list.
+    pub fn subscription_topics(&self, principal: &Principal) -> Vec<NamePattern> {
         if principal.name.as_str() == PROBE_PRINCIPAL {
-            return vec![""];
+            return vec![NamePattern::default()];
         }
-        let scopes = self
-            .scopes(principal)
-            .filter(|(permission, _)| !matches!(permission, Permission::Push | Permission::Group));
-        shortest(scopes.map(|(_, prefix)| prefix))
+        self.patterns(principal, &[Permission::Consume, Permission::Manage])
+    }
+
+    /// Returns the grants of `principal` and of its identity groups, each with its grantee.
+    pub fn grants_of<'a>(
+        &'a self,
+        principal: &'a Principal,
+    ) -> impl Iterator<Item = (&'a Grantee, &'a Grant)> {
+        std::iter::once(principal.name.as_str())
+            .chain(principal.identity_groups.iter().map(Grantee::as_str))
+            .filter_map(move |name| self.grants.get_key_value(name))
+            .flat_map(|(grantee, grants)| grants.iter().map(move |grant| (grantee, grant)))
+    }
+
+    /// Returns `principal` as a ticket for `topic` names it. It keeps one identity group that may consume the topic, if it
+    /// has any, because a ticket must fit into a URL.
+    pub fn ticket_principal(&self, principal: &Principal, topic: &str) -> Principal {
+        let found = self.grants_of(principal).find(|(grantee, grant)| {
+            grantee.as_str() != principal.name.as_str()
+                && grant.permission.includes(Permission::Consume)
+                && grant.matches(topic)
+        });
+        principal.with_identity_groups(found.into_iter().map(|(grantee, _)| grantee.clone()).collect())
     }
 
     /// Returns the quota of `principal`. The default quota does not apply to superusers and probes.
@@ -361,15 +522,26 @@ impl AccessPolicy {
         self.principal_quotas.get(&principal.name).copied().unwrap_or(default)
     }
 
-    /// Returns the name and the limit on producer IDs of each principal that has a grant or a quota of its own. Any other
-    /// principal that can push is a superuser or a probe.
+    /// Returns the name and the limit on producer IDs of each principal that the policy names, and of the probes.
     pub fn producer_quotas(&self) -> BTreeMap<ProducerOwner, (PrincipalName, u64)> {
-        let entry = |name: &PrincipalName| {
-            let principal = Principal::new(name.clone(), false);
+        let entry = |name: PrincipalName| {
+            let principal = Principal::new(name, false);
             let limit = self.quota_of(&principal).producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT);
             (principal.producer_owner(), (principal.name, limit))
         };
-        self.grants.keys().chain(self.principal_quotas.keys()).map(entry).collect()
+        let names = self.grants.keys().map(Grantee::as_str).chain([PROBE_PRINCIPAL]);
+        let names = names.filter_map(|name| PrincipalName::new(name).ok());
+        names.chain(self.principal_quotas.keys().cloned()).map(entry).collect()
+    }
+
+    /// Returns the limit on producer IDs of the principals that are not in [`Self::producer_quotas`].
+    ///
+    /// There is none while no identity group has a grant, because only superusers are then among those that can push. A store
+    /// cannot distinguish a superuser from the member of an identity group.
+    pub fn unnamed_producer_quota(&self) -> Option<u64> {
+        let has_members =
+            self.grants.keys().any(|grantee| grantee.as_str().starts_with(IDENTITY_GROUP_MARKER));
+        has_members.then_some(self.default_quota.producers.unwrap_or(PRODUCERS_PER_PRINCIPAL_DEFAULT))
     }
 
     /// Returns whether any quota [limits storage](PrefixQuota::limits_storage).
@@ -387,45 +559,64 @@ impl AccessPolicy {
         (0..lengths).filter_map(move |length| self.prefix_quotas.get_key_value(topic.get(..length)?))
     }
 
-    /// Returns the granted and the built-in permissions of `principal`, each with its prefix.
-    fn scopes(&self, principal: &Principal) -> impl Iterator<Item = (Permission, &str)> + use<'_> {
-        use Permission::{Admin, Consume, Group, Manage, Push};
-        let built_in: &[(Permission, &str)] = match principal.name.as_str() {
-            _ if principal.is_superuser => &[(Admin, "")],
+    /// Returns the names on which `principal` has the monitor permission or one of `permissions`.
+    fn patterns(&self, principal: &Principal, permissions: &[Permission]) -> Vec<NamePattern> {
+        let mut patterns: Vec<NamePattern> = self
+            .scopes(principal)
+            .filter(|(granted, ..)| granted.includes(Permission::Monitor) || permissions.contains(granted))
+            .map(|(_, prefix, exact)| NamePattern { prefix: prefix.to_owned(), exact })
+            .collect();
+        // A prefix sorts before the equal name, so each pattern follows the one that covers it.
+        patterns.sort_unstable();
+        patterns.dedup_by(|later, earlier| earlier.matches(&later.prefix));
+        patterns
+    }
+
+    /// Returns the granted and the built-in permissions of `principal`, each with the prefix and the flag `exact` of a [`Grant`].
+    fn scopes<'a>(&'a self, principal: &'a Principal) -> impl Iterator<Item = (Permission, &'a str, bool)> {
+        use Permission::{Admin, Backup, Consume, Group, Manage, Push};
+        let built_in: &[(Permission, &str, bool)] = match principal.name.as_str() {
+            _ if principal.is_superuser => &[(Admin, "", false)],
             PROBE_PRINCIPAL => &[
-                (Push, PROBE_TOPIC_PREFIX),
-                (Consume, PROBE_TOPIC_PREFIX),
-                (Manage, PROBE_TOPIC_PREFIX),
-                (Group, PROBE_TOPIC_PREFIX),
+                (Push, PROBE_TOPIC_PREFIX, false),
+                (Consume, PROBE_TOPIC_PREFIX, false),
+                (Manage, PROBE_TOPIC_PREFIX, false),
+                (Group, PROBE_TOPIC_PREFIX, false),
             ],
             _ => &[],
         };
-        let granted = self.grants.get(&principal.name).into_iter().flatten();
-        built_in.iter().copied().chain(granted.map(|grant| (grant.permission, grant.prefix.as_str())))
+        let granted = self.grants_of(principal).flat_map(|(_, grant)| {
+            let implied = (grant.permission == Backup).then_some((Manage, BACKUP_STATUS_TOPIC, true));
+            std::iter::once((grant.permission, grant.prefix.as_str(), grant.exact)).chain(implied)
+        });
+        built_in.iter().copied().chain(granted)
     }
-}
-
-/// Sorts `prefixes`, and removes those that start with another one.
-fn shortest<'a>(prefixes: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let mut prefixes: Vec<&str> = prefixes.collect();
-    prefixes.sort_unstable();
-    prefixes.dedup_by(|longer, shorter| longer.starts_with(*shorter));
-    prefixes
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Permission::{Admin, Consume, Manage, Push};
+    use super::Permission::{Admin, Backup, Consume, Manage, Monitor, Operate, Push};
     use super::*;
 
     fn principal(name: &str) -> Principal {
         Principal::new(name.parse().unwrap(), false)
     }
 
+    fn member(name: &str, identity_groups: &[&str]) -> Principal {
+        principal(name).with_identity_groups(identity_groups.iter().map(|one| one.parse().unwrap()).collect())
+    }
+
+    /// Writes an exact name as `=NAME`.
+    fn written(patterns: &[NamePattern]) -> Vec<String> {
+        patterns.iter().map(|one| format!("{}{}", if one.exact { "=" } else { "" }, one.prefix)).collect()
+    }
+
+    /// A prefix that starts with `=` stands for an exact name.
     fn policy(grants: &[(&str, Permission, &str)]) -> AccessPolicy {
         let mut policy = AccessPolicy::default();
         for (name, permission, prefix) in grants {
-            let grant = Grant { permission: *permission, prefix: prefix.parse().unwrap() };
+            let (exact, prefix) = (prefix.starts_with('='), prefix.trim_start_matches('=').parse().unwrap());
+            let grant = Grant { permission: *permission, prefix, exact };
             policy.grants.entry(name.parse().unwrap()).or_default().insert(grant);
         }
         policy
@@ -474,19 +665,74 @@ mod tests {
     }
 
     #[test]
-    fn visible_prefixes_do_not_overlap() {
-        let policy =
-            policy(&[("a", Push, "x.y"), ("a", Consume, "x."), ("a", Push, "x.z"), ("a", Push, "b")]);
-        assert_eq!(policy.visible_prefixes(&principal("a")), ["b", "x."]);
-        assert!(policy.visible_prefixes(&principal("b")).is_empty());
+    fn visible_topics_do_not_overlap() {
+        let grants = ["x.y", "=x.", "x.", "=x.z", "b", "=c", "=c", "c.", "=cd"].map(|one| ("a", Push, one));
+        let policy = policy(&grants);
+        assert_eq!(written(&policy.visible_topics(&principal("a"))), ["b", "=c", "c.", "=cd", "x."]);
+        assert!(policy.visible_topics(&principal("b")).is_empty());
     }
 
     #[test]
     fn group_permission_reveals_no_topic() {
         let (policy, a) = (policy(&[("a", Permission::Group, "app."), ("a", Consume, "x.")]), principal("a"));
-        assert_eq!(policy.visible_prefixes(&a), ["x."]);
-        assert_eq!(policy.subscription_prefixes(&a), ["x."]);
-        assert_eq!(policy.consumer_group_prefixes(&a), ["app."]);
+        assert_eq!(written(&policy.visible_topics(&a)), ["x."]);
+        assert_eq!(written(&policy.subscription_topics(&a)), ["x."]);
+        assert_eq!(written(&policy.visible_consumer_groups(&a)), ["app."]);
+    }
+
+    #[test]
+    fn exact_grant_allows_one_name() {
+        let (policy, a) = (policy(&[("a", Push, "=orders")]), principal("a"));
+        let allowed = ["orders", "orders2", "order", ""].map(|topic| policy.allows(&a, Push, topic));
+        assert_eq!(allowed, [true, false, false, false]);
+    }
+
+    #[test]
+    fn cluster_wide_permissions_allow_only_their_task() {
+        for (granted, expected) in [
+            (Monitor, &[Monitor][..]),
+            (Backup, &[Monitor, Backup][..]),
+            (Operate, &[Monitor, Operate][..]),
+            (Admin, Permission::ALL),
+        ] {
+            let (policy, a) = (policy(&[("a", granted, "")]), principal("a"));
+            let allowed = Permission::ALL.iter().copied().filter(|one| policy.allows(&a, *one, "orders"));
+            assert_eq!(Vec::from_iter(allowed), expected, "{granted}");
+            assert!(policy.allows_all_metrics(&a));
+            assert_eq!(written(&policy.subscription_topics(&a)), [""]);
+            assert_eq!(policy.allows(&a, Manage, BACKUP_STATUS_TOPIC), granted.includes(Backup));
+            assert_eq!(policy.allows(&a, Manage, &format!("{BACKUP_STATUS_TOPIC}2")), granted == Admin);
+        }
+    }
+
+    #[test]
+    fn member_has_the_grants_of_its_identity_groups() {
+        let policy = policy(&[("corp:a", Push, "x."), ("group:corp:/ops", Consume, "y.")]);
+        let a = member("corp:a", &["group:corp:/ops"]);
+        assert_eq!(written(&policy.visible_topics(&a)), ["x.", "y."]);
+        assert!(policy.allows(&a, Consume, "y.1") && !policy.allows(&principal("corp:a"), Consume, "y.1"));
+        assert!(!policy.has_permissions(&member("corp:b", &["group:corp:/ops/eu", "group:other:/ops"])));
+    }
+
+    #[test]
+    fn ticket_keeps_one_identity_group_that_may_consume() {
+        let groups = ["group:corp:1", "group:corp:2", "group:corp:3", "group:corp:4"];
+        let policy = policy(&[
+            ("corp:a", Consume, "t"),
+            (groups[0], Push, "t"),
+            (groups[1], Consume, "u"),
+            (groups[2], Consume, "=t"),
+            (groups[3], Consume, ""),
+        ]);
+        assert_eq!(policy.ticket_principal(&member("corp:a", &groups), "t"), member("corp:a", &groups[2..3]));
+    }
+
+    #[test]
+    fn no_principal_is_named_like_an_identity_group() {
+        assert!(PrincipalName::new("group:corp:ops").is_err() && Grantee::new("group:corp:/a b:c").is_ok());
+        for name in ["group:ops", "group::ops", "group:corp:", "group:corp:é", ""] {
+            assert!(Grantee::new(name).is_err(), "{name:?}");
+        }
     }
 
     #[test]

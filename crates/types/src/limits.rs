@@ -244,7 +244,9 @@ pub const CHANGE_RATE_LIMIT_DEFAULT: u64 = 50_000_000;
 pub const CHANGE_LAG_RECORDS_MAX: u64 = 10_000;
 /// Maximum fill of a disk, in percent, up to which a change copies buckets to it.
 pub const DISK_FILL_PERCENT_MAX: u64 = 90;
-/// Maximum number of grants in the access policy. Each permission of one principal on one prefix counts as one.
+/// Maximum number of identity groups in one token. Each costs a lookup in every check of a permission.
+pub const IDENTITY_GROUPS_MAX: usize = 200;
+/// Maximum number of grants in the access policy. Each permission of one grantee on one name or prefix counts as one.
 pub const GRANTS_MAX: usize = 10_000;
 /// Maximum number of quotas in the access policy, of principals and of topic prefixes together.
 pub const QUOTAS_MAX: usize = 10_000;

@@ -10,7 +10,6 @@ use trunkline_api::method::Unary;
 use trunkline_api::{Code, Status, status};
 use trunkline_kafka_wire::messages::Broker;
 use trunkline_rpc::{CallContext, Process, Router};
-use trunkline_types::TopicName;
 use trunkline_types::access::Permission;
 
 use crate::error::{Failure, Operation};
@@ -118,9 +117,9 @@ impl Call {
         result
     }
 
-    /// Returns whether the client has `permission` on `topic`.
-    pub(crate) fn allows(&self, permission: Permission, topic: &TopicName) -> bool {
-        self.backend.router.allows(&self.context.caller, permission, topic)
+    /// Returns whether the client has `permission` on the topic or consumer group `name`.
+    pub(crate) fn allows(&self, permission: Permission, name: &str) -> bool {
+        self.backend.router.allows(&self.context.caller, permission, name)
     }
 
     /// Converts an error that the response will report, and keeps it for the audit log.

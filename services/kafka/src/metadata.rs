@@ -18,7 +18,8 @@ use crate::topics::{self, LOOKUP_TIMEOUT, Topics};
 
 /// The codes of Kafka's ACL operations that each permission allows (KIP-430). All include DESCRIBE (8) and
 /// DESCRIBE_CONFIGS (10).
-const OPERATIONS: [(Permission, &[u8]); 3] = [
+const OPERATIONS: [(Permission, &[u8]); 4] = [
+    (Permission::Monitor, &[8, 10]),
     (Permission::Consume, &[3, 8, 10]),
     (Permission::Push, &[4, 8, 10]),
     (Permission::Manage, &[5, 6, 7, 8, 10, 11]),
@@ -132,6 +133,6 @@ fn existing(call: &Call, name: String, partitions: u32) -> TopicMetadata {
 /// Returns the client's operations on a topic, with one bit for each.
 fn operations(call: &Call, name: &str) -> i32 {
     let Ok(name) = TopicName::new(name) else { return 0 };
-    let allowed = OPERATIONS.into_iter().filter(|(permission, _)| call.allows(*permission, &name));
+    let allowed = OPERATIONS.into_iter().filter(|(permission, _)| call.allows(*permission, name.as_str()));
     allowed.flat_map(|(_, codes)| codes).fold(0, |bits, code| bits | (1_i32 << *code))
 }

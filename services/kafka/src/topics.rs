@@ -200,14 +200,14 @@ fn visible_name(call: &Call, name: &str) -> Result<(), Status> {
     check_name(
         call,
         name,
-        &[Permission::Push, Permission::Consume, Permission::Manage],
+        &[Permission::Push, Permission::Consume, Permission::Manage, Permission::Monitor],
         "push, consume or manage",
     )
 }
 
 fn check_name(call: &Call, name: &str, any_of: &[Permission], described: &str) -> Result<(), Status> {
     let name = TopicName::new(name).map_err(|error| invalid("topic", error.to_string()))?;
-    if any_of.iter().any(|permission| call.allows(*permission, &name)) {
+    if any_of.iter().any(|permission| call.allows(*permission, name.as_str())) {
         return Ok(());
     }
     let client = &call.context.caller.authentication;

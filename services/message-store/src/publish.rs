@@ -35,7 +35,7 @@ pub(crate) fn publish(
     metrics.set_replication_lag(&replication);
     let producers = store.catalog.producers();
     let principals_at_producer_quota =
-        Vec::from_iter(producers.principals_at_quota().map(ToString::to_string));
+        Vec::from_iter(producers.principals_at_quota().into_iter().map(String::from));
     metrics.producers.set(i64::try_from(producers.count()).unwrap_or(i64::MAX));
     metrics
         .principals_at_producer_quota

@@ -1,7 +1,8 @@
 //! `BackupService`: reads topics for a backup, and restores them (docs/internals/adr/0021-a-backup-is-logical.md).
 //!
-//! Every call needs the admin permission and is idempotent. The calls look topics up at the voters, because the topic
-//! resolver hides a topic until its restore is complete. They count toward no quota.
+//! Reading needs the backup permission. Restoring needs admin, because it can name any principal as the owner of a webhook.
+//! Every call is idempotent. The calls look topics up at the voters, because the topic resolver hides a topic until its
+//! restore is complete. They count toward no quota.
 //!
 //! - `save` reads subscriptions, producer state and messages.
 //! - `restore` writes them to a new topic.
@@ -24,6 +25,7 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::services::BackupService;
 use trunkline_rpc::declaration::{new_subscription_target, target};
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs, Receiver, Responder};
+use trunkline_types::access::Permission;
 
 use self::offsets::OffsetCopier;
 use self::restore::Restorer;
@@ -98,23 +100,27 @@ fn restore_offsets_target(request: &v1::RestoreOffsetsRequest) -> String {
     format!("{} {}", target("topic", name_of(request.topic.as_ref())), target("consumer_group", name))
 }
 
+const fn reading<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::new(limits, Needs::Cluster(Permission::Backup), audit)
+}
+
 const fn admin<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
-    Declaration::new(limits, Needs::Admin, audit)
+    Declaration::new(limits, Needs::Cluster(Permission::Admin), audit)
 }
 
 impl BackupService for BackupServer {
     type Error = PopError;
 
     const LIST_SAVED_SUBSCRIPTIONS: Declaration<v1::ListSavedSubscriptionsRequest> =
-        admin(Limits::BULK_READ, Audit::Denials);
+        reading(Limits::BULK_READ, Audit::Denials);
     const LIST_SAVED_OFFSETS: Declaration<v1::ListSavedOffsetsRequest> =
-        admin(Limits::BULK_READ, Audit::Denials);
+        reading(Limits::BULK_READ, Audit::Denials);
     const LIST_SAVED_PRODUCERS: Declaration<v1::ListSavedProducersRequest> =
-        admin(Limits::BULK_READ, Audit::Denials);
+        reading(Limits::BULK_READ, Audit::Denials);
     const GET_TOPIC_RANGE: Declaration<v1::GetTopicRangeRequest> =
-        admin(Limits::SHORT, Audit::Target(|r| target("topic", name_of(r.topic.as_ref()))));
+        reading(Limits::SHORT, Audit::Target(|r| target("topic", name_of(r.topic.as_ref()))));
     const READ_SAVED_MESSAGES: Declaration<v1::ReadSavedMessagesRequest> =
-        admin(Limits::BULK_READ, Audit::Denials);
+        reading(Limits::BULK_READ, Audit::Denials);
     const BEGIN_RESTORE: Declaration<v1::BeginRestoreRequest> =
         admin(Limits::SHORT, Audit::Target(begin_restore_target));
     const RESTORE_SUBSCRIPTION: Declaration<v1::RestoreSubscriptionRequest> =
@@ -223,11 +229,8 @@ impl BackupService for BackupServer {
         responses: Responder<v1::RestoreLargeMessageResponse>,
     ) -> Result<(), PopError> {
         // The other calls are authorized one by one. This one lasts as long as its client takes to send the chunks.
-        let next_id = tokio::select! {
-            biased;
-            denied = self.access.admin_revoked(&context.caller) => return Err(denied),
-            next_id = self.restorer.large_message(&context, requests) => next_id?.0,
-        };
+        let restore = self.restorer.large_message(&context, requests);
+        let next_id = self.access.while_permitted(&context.caller, Permission::Admin, restore).await?.0;
         let sent = responses.send(&v1::RestoreLargeMessageResponse { next_id }).await;
         sent.map_err(|_| PopError::ClientDisconnected)
     }

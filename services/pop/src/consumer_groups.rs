@@ -23,6 +23,7 @@ use trunkline_rpc::{
 };
 use trunkline_runtime::Shutdown;
 use trunkline_types::ConsumerGroupName;
+use trunkline_types::access::Permission;
 use trunkline_types::limits::COORDINATED_BYTES_MAX;
 
 use self::listing::ListingHandler;
@@ -96,6 +97,14 @@ impl ConsumerGroupServer {
         self.access.check_consumer_group(caller, &name)?;
         Ok(name)
     }
+
+    /// Like [`Self::authorize`], for a call that only reads. The monitor permission also allows it.
+    fn authorize_reading(&self, caller: &Caller, name: &str) -> Result<ConsumerGroupName, PopError> {
+        if self.access.is_monitor(caller) {
+            return validate::consumer_group("consumer_group", name);
+        }
+        self.authorize(caller, name)
+    }
 }
 
 fn reset_target(request: &v1::ResetOffsetsRequest) -> String {
@@ -116,6 +125,14 @@ const fn group<Q>(limits: Limits, audit: Audit<Q>) -> Declaration<Q> {
     Declaration::new(limits, Needs::GROUP, audit)
 }
 
+const fn reading<Q>() -> Declaration<Q> {
+    Declaration::new(
+        Limits::BULK_READ,
+        Needs::OneOf(&[Permission::Group, Permission::Monitor]),
+        Audit::Denials,
+    )
+}
+
 impl ConsumerGroupService for ConsumerGroupServer {
     type Error = PopError;
 
@@ -129,15 +146,13 @@ impl ConsumerGroupService for ConsumerGroupServer {
     const LEAVE_CONSUMER_GROUP: Declaration<v1::LeaveConsumerGroupRequest> =
         Declaration::without_cost(Limits::SHORT, Needs::GROUP, Audit::Denials);
     const COMMIT_OFFSETS: Declaration<v1::CommitOffsetsRequest> = group(Limits::SHORT, Audit::Denials);
-    const GET_OFFSETS: Declaration<v1::GetOffsetsRequest> = group(Limits::BULK_READ, Audit::Denials);
+    const GET_OFFSETS: Declaration<v1::GetOffsetsRequest> = reading();
     const RESET_OFFSETS: Declaration<v1::ResetOffsetsRequest> =
         group(Limits::SHORT, Audit::Target(reset_target));
     const DELETE_OFFSETS: Declaration<v1::DeleteOffsetsRequest> =
         group(Limits::SHORT, Audit::Target(delete_offsets_target));
-    const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> =
-        group(Limits::BULK_READ, Audit::Denials);
-    const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> =
-        group(Limits::BULK_READ, Audit::Denials);
+    const GET_CONSUMER_GROUP: Declaration<v1::GetConsumerGroupRequest> = reading();
+    const LIST_CONSUMER_GROUPS: Declaration<v1::ListConsumerGroupsRequest> = reading();
     const DELETE_CONSUMER_GROUP: Declaration<v1::DeleteConsumerGroupRequest> =
         group(Limits::SHORT, Audit::Target(|r| target("consumer_group", &r.consumer_group)));
 
@@ -208,7 +223,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
         context: CallContext,
         request: v1::GetOffsetsRequest,
     ) -> Result<v1::GetOffsetsResponse, PopError> {
-        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        let name = self.authorize_reading(&context.caller, &request.consumer_group)?;
         self.offsets.get(&context.caller, &name, request, deadline(&context)).await
     }
 
@@ -235,7 +250,7 @@ impl ConsumerGroupService for ConsumerGroupServer {
         context: CallContext,
         request: v1::GetConsumerGroupRequest,
     ) -> Result<v1::GetConsumerGroupResponse, PopError> {
-        let name = self.authorize(&context.caller, &request.consumer_group)?;
+        let name = self.authorize_reading(&context.caller, &request.consumer_group)?;
         self.listings.get(name, deadline(&context)).await
     }
 

@@ -52,8 +52,7 @@ impl LogServer {
 
     /// Checks that `caller` has any permission on `topic`.
     fn check_visible(&self, caller: &Caller, topic: &TopicName) -> Result<(), AccessError> {
-        let check = |permission| self.access.check(caller, permission, topic);
-        check(Permission::Push).or_else(|_| check(Permission::Manage)).or_else(|_| check(Permission::Consume))
+        self.access.check_visible(caller, &[Permission::Push, Permission::Manage], topic)
     }
 }
 

@@ -96,8 +96,11 @@ impl PopService for PopServer {
     const POP: Declaration<v1::PopRequest> = Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
     const CONSUME: Declaration<v1::ConsumeRequest> =
         Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
-    const FETCH: Declaration<v1::FetchRequest> =
-        Declaration::new(Limits::POLL, Needs::CONSUME, Audit::Denials);
+    const FETCH: Declaration<v1::FetchRequest> = Declaration::new(
+        Limits::POLL,
+        Needs::OneOf(&[Permission::Consume, Permission::Backup]),
+        Audit::Denials,
+    );
     const READ: Declaration<v1::ReadRequest> =
         Declaration::new(Limits::new(CallClass::Poll, Backpressure::Discard), Needs::CONSUME, Audit::Denials);
     const GET_KEY: Declaration<v1::GetKeyRequest> =
@@ -107,7 +110,7 @@ impl PopService for PopServer {
     const RELEASE: Declaration<v1::ReleaseRequest> = on_deliveries!();
     const EXTEND_DEADLINE: Declaration<v1::ExtendDeadlineRequest> = on_deliveries!();
     const GET_SUBSCRIPTION: Declaration<v1::GetSubscriptionRequest> =
-        Declaration::new(Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials);
+        Declaration::new(Limits::SHORT, Needs::SUBSCRIPTION_VIEW, Audit::Denials);
     const LIST_SUBSCRIPTIONS: Declaration<v1::ListSubscriptionsRequest> =
         Declaration::new(Limits::BULK_READ, Needs::Handler, Audit::Denials);
     const GET_HISTORY: Declaration<v1::GetHistoryRequest> =
@@ -269,10 +272,7 @@ impl PopService for PopServer {
         request: v1::GetSubscriptionRequest,
     ) -> Result<v1::GetSubscriptionResponse, PopError> {
         let (caller, deadline) = (&context.caller, validate::deadline(&context));
-        let check = |topic: &TopicName| {
-            let check = |permission| self.access.check(caller, permission, topic);
-            check(Permission::Manage).or_else(|_| check(Permission::Consume))
-        };
+        let check = |topic: &TopicName| self.access.check_visible(caller, &[Permission::Manage], topic);
         if !request.topic.is_empty() || !request.consumer.starts_with(ConsumerName::GLOBAL_MARKER) {
             let (topic, consumer) =
                 (validate::topic(&request.topic)?, validate::consumer(&request.consumer)?);
@@ -281,7 +281,7 @@ impl PopService for PopServer {
         }
         let consumer = validate::consumer(&request.consumer)?;
         // A caller without any grant must not learn which names exist.
-        self.access.listable_prefixes(caller)?;
+        self.access.subscription_topics(caller)?;
         let stored = self.subscriptions.find_global(&consumer, deadline).await?;
         let topic = validate::topic(&stored.topic)?;
         check(&topic)
@@ -299,7 +299,7 @@ impl PopService for PopServer {
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
         let (size, after) = validate::page(&request)?;
         let list = ListQuery {
-            prefixes: &self.access.listable_prefixes(&context.caller)?,
+            patterns: &self.access.subscription_topics(&context.caller)?,
             topic: &request.topic,
             consumer: &request.consumer,
             size,
@@ -321,14 +321,11 @@ impl PopService for PopServer {
     ) -> Result<v1::GetHistoryResponse, PopError> {
         let caller = &context.caller;
         if let Some(topic) = validate::optional_names(&request.topic, &request.consumer)? {
-            let check = |permission| self.access.check(caller, permission, &topic);
-            check(Permission::Push)
-                .or_else(|_| check(Permission::Manage))
-                .or_else(|_| check(Permission::Consume))?;
+            self.access.check_visible(caller, &[Permission::Push, Permission::Manage], &topic)?;
         }
         let query = HistoryQuery {
-            traffic_prefixes: &self.access.visible_prefixes(caller),
-            lag_prefixes: &self.access.listable_prefixes(caller)?,
+            traffic_topics: &self.access.visible_topics(caller),
+            lag_topics: &self.access.subscription_topics(caller)?,
             topic: &request.topic,
             consumer: &request.consumer,
         };

@@ -22,7 +22,7 @@ use trunkline_cluster::topics::{CreationLocks, Reach, TopicResolver};
 use trunkline_delivery::position::History;
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Caller, trace};
-use trunkline_types::access::{PROBE_TOPIC_PREFIX, Permission, TopicPrefix};
+use trunkline_types::access::{NamePattern, PROBE_TOPIC_PREFIX, Permission, TopicPrefix};
 use trunkline_types::limits::DEADLINE_DEFAULT;
 use trunkline_types::{ConsumerName, GroupId, MessageId, PartitionedId, TopicId, TopicName};
 use trunkline_wire::internal::{DispatchStatus, StoredSubscription};
@@ -72,8 +72,8 @@ pub(crate) struct SubscriptionHandler {
 
 /// A validated ListSubscriptions request.
 pub(crate) struct ListQuery<'a> {
-    /// Lists only topics with these prefixes. They are sorted, and none starts with another.
-    pub(crate) prefixes: &'a [String],
+    /// Lists only topics that match one of these. They are sorted, and no name matches two.
+    pub(crate) patterns: &'a [NamePattern],
     /// If not empty, lists only subscriptions of this topic.
     pub(crate) topic: &'a str,
     /// If not empty, lists only subscriptions of this consumer.
@@ -98,7 +98,7 @@ impl ListQuery<'_> {
         };
         let is_hidden =
             self.by_severity && lag.topic.starts_with(PROBE_TOPIC_PREFIX) && !has_part(self.topic, "probe");
-        self.prefixes.iter().any(|prefix| lag.topic.starts_with(prefix.as_str()))
+        self.patterns.iter().any(|pattern| pattern.matches(&lag.topic))
             && is_wanted(&lag.topic, self.topic)
             && is_wanted(&lag.consumer, self.consumer)
             && !is_hidden
@@ -148,8 +148,9 @@ impl SubscriptionHandler {
     ) -> Result<v1::SubscribeResponse, PopError> {
         let options = StoredOptions::from(requested.all().clone());
         let dead_letter_topic = options.dead_letter_topic();
-        let may_push =
-            dead_letter_topic.as_ref().map_or(Ok(()), |to| self.access.check_copy(caller, name, to));
+        let may_push = dead_letter_topic
+            .as_ref()
+            .map_or(Ok(()), |to| self.access.check_dead_letter_policy(caller, name, to));
         let quotas = self.quotas(name);
         // A call that is rejected below must not have created the topic.
         let found = if may_push.is_ok() && quotas.is_empty() && !require_topic {
@@ -470,11 +471,12 @@ impl SubscriptionHandler {
         list: ListQuery<'_>,
         deadline: Instant,
     ) -> Result<v1::ListSubscriptionsResponse, PopError> {
-        let ListQuery { prefixes, topic, consumer, size, after, with_status, .. } = list;
+        let ListQuery { patterns, topic, consumer, size, after, with_status, .. } = list;
         let mut all = Vec::new();
-        for prefix in prefixes.iter().filter(|prefix| topic.is_empty() || topic.starts_with(prefix.as_str()))
-        {
-            let is_on_earlier_page = *prefix < after.0 && !after.0.starts_with(prefix.as_str());
+        for pattern in patterns.iter().filter(|pattern| topic.is_empty() || pattern.matches(topic)) {
+            let prefix = pattern.prefix.as_str();
+            let topic = if pattern.exact { prefix } else { topic };
+            let is_on_earlier_page = prefix < after.0.as_str() && !pattern.matches(&after.0);
             // Request one more, to find out whether there is another page.
             if !is_on_earlier_page && all.len() <= size {
                 all.extend(

@@ -108,7 +108,7 @@ impl Webhooks {
         topic: &TopicName,
         webhook: &v1::Webhook,
     ) -> Result<(), PopError> {
-        self.access.check(caller, Permission::Consume, topic)?;
+        self.access.check_as_owner(caller, Permission::Consume, topic)?;
         self.check_destination(webhook).map(drop)
     }
 

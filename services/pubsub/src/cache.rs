@@ -1,6 +1,7 @@
 //! A cache of the settings of topics or subscriptions, which saves a lookup for each call on messages.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -41,6 +42,8 @@ struct State<V> {
 #[derive(Clone, Debug)]
 struct Entry<V> {
     value: V,
+    /// A hash of the identity groups with which the lookup was made. A token with others may lack the permission.
+    identity_groups: u64,
     epoch: u64,
     expires_at: Instant,
 }
@@ -60,12 +63,14 @@ impl<V: Clone> Cache<V> {
         lookup: impl Future<Output = Result<V, Status>>,
     ) -> Result<V, Status> {
         let principal = caller.authentication.to_string();
+        let identity_groups = BuildHasherDefault::<DefaultHasher>::default()
+            .hash_one(caller.principal().map(|principal| principal.identity_groups()));
         let (cached, epoch, changed_in) = {
             let mut state = self.state();
             let cached = state.entries.get_mut(&principal).and_then(|own| own.get(name).cloned());
             (cached, state.epoch, state.changes.peek(name).copied().unwrap_or(0))
         };
-        let result = match cached {
+        let result = match cached.filter(|entry| entry.identity_groups == identity_groups) {
             Some(entry) if entry.epoch >= changed_in && entry.expires_at > Instant::now() => {
                 return Ok(entry.value);
             }
@@ -77,9 +82,11 @@ impl<V: Clone> Cache<V> {
         };
         let expires_at = Instant::now() + TIME_TO_LIVE;
         match &result {
-            Ok(value) => {
-                self.state().insert(principal, name, Entry { value: value.clone(), epoch, expires_at })
-            }
+            Ok(value) => self.state().insert(
+                principal,
+                name,
+                Entry { value: value.clone(), identity_groups, epoch, expires_at },
+            ),
             Err(_) => self.state().remove(&principal, name),
         }
         result
@@ -134,6 +141,7 @@ mod tests {
     use std::future::{pending, ready};
 
     use trunkline_rpc::Authentication;
+    use trunkline_types::access::Principal;
 
     use super::*;
 
@@ -177,6 +185,15 @@ mod tests {
         for (name, found, expected) in [("other", 2, 1), ("name", 2, 2), ("name", 3, 2)] {
             assert_eq!(cache.get(&caller, name, ready(Ok(found))).await.unwrap(), expected, "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn tokens_with_other_identity_groups_do_not_share_entries() {
+        let (cache, alone) = (Cache::new(), Principal::new("corp:a".parse().unwrap(), false));
+        let member = alone.with_identity_groups(["group:corp:ops".parse().unwrap()].into());
+        let [member, alone] = [member, alone].map(|one| Caller::new(Authentication::Principal(one.into())));
+        cache.get(&member, "name", ready(Ok(1))).await.unwrap();
+        assert!(cache.get(&alone, "name", ready(Err(Status::permission_denied("")))).await.is_err());
     }
 
     #[tokio::test]

@@ -145,7 +145,7 @@ pub fn pop_methods(options: &Options, public: Router, process: Process, registry
         iam_policy::TEST_IAM_PERMISSIONS => permissions.test, Limits::SHORT, Needs::Handler, Audit::Denials;
         publisher::LIST_TOPIC_SUBSCRIPTIONS => subscriptions.list_of_topic, Limits::SHORT, Needs::Handler,
             Audit::Denials;
-        subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Needs::CONSUME_OR_MANAGE, Audit::Denials;
+        subscriber::GET_SUBSCRIPTION => subscriptions.get, Limits::SHORT, Needs::SUBSCRIPTION_VIEW, Audit::Denials;
         subscriber::LIST_SUBSCRIPTIONS => subscriptions.list, Limits::BULK_READ, Needs::Handler, Audit::Denials;
         subscriber::CREATE_SUBSCRIPTION => subscriptions.create, Limits::SHORT, Needs::CONSUME,
             Audit::Target(|r| target("name", &r.name));

@@ -93,7 +93,7 @@ impl Native {
 
     /// Returns whether `caller` has `permission` on `topic`.
     pub(crate) fn allows(&self, caller: &Caller, permission: Permission, topic: &TopicName) -> bool {
-        self.router.allows(caller, permission, topic)
+        self.router.allows(caller, permission, topic.as_str())
     }
 
     /// Opens a stream as the caller of `context`. Dropping the receiver cancels it. Its errors are not [translated](translate).

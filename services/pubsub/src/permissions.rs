@@ -7,14 +7,14 @@ use trunkline_api::status::invalid;
 use trunkline_api::{Code, Status};
 use trunkline_rpc::{CallContext, Caller};
 use trunkline_types::TopicName;
-use trunkline_types::access::Permission::{self, Consume, Manage, Push};
+use trunkline_types::access::Permission::{self, Consume, Manage, Monitor, Push};
 
 use crate::subscriptions::Subscriptions;
 
 /// Google's permissions on a kind of resource, each with the native permissions of which the caller needs one.
 type Table = &'static [(&'static str, &'static [Permission])];
 
-const ANY: &[Permission] = &[Push, Consume, Manage];
+const ANY: &[Permission] = &[Push, Consume, Manage, Monitor];
 const ON_TOPIC: Table = &[
     ("pubsub.topics.get", ANY),
     ("pubsub.topics.publish", &[Push]),
@@ -23,7 +23,7 @@ const ON_TOPIC: Table = &[
     ("pubsub.topics.delete", &[Manage]),
 ];
 const ON_SUBSCRIPTION: Table = &[
-    ("pubsub.subscriptions.get", &[Consume, Manage]),
+    ("pubsub.subscriptions.get", &[Consume, Manage, Monitor]),
     ("pubsub.subscriptions.consume", &[Consume]),
     ("pubsub.subscriptions.update", &[Manage]),
     ("pubsub.subscriptions.delete", &[Manage]),

@@ -20,7 +20,7 @@ use trunkline_ports::services::TopicService;
 use trunkline_rpc::declaration::target;
 use trunkline_rpc::{Audit, CallContext, Declaration, Limits, Needs};
 use trunkline_runtime::respond_by;
-use trunkline_types::access::Permission;
+use trunkline_types::access::{AccessPolicy, NamePattern, Permission};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PARTITIONS_MAX};
 use trunkline_types::{GroupId, TopicId, TopicName};
 use trunkline_wire::internal::OrderListTopicsResponse;
@@ -40,20 +40,30 @@ const TOKEN_VERSION: char = '1';
 pub(crate) struct TopicHandlers(pub(crate) Arc<PushContext>);
 
 impl TopicHandlers {
-    /// Returns, from each ordering group, up to `size` topics whose names have `prefix` and sort after `after`.
+    /// Returns, from each ordering group, up to `size` topics whose names match `pattern` and sort after `after`.
     async fn list_groups(
         &self,
-        prefix: &str,
+        pattern: &NamePattern,
         after: &str,
         size: usize,
         consistent: bool,
         deadline: Instant,
     ) -> Result<Vec<OrderListTopicsResponse>, Status> {
-        let limit = u32::try_from(size).unwrap_or(u32::MAX);
+        // A name sorts before all others that start with it.
+        let limit = if pattern.exact { 1 } else { u32::try_from(size).unwrap_or(u32::MAX) };
         let groups = (0..self.0.node.map().ordering_groups).map(GroupId::ordering);
         let client = self.0.topics.client();
-        let requests = groups.map(|group| client.list(group, prefix, after, limit, consistent, deadline));
-        stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX).try_collect().await
+        let requests =
+            groups.map(|group| client.list(group, &pattern.prefix, after, limit, consistent, deadline));
+        let mut parts: Vec<OrderListTopicsResponse> =
+            stream::iter(requests).buffer_unordered(CONCURRENT_GROUPS_MAX).try_collect().await?;
+        if pattern.exact {
+            for part in &mut parts {
+                part.topics.retain(|topic| pattern.matches(&topic.name));
+                part.more = false;
+            }
+        }
+        Ok(parts)
     }
 }
 
@@ -97,7 +107,7 @@ impl TopicService for TopicHandlers {
         let size = validate::page_size(request.page_size)?;
         validate::prefix(&request.prefix)?;
         let after = parse_page_token(&request.page_token)?;
-        let visible = self.0.authorizer.visible_prefixes(&call.caller);
+        let visible = self.0.authorizer.visible(&call.caller, AccessPolicy::visible_topics);
         if visible.is_empty() {
             let caller = &call.caller.authentication;
             return Err(permission_denied(format!(
@@ -105,9 +115,9 @@ impl TopicService for TopicHandlers {
             )));
         }
         let (until, mut parts) = (respond_by(call.deadline), Vec::new());
-        // The prefixes are sorted and do not overlap, so each has only names that sort after those of the previous one.
-        for prefix in prefixes_to_list(&visible, &request.prefix, &after) {
-            parts.extend(self.list_groups(prefix, &after, size, request.consistent, until).await?);
+        // The patterns are sorted and do not overlap, so each has only names that sort after those of the previous one.
+        for pattern in patterns_to_list(visible, &request.prefix, &after) {
+            parts.extend(self.list_groups(&pattern, &after, size, request.consistent, until).await?);
             let count: usize = parts.iter().map(|part| part.topics.len()).sum();
             if count > size || parts.iter().any(|part| part.more) {
                 break;
@@ -151,13 +161,8 @@ impl TopicService for TopicHandlers {
     ) -> Result<GetTopicResponse, Status> {
         let _call = self.0.admission.enter()?;
         let (name, until) = (validate::topic(request.topic)?, respond_by(call.deadline));
-        if !self
-            .0
-            .authorizer
-            .visible_prefixes(&call.caller)
-            .iter()
-            .any(|prefix| name.as_str().starts_with(prefix))
-        {
+        let visible = self.0.authorizer.visible(&call.caller, AccessPolicy::visible_topics);
+        if !visible.iter().any(|pattern| pattern.matches(name.as_str())) {
             return Err(permission_denied(format!(
                 "{} does not have the push, consume or manage permission on topic {name}; see `trunkline acl grant`",
                 call.caller.authentication
@@ -249,17 +254,19 @@ fn missing_topic() -> Status {
     Status::internal("malformed message: topic")
 }
 
-/// Narrows the `visible` prefixes to the names that start with `requested`, and skips those whose names all sort before
+/// Narrows the `visible` patterns to the names that start with `requested`, and skips those whose names all sort before
 /// `after`.
-fn prefixes_to_list<'a>(visible: &'a [String], requested: &'a str, after: &str) -> Vec<&'a str> {
-    let narrowed = visible.iter().filter_map(|prefix| {
-        if prefix.starts_with(requested) {
-            Some(prefix.as_str())
+fn patterns_to_list(visible: Vec<NamePattern>, requested: &str, after: &str) -> Vec<NamePattern> {
+    let narrowed = visible.into_iter().filter_map(|pattern| {
+        if pattern.prefix.starts_with(requested) {
+            Some(pattern)
         } else {
-            requested.starts_with(prefix).then_some(requested)
+            pattern.matches(requested).then(|| NamePattern { prefix: requested.to_owned(), exact: false })
         }
     });
-    narrowed.filter(|&prefix| after < prefix || after.starts_with(prefix)).collect()
+    narrowed
+        .filter(|pattern| after < pattern.prefix.as_str() || (!pattern.exact && pattern.matches(after)))
+        .collect()
 }
 
 /// Merges the groups' responses into one page of at most `size` topics.

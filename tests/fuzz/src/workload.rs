@@ -436,15 +436,19 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
 
 /// Returns samples of the other calls that the workload does not make: those that create the cluster map or change its
 /// policy, copies of an index and of a log, and a measurement of stored bytes.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 14] {
     let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
     let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
     let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
     let mut founded = map.clone();
     founded.nodes.push(new.clone());
     let (shop, push) = ("shop", [i32::from(internal::Permission::Push)]);
-    let grant =
-        internal::GrantRequest { principal: shop.into(), permissions: push.into(), prefix: TOPIC.into() };
+    let grant = internal::GrantRequest {
+        principal: shop.into(),
+        permissions: push.into(),
+        prefix: TOPIC.into(),
+        exact: true,
+    };
     let revoke = internal::RevokeRequest { principal: shop.into(), all: true, ..Default::default() };
     let limit = Some(internal::LimitUpdate { value: Some(1 << 20) });
     let traffic =
@@ -475,6 +479,7 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
         call(&admin, access_service::GRANT, &grant),
         call(&admin, access_service::REVOKE, &revoke),
         call(&admin, access_service::LIST_GRANTS, &internal::ListGrantsRequest { principal: shop.into() }),
+        call(&admin, access_service::DESCRIBE_CALLER, &internal::DescribeCallerRequest {}),
         call(&admin, access_service::SET_PRINCIPAL_QUOTA, &traffic),
         call(&admin, access_service::SET_PREFIX_QUOTA, &topics),
         call(&admin, node_service::AWAIT_POLICY, &internal::AwaitPolicyRequest { version: 0 }),

@@ -182,8 +182,8 @@ impl Cluster for RemoteCluster {
         }
         for (principal, grants) in &policy.grants {
             for grant in grants {
-                let AccessGrant { principal, permission, prefix } = AccessGrant::new(principal, grant);
-                let request = GrantRequest { principal, permissions: vec![permission], prefix };
+                let AccessGrant { principal, permission, prefix, exact } = AccessGrant::new(principal, grant);
+                let request = GrantRequest { principal, permissions: vec![permission], prefix, exact };
                 self.call_admin(access_service::GRANT, &request).await?;
             }
         }
@@ -297,7 +297,11 @@ impl Cluster for RemoteCluster {
 fn decode_policy(grants: &ListGrantsResponse, quotas: &ListQuotasResponse) -> Option<AccessPolicy> {
     let mut policy = AccessPolicy { version: grants.policy_version, ..AccessPolicy::default() };
     for listed in &grants.grants {
-        let grant = Grant { permission: permission(listed.permission)?, prefix: listed.prefix.parse().ok()? };
+        let grant = Grant {
+            permission: permission(listed.permission)?,
+            prefix: listed.prefix.parse().ok()?,
+            exact: listed.exact,
+        };
         policy.grants.entry(listed.principal.parse().ok()?).or_default().insert(grant);
     }
     for listed in &quotas.principals {

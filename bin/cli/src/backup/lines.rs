@@ -21,7 +21,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline import orders-copy --from orders.jsonl
   trunkline export orders | gzip >orders.jsonl.gz
 
-The first line has the topic's options and ID ranges, and each further line has one message, partition by partition. Subscriptions are not included. Both commands need the admin permission.";
+The first line has the topic's options and ID ranges, and each further line has one message, partition by partition. Subscriptions are not included. An export needs the backup permission, and an import needs admin.";
 
 /// The arguments of `trunkline export`.
 #[derive(Clone, Debug, clap::Args)]

@@ -34,7 +34,7 @@ fn changed() -> AccessChangeResponse {
 }
 
 fn push_everywhere() -> AccessGrant {
-    AccessGrant { principal: "shop".to_owned(), permission: Permission::Push.into(), prefix: String::new() }
+    AccessGrant { principal: "shop".to_owned(), permission: Permission::Push.into(), ..Default::default() }
 }
 
 #[tokio::test(start_paused = true)]
@@ -46,6 +46,10 @@ async fn ambiguous_commands_are_rejected() {
         "acl grant shop push --prefix a.*",
         "acl grant shop push --prefix a. --all-topics",
         "acl grant shop group --prefix a. --all-groups",
+        "acl grant shop push --topic a --prefix a.",
+        "acl grant group:ops push --topic a",
+        "acl revoke shop --all --topic a",
+        "quota set --principal group:corp:ops --streams 1",
         "acl revoke shop",
         "acl revoke shop push --all",
         "acl revoke shop --all --prefix a.",
@@ -63,6 +67,9 @@ async fn ambiguous_commands_are_rejected() {
         "acl grant shop push",
         "acl revoke shop admin --prefix a.",
         "acl grant shop admin,push",
+        "acl grant shop monitor --topic a",
+        "acl grant shop group --topic a",
+        "acl grant shop consume --consumer-group a",
         "acl grant shop group",
         "acl grant shop consume,group --all-topics",
         "acl grant shop consume,group --all-groups",
@@ -82,7 +89,10 @@ async fn grant_notes_where_it_is_not_enforced() {
     let (request, out, err) =
         exchange("acl grant shop push,manage --prefix a.", access_service::GRANT, response).await;
     let permissions = vec![Permission::Push.into(), Permission::Manage.into()];
-    assert_eq!(request, GrantRequest { principal: "shop".to_owned(), permissions, prefix: "a.".to_owned() });
+    assert_eq!(
+        request,
+        GrantRequest { principal: "shop".to_owned(), permissions, prefix: "a.".to_owned(), exact: false }
+    );
     assert_eq!(out, "shop now has push, manage on the topics that start with \"a.\"\n");
     assert!(err.contains("not confirmed in sea") && err.contains("plaintext"), "{err}");
 }
@@ -104,6 +114,20 @@ async fn group_permission_names_consumer_groups() {
             "{flags}"
         );
         assert!(out.contains(text), "{out}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn grant_applies_to_one_name_or_to_the_cluster() {
+    for (flags, prefix, text) in [
+        ("push --topic a", "a", "push on the topic \"a\""),
+        ("group --consumer-group a", "a", "group on the consumer group \"a\""),
+        ("backup,operate", "", "backup, operate on the cluster"),
+    ] {
+        let args = format!("acl grant group:corp:/ops {flags}");
+        let (request, out, _) = exchange(&args, access_service::GRANT, changed()).await;
+        assert_eq!((request.prefix.as_str(), request.exact), (prefix, !prefix.is_empty()));
+        assert_eq!(out, format!("group:corp:/ops now has {text}\n"));
     }
 }
 
@@ -165,7 +189,7 @@ async fn lists_are_tables() {
     let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let grants = ListGrantsResponse { grants: vec![push_everywhere()], policy_version: 1, stale: true };
     let (_, out, err) = exchange("acl list", access_service::LIST_GRANTS, grants).await;
-    assert_eq!(words(&out), "PRINCIPAL PERMISSION PREFIX shop push (all topics)");
+    assert_eq!(words(&out), "PRINCIPAL PERMISSION APPLIES TO shop push (all topics)");
     assert!(err.contains("may be outdated"), "{err}");
     let quotas = ListQuotasResponse {
         principals: vec![PrincipalQuota { streams: Some(5), ..Default::default() }],

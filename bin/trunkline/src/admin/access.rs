@@ -14,20 +14,22 @@ use trunkline_api::{Status, status};
 use trunkline_cluster::storage_quotas::measure;
 use trunkline_ports::services::AccessService;
 use trunkline_rpc::declaration::{all_fields, target};
-use trunkline_rpc::{Audit, Authentication, CallContext, CallOptions, Declaration, Peer, TrafficClass};
+use trunkline_rpc::{
+    Audit, Authentication, CallContext, CallOptions, Declaration, Limits, Needs, Peer, TrafficClass,
+};
 use trunkline_runtime::respond_by;
 use trunkline_types::access::{
-    self, AccessPolicy, Grant, LimitChange, PolicyChange, PrincipalName, TopicPrefix,
+    self, AccessPolicy, Grant, Grantee, LimitChange, Permission, PolicyChange, PrincipalName, TopicPrefix,
 };
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::node_service::AWAIT_POLICY;
 use trunkline_wire::internal::{
-    AccessChangeResponse, AccessGrant, AwaitPolicyRequest, ChangePolicyRequest, GetPolicyRequest,
-    GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
-    MeasureStorageResponse, PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest,
-    SetPrincipalQuotaRequest,
+    AccessChangeResponse, AccessGrant, AwaitPolicyRequest, ChangePolicyRequest, DescribeCallerRequest,
+    DescribeCallerResponse, GetPolicyRequest, GrantRequest, LimitUpdate, ListGrantsRequest,
+    ListGrantsResponse, ListQuotasRequest, ListQuotasResponse, MeasureStorageResponse, PrefixQuota,
+    PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
 };
 
 use super::state::{AdminState, administrative};
@@ -42,33 +44,53 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the target of an audit record, such as `principal=alice permissions=manage,push prefix=a.`.
-fn grant_target(principal: &str, permissions: impl Iterator<Item: Debug>, prefix: &str) -> String {
+fn grant_target(
+    principal: &str,
+    permissions: impl Iterator<Item: Debug>,
+    prefix: &str,
+    exact: bool,
+) -> String {
     let names: BTreeSet<_> = permissions.map(|name| format!("{name:?}").to_lowercase()).collect();
     let names = Vec::from_iter(names).join(",");
-    format!("{} permissions={names} {}", target("principal", principal), target("prefix", prefix))
+    format!(
+        "{} permissions={names} {}",
+        target("principal", principal),
+        target(if exact { "name" } else { "prefix" }, prefix)
+    )
+}
+
+/// Returns the declaration of a method that lists a part of the policy. A backup contains all of it.
+const fn listing<Q>(audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::without_cost(Limits::SHORT, Needs::OneOf(&[Permission::Backup]), audit)
 }
 
 impl AccessService for AdminState {
     type Error = Status;
 
     const GRANT: Declaration<GrantRequest> =
-        administrative(Audit::Target(|r| grant_target(&r.principal, r.permissions(), &r.prefix)));
+        administrative(Audit::Target(|r| grant_target(&r.principal, r.permissions(), &r.prefix, r.exact)));
     const REVOKE: Declaration<RevokeRequest> = administrative(Audit::Target(|r| match r.all {
         true => format!("{} all", target("principal", &r.principal)),
-        false => grant_target(&r.principal, r.permissions(), &r.prefix),
+        false => grant_target(&r.principal, r.permissions(), &r.prefix, r.exact),
     }));
-    const LIST_GRANTS: Declaration<ListGrantsRequest> = administrative(Audit::Target(all_fields));
+    const LIST_GRANTS: Declaration<ListGrantsRequest> = listing(Audit::Target(all_fields));
     const SET_PRINCIPAL_QUOTA: Declaration<SetPrincipalQuotaRequest> =
         administrative(Audit::Target(all_fields));
     const SET_PREFIX_QUOTA: Declaration<SetPrefixQuotaRequest> = administrative(Audit::Target(all_fields));
-    const LIST_QUOTAS: Declaration<ListQuotasRequest> = administrative(Audit::Target(|_| String::new()));
+    const LIST_QUOTAS: Declaration<ListQuotasRequest> = listing(Audit::Target(|_| String::new()));
+    // Tenants can call this method. Its requests must not use up the memory for those of administrators.
+    const DESCRIBE_CALLER: Declaration<DescribeCallerRequest> = Declaration::without_cost(
+        Limits { message_bytes_max: 1_024, ..Limits::SHORT },
+        Needs::OneOf(Permission::ALL),
+        Audit::Denials,
+    );
 
     async fn grant(
         &self,
         context: CallContext,
         request: GrantRequest,
     ) -> Result<AccessChangeResponse, Status> {
-        let grants = grants(&request.permissions, &request.prefix)?;
+        let grants = grants(&request.permissions, &request.prefix, request.exact)?;
         submit(self, &context, PolicyChange::Grant(parse("principal", &request.principal)?, grants)).await
     }
 
@@ -85,13 +107,36 @@ impl AccessService for AdminState {
         context: CallContext,
         request: ListGrantsRequest,
     ) -> Result<ListGrantsResponse, Status> {
-        let only = optional_principal(&request.principal)?;
+        let only: Option<Grantee> =
+            (!request.principal.is_empty()).then(|| parse("principal", &request.principal)).transpose()?;
         let (policy, stale) = read(self, &context).await;
         let selected =
             policy.grants.iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == *name));
         let grants =
             selected.flat_map(|(name, grants)| grants.iter().map(move |grant| AccessGrant::new(name, grant)));
         Ok(ListGrantsResponse { grants: grants.collect(), policy_version: policy.version, stale })
+    }
+
+    async fn describe_caller(
+        &self,
+        context: CallContext,
+        _: DescribeCallerRequest,
+    ) -> Result<DescribeCallerResponse, Status> {
+        let Some(principal) = context.caller.principal() else {
+            return Ok(DescribeCallerResponse::default());
+        };
+        let map = self.map.borrow().clone();
+        let grants = map
+            .policy
+            .grants_of(principal)
+            .map(|(grantee, grant)| AccessGrant::new(grantee, grant))
+            .collect();
+        Ok(DescribeCallerResponse {
+            principal: principal.name().to_string(),
+            superuser: principal.is_superuser(),
+            identity_groups: principal.identity_groups().iter().map(Grantee::to_string).collect(),
+            grants,
+        })
     }
 
     async fn set_principal_quota(
@@ -218,11 +263,14 @@ fn optional_principal(name: &str) -> Result<Option<PrincipalName>, Status> {
     (!name.is_empty()).then(|| parse("principal", name)).transpose()
 }
 
-fn grants(permissions: &[i32], prefix: &str) -> Result<BTreeSet<Grant>, Status> {
+fn grants(permissions: &[i32], prefix: &str, exact: bool) -> Result<BTreeSet<Grant>, Status> {
     let prefix: TopicPrefix = parse("prefix", prefix)?;
     let grant = |&number: &i32| match permission(number) {
-        Some(permission) => Ok(Grant { permission, prefix: prefix.clone() }),
-        None => Err(status::invalid("permissions", "must be push, consume, manage or admin")),
+        Some(permission) => Ok(Grant { permission, prefix: prefix.clone(), exact }),
+        None => Err(status::invalid(
+            "permissions",
+            "must be push, consume, manage, group, monitor, backup, operate or admin",
+        )),
     };
     permissions.iter().map(grant).collect()
 }
@@ -230,9 +278,12 @@ fn grants(permissions: &[i32], prefix: &str) -> Result<BTreeSet<Grant>, Status> 
 fn revocation(request: &RevokeRequest) -> Result<PolicyChange, Status> {
     let principal = parse("principal", &request.principal)?;
     if !request.all {
-        return Ok(PolicyChange::Revoke(principal, grants(&request.permissions, &request.prefix)?));
+        return Ok(PolicyChange::Revoke(
+            principal,
+            grants(&request.permissions, &request.prefix, request.exact)?,
+        ));
     }
-    if !request.permissions.is_empty() || !request.prefix.is_empty() {
+    if !request.permissions.is_empty() || !request.prefix.is_empty() || request.exact {
         return Err(status::invalid("all", "must not be combined with permissions or a prefix"));
     }
     Ok(PolicyChange::RevokeAll(principal))

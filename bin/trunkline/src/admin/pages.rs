@@ -10,7 +10,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use trunkline_rpc::Authentication;
 use trunkline_transport::{Page, Pages, Wan};
-use trunkline_types::access::AccessPolicy;
+use trunkline_types::access::{AccessPolicy, NamePattern};
 
 use super::state::AdminState;
 
@@ -42,29 +42,33 @@ fn visible_series(text: String, viewer: &Authentication, policy: &AccessPolicy) 
         Authentication::Disabled => return text,
         Authentication::Principal(principal) if policy.allows_all_metrics(principal) => return text,
         Authentication::Principal(principal) => (
-            policy.visible_prefixes(principal),
-            policy.subscription_prefixes(principal),
-            policy.consumer_group_prefixes(principal),
+            policy.visible_topics(principal),
+            policy.subscription_topics(principal),
+            policy.visible_consumer_groups(principal),
         ),
         Authentication::Anonymous | Authentication::Node(_) => (Vec::new(), Vec::new(), Vec::new()),
     };
+    let covers = |patterns: &[NamePattern], name: &str| patterns.iter().any(|pattern| pattern.matches(name));
     let is_visible = |line: &str| {
         let consumer_group = label(line, "consumer_group");
-        let prefixes =
+        let patterns =
             if label(line, "consumer").or(consumer_group).is_some() { &subscriptions } else { &topics };
-        let name = label(line, "topic").or_else(|| label(line, "prefix"));
+        // The series of a prefix covers more topics than the one with that name.
+        let covers_prefix =
+            |prefix: &str| patterns.iter().any(|pattern| !pattern.exact && pattern.matches(prefix));
         label(line, "principal").is_none()
-            && consumer_group
-                .is_none_or(|name| consumer_groups.iter().any(|prefix| name.starts_with(*prefix)))
-            && name.is_none_or(|name| prefixes.iter().any(|prefix| name.starts_with(*prefix)))
+            && consumer_group.is_none_or(|name| covers(&consumer_groups, name))
+            && label(line, "topic").is_none_or(|name| covers(patterns, name))
+            && label(line, "prefix").is_none_or(covers_prefix)
     };
     text.split_inclusive('\n').filter(|line| is_visible(line)).collect()
 }
 
-/// Returns the value of the label `name` in one line of the OpenMetrics text format.
+/// Returns the value of the label `name` in one line of the OpenMetrics text format. A value can contain commas. One that
+/// contains a quote ends with the backslash before it, and so equals no name in a grant.
 fn label<'a>(line: &'a str, name: &str) -> Option<&'a str> {
-    let (_, labels) = line.split_once('{')?;
-    labels.split(',').find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\"")?.split('"').next())
+    let mut starts = line.match_indices(['{', ',']).map(|(at, _)| &line[at + 1..]);
+    starts.find_map(|pair| pair.strip_prefix(name)?.strip_prefix("=\"")?.split('"').next())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -143,7 +147,7 @@ mod tests {
         ];
         let mut policy = AccessPolicy::default();
         for (name, permission) in [("pusher", Permission::Push), ("reader", Permission::Consume)] {
-            let grant = Grant { permission, prefix: "shop.".parse().unwrap() };
+            let grant = Grant { permission, prefix: "shop.".parse().unwrap(), exact: false };
             policy.grants.insert(name.parse().unwrap(), [grant].into());
         }
         let principal = |name: &str, is_superuser| {
@@ -174,11 +178,32 @@ mod tests {
             "lag{topic=\"payroll\",consumer_group=\"app.a,topic=\"} 1\n",
         ];
         let grants = [(Permission::Consume, "shop."), (Permission::Group, "app."), (Permission::Push, "")]
-            .map(|(permission, prefix)| Grant { permission, prefix: prefix.parse().unwrap() });
+            .map(|(permission, prefix)| Grant { permission, prefix: prefix.parse().unwrap(), exact: false });
         let mut policy = AccessPolicy::default();
         policy.grants.insert("reader".parse().unwrap(), grants.into());
         let viewer = Authentication::Principal(Principal::new("reader".parse().unwrap(), false).into());
         assert_eq!(visible_series(lines.concat(), &viewer, &policy), lines[0]);
+    }
+
+    #[test]
+    fn exact_grant_shows_no_longer_name_and_no_prefix() {
+        let lines = [
+            "bytes{topic=\"shop\"} 1\n",
+            "lag{topic=\"shop\",consumer_group=\"shop\"} 1\n",
+            "lag{topic=\"shop\",consumer_group=\"shop,2\"} 1\n",
+            "lag{topic=\"shop\",consumer_group=\"shop\\\"2\"} 1\n",
+            "bytes{topic=\"shop2\"} 1\n",
+            "stored{prefix=\"shop\"} 1\n",
+        ];
+        let grants = [Permission::Consume, Permission::Group].map(|permission| Grant {
+            permission,
+            prefix: "shop".parse().unwrap(),
+            exact: true,
+        });
+        let mut policy = AccessPolicy::default();
+        policy.grants.insert("reader".parse().unwrap(), grants.into());
+        let viewer = Authentication::Principal(Principal::new("reader".parse().unwrap(), false).into());
+        assert_eq!(visible_series(lines.concat(), &viewer, &policy), lines[..2].concat());
     }
 
     #[test]

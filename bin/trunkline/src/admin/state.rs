@@ -8,6 +8,7 @@ use trunkline_api::Status;
 use trunkline_api::status::failed_precondition;
 use trunkline_rpc::{Audit, Declaration, Limits, Needs, Network};
 use trunkline_transport::Wan;
+use trunkline_types::access::Permission;
 use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId};
 
 use crate::environment::NodeSpec;
@@ -87,7 +88,18 @@ pub(super) fn rejected(why: impl std::fmt::Display) -> Status {
     failed_precondition("REFUSED", why.to_string())
 }
 
-/// Returns the declaration of a method of the admin listener, which accepts only administrators.
+/// Returns the declaration of a method of the admin listener that needs the admin permission.
 pub(super) const fn administrative<Q>(audit: Audit<Q>) -> Declaration<Q> {
     Declaration::new(Limits::SHORT, Needs::Listener, audit)
+}
+
+/// Like [`administrative`], for a method that changes nodes or datacenters. It must reveal no message, and change no grant.
+pub(super) const fn operating<Q>(audit: Audit<Q>) -> Declaration<Q> {
+    Declaration::without_cost(Limits::SHORT, Needs::OneOf(&[Permission::Operate]), audit)
+}
+
+/// Like [`administrative`], for a method that reports the state of the cluster. Only denials are audited, because monitors
+/// and the console call it every few seconds.
+pub(super) const fn monitoring<Q>() -> Declaration<Q> {
+    Declaration::without_cost(Limits::SHORT, Needs::OneOf(&[Permission::Monitor]), Audit::Denials)
 }

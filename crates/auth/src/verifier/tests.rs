@@ -99,6 +99,36 @@ fn external_subjects_have_their_own_namespace() {
 }
 
 #[test]
+fn identity_groups_come_from_the_configured_claims() {
+    let paths = ["groups", "realm_access.roles", "https://example.com/team", "resource_access.a.b.roles"];
+    let fixture = Fixture::with(Vec::new(), |options| {
+        options.issuers[0].groups_claims = paths.map(String::from).into()
+    });
+    let groups_of = |changes: Value| {
+        let principal = fixture.verify_corp(changes).unwrap().principal;
+        Vec::from_iter(principal.identity_groups().iter().map(Grantee::as_str)).join(" ")
+    };
+    for (changes, expected) in [
+        (json!({"roles": ["a"], "realm_access": ["a"]}), ""),
+        (json!({"groups": ["/a/b", "/a/b", "", "é", 7, ["c"]]}), "group:corp:/a/b"),
+        (json!({"groups": ["b"], "realm_access": {"roles": ["a"]}}), "group:corp:a group:corp:b"),
+        (json!({"https://example.com/team": "group:other:a"}), "group:corp:group:other:a"),
+        (json!({"resource_access": {"a.b": {"roles": ["c"]}}}), "group:corp:c"),
+    ] {
+        assert_eq!(groups_of(changes), expected);
+    }
+    let numbered = |count: usize| json!({"groups": Vec::from_iter((0..count).map(|n| n.to_string()))});
+    fixture.verify_corp(numbered(IDENTITY_GROUPS_MAX)).unwrap();
+    let error = fixture.verify_corp(numbered(IDENTITY_GROUPS_MAX + 1)).unwrap_err();
+    assert_eq!(error, TokenError::TooManyIdentityGroups(IDENTITY_GROUPS_MAX + 1));
+
+    let unconfigured = Fixture::new().verify_corp(json!({"groups": ["a"]})).unwrap();
+    assert!(unconfigured.principal.identity_groups().is_empty());
+    assert!(fixture.verifier.verify(&token(&fixture.own, "group:corp:a")).is_err());
+    assert!(fixture.verifier.certificate_principal("group:corp:a").is_err());
+}
+
+#[test]
 fn one_issuer_cannot_sign_for_another() {
     let fixture = Fixture::new();
     assert!(matches!(

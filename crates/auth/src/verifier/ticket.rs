@@ -5,6 +5,7 @@
 //!
 //! The format is `CLAIMS.SIGNATURE.CERTIFICATE[.INTERMEDIATE…]`, with each part in URL-safe base64.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use trunkline_tls::{NodeSignature, NodeTls};
 use trunkline_types::Role;
-use trunkline_types::access::{PrincipalName, TicketScope};
+use trunkline_types::access::{Grantee, PrincipalName, TicketScope};
 use trunkline_types::limits::TICKET_TTL_MAX;
 
 use super::{NOT_BEFORE_LEEWAY, TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
@@ -31,6 +32,7 @@ const UNKNOWN_KEY: TokenError =
 #[serde(deny_unknown_fields)]
 struct Claims {
     principal: PrincipalName,
+    identity_groups: BTreeSet<Grantee>,
     scope: TicketScope,
     /// In seconds since the Unix epoch.
     expires_at: u64,
@@ -87,7 +89,9 @@ impl VerifiedToken {
         let wanted = clock::now() + ttl.min(TICKET_TTL_MAX) + Duration::from_secs(1);
         let expires_at = unix_seconds(wanted.min(self.expires_at));
         let principal = self.principal.name().clone();
-        let claims = Claims { principal, scope, expires_at, token_key: self.key.fingerprint() };
+        let identity_groups = self.principal.identity_groups().clone();
+        let claims =
+            Claims { principal, identity_groups, scope, expires_at, token_key: self.key.fingerprint() };
         let claims = serde_json::to_vec(&claims).expect("the claims are plain data");
         let NodeSignature { bytes, chain } = signer.sign(&claims)?;
         let mut parts = vec![URL_SAFE_NO_PAD.encode(claims), URL_SAFE_NO_PAD.encode(bytes)];
@@ -109,7 +113,7 @@ impl TokenVerifier {
         if !tls.is_signed_by(Role::Pop, &claims, &signature) {
             return Err(TokenError::Ticket("is not signed by a pop server of this cluster"));
         }
-        let Claims { principal, scope, expires_at, token_key } =
+        let Claims { principal, identity_groups, scope, expires_at, token_key } =
             serde_json::from_slice(&claims).map_err(|_| malformed())?;
         if expires_at > unix_seconds(clock::now() + TICKET_TTL_MAX + NOT_BEFORE_LEEWAY) {
             return Err(TokenError::Ticket("lasts longer than an hour by this server's clock"));
@@ -119,7 +123,8 @@ impl TokenVerifier {
             return Err(EXPIRED);
         }
         let key = self.token_key_of(ticket, token_key)?;
-        let token = VerifiedToken { principal: self.principal(principal), expires_at, key };
+        let principal = Arc::new(self.principal(principal).with_identity_groups(identity_groups));
+        let token = VerifiedToken { principal, expires_at, key };
         let verified = VerifiedTicket { token, scope, signer: signature.chain, tls: tls.clone(), changes };
         verified.check().map(|()| verified)
     }

@@ -229,6 +229,20 @@ async fn repeated_restore_fails_once_the_topic_has_changed() {
 }
 
 #[tokio::test]
+async fn restore_grants_no_control_of_the_cluster() {
+    let (cluster, _, location) = backed_up().await;
+    let grant = |permission| Grant { permission, prefix: Default::default(), exact: false };
+    let grants = [Permission::Admin, Permission::Backup, Permission::Operate].map(grant);
+    cluster.policy.borrow_mut().grants.insert("job".parse().unwrap(), grants.into());
+    back_up(&cluster, &location).await.unwrap();
+
+    let target = FakeCluster::new(2);
+    let report = restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+    assert_eq!(report.withheld, ["the grant of admin on * to job", "the grant of operate on * to job"]);
+    assert_eq!(Vec::from_iter(&target.policy.borrow().grants["job"]), [&grant(Permission::Backup)]);
+}
+
+#[tokio::test]
 async fn restore_undoes_no_known_revocation() {
     let (cluster, _, location) = backed_up().await;
     let saved = cluster.policy.borrow().clone();

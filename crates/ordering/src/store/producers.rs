@@ -93,7 +93,9 @@ pub struct ProducerTracker {
     counts: Counts,
     /// See [`AccessPolicy::producer_quotas`].
     quotas: BTreeMap<ProducerOwner, (PrincipalName, u64)>,
-    /// The version of the policy from which `quotas` comes.
+    /// See [`AccessPolicy::unnamed_producer_quota`].
+    unnamed_quota: Option<u64>,
+    /// The version of the policy from which the quotas come.
     policy_version: u64,
 }
 
@@ -157,15 +159,26 @@ impl ProducerTracker {
     pub fn apply_policy(&mut self, policy: &AccessPolicy) {
         if policy.version != self.policy_version {
             (self.quotas, self.policy_version) = (policy.producer_quotas(), policy.version);
+            self.unnamed_quota = policy.unnamed_producer_quota();
         }
     }
 
-    /// Returns the principals that have used half of their quota, so that their new generated IDs are rejected.
-    pub fn principals_at_quota(&self) -> impl Iterator<Item = &PrincipalName> + '_ {
-        self.counts.by_owner.iter().filter_map(|(owner, count)| {
-            let (name, limit) = self.quotas.get(owner.as_ref()?)?;
+    /// Returns the name of a principal, as far as the policy has it, and its limit on producers.
+    fn quota(&self, owner: Option<ProducerOwner>) -> Option<(&str, u64)> {
+        match self.quotas.get(&owner?) {
+            Some((name, limit)) => Some((name.as_str(), *limit)),
+            None => self.unnamed_quota.map(|limit| ("a principal without grants of its own", limit)),
+        }
+    }
+
+    /// Returns the names of the principals that have used half of their quota, so that their new generated IDs are rejected.
+    /// One entry stands for all that the policy does not name.
+    pub fn principals_at_quota(&self) -> BTreeSet<&str> {
+        let full = self.counts.by_owner.iter().filter_map(|(owner, count)| {
+            let (name, limit) = self.quota(*owner)?;
             (*count >= limit / 2).then_some(name)
-        })
+        });
+        full.collect()
     }
 
     /// Notes that this store accepts a batch with these `runs`, unless that would exceed a limit on deduplication state.
@@ -250,12 +263,15 @@ impl ProducerTracker {
             return Err(ProducerLimitError::Redrives);
         }
         let owned = self.counts.by_owner.get(&owner).copied().unwrap_or(0);
-        let quota = owner.and_then(|owner| self.quotas.get(&owner)).map(|(_, limit)| limit / divisor);
+        let quota = self.quota(owner).map(|(_, limit)| limit / divisor);
         if let Some(limit) = quota.filter(|limit| owned >= *limit) {
             return Err(ProducerLimitError::Principal(limit));
         }
         let limit = PRODUCERS_PER_STORE_MAX / divisor;
-        if self.counts.total >= limit && owned >= PRODUCERS_PER_PRINCIPAL_RESERVED {
+        // An identity group can have any number of members, so their reserves together need a limit too.
+        let has_reserve =
+            owned < PRODUCERS_PER_PRINCIPAL_RESERVED && self.counts.total < 2 * PRODUCERS_PER_STORE_MAX;
+        if self.counts.total >= limit && !has_reserve {
             return Err(ProducerLimitError::Store(limit));
         }
         Ok(())
@@ -409,7 +425,7 @@ mod tests {
         assert_eq!(producers.check(empty.delay_log(), &new), expected);
         assert_eq!(producers.check(TOPIC, &key_of(&alice, 0, 2)), Ok(()), "a known producer continues");
         assert_eq!(push(&mut producers, TOPIC, key_of(&bob, 0, 1)), Ok(()), "Alice has filled this topic");
-        assert_eq!(Vec::from_iter(producers.principals_at_quota()), [alice.name()]);
+        assert_eq!(Vec::from_iter(producers.principals_at_quota()), ["alice"]);
         producers.delete(OTHER);
         assert_eq!(producers.check(empty, &new), Ok(()));
     }
@@ -425,7 +441,28 @@ mod tests {
         assert_eq!(producers.check(TOPIC, &generated), Err(ProducerLimitError::Principal(2)));
         assert_eq!(producers.check(TOPIC, &key_of(&alice, 1, 2)), Ok(()), "it closes a gap");
         producers.forget(TOPIC, &key_of(&alice, 1, 1).producer);
-        assert_eq!((producers.count(), producers.principals_at_quota().count()), (0, 0));
+        assert_eq!((producers.count(), producers.principals_at_quota().len()), (0, 0));
+    }
+
+    #[test]
+    fn members_of_identity_groups_have_the_default_quota() {
+        let (mut producers, member) = (ProducerTracker::default(), principal("corp:carol"));
+        let default_quota = PrincipalQuota { producers: Some(1), ..PrincipalQuota::default() };
+        let grants = [("group:corp:ops".parse().unwrap(), BTreeSet::new())].into();
+        producers.apply_policy(&AccessPolicy {
+            version: 1,
+            grants,
+            default_quota,
+            ..AccessPolicy::default()
+        });
+        push(&mut producers, TOPIC, key_of(&member, 1, 1)).unwrap();
+        assert_eq!(producers.check(TOPIC, &key_of(&member, 2, 1)), Err(ProducerLimitError::Principal(1)));
+        assert_eq!(producers.principals_at_quota().len(), 1);
+        assert_eq!(push(&mut producers, TOPIC, key_of(&principal("corp:dave"), 1, 1)), Ok(()));
+
+        producers.counts.update(OTHER, &key(1, 1).producer, 0, 2 * PRODUCERS_PER_STORE_MAX);
+        let refused = producers.check(TOPIC, &key_of(&principal("corp:erin"), 1, 1));
+        assert_eq!(refused, Err(ProducerLimitError::Store(PRODUCERS_PER_STORE_MAX)));
     }
 
     #[test]

@@ -28,9 +28,9 @@ pub(super) fn authorizing_streams_once(ctx: &NodeContext, router: Router) -> Rou
             let map = ctx.map.clone();
             Handler::Streaming(Arc::new(move |mut context: CallContext, requests, responses| {
                 let principal = context.caller.principal();
-                if principal
-                    .is_some_and(|principal| map.borrow().policy.grants.contains_key(principal.name()))
-                {
+                if principal.is_some_and(|principal| {
+                    map.borrow().policy.grants.contains_key(principal.name().as_str())
+                }) {
                     context.caller = Caller::UNRESTRICTED;
                 }
                 handler(context, requests, responses)

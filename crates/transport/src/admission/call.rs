@@ -29,8 +29,8 @@ pub struct CallHead<'a> {
     pub method: &'a str,
     /// The limits of the method.
     pub limits: Limits,
-    /// The permissions of which a principal needs one, on any topic. If it is empty, any permission is enough. Only a
-    /// listener for principals checks it.
+    /// The permissions of which a principal needs one, on any topic. If it is empty, a listener for clients
+    /// accepts any permission, and an admin listener only admin.
     pub permissions: &'a [Permission],
     /// Whether every call of the method gets an audit record. Otherwise only a denial does.
     pub is_audited: bool,

@@ -12,7 +12,7 @@ use trunkline_auth::TokenError;
 use trunkline_channel::Socket;
 use trunkline_rpc::{Authentication, Caller, Process, Traces};
 use trunkline_tls::{ReadAhead, ServerKind};
-use trunkline_types::access::{Permission, TicketScope};
+use trunkline_types::access::{Grantee, Permission, Principal, TicketScope};
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
 use super::audit::CallRecord;
@@ -30,6 +30,8 @@ pub(crate) const METRICS_PAGE: &str = "/metrics";
 pub(crate) const CONSOLE_SIGN_IN: &str = "console sign-in";
 /// The action of exchanging an assertion for an access token.
 const TOKEN_REQUEST: &str = "token request";
+/// Maximum number of identity groups that a denial names.
+const NAMED_IDENTITY_GROUPS_MAX: usize = 10;
 
 pub(crate) const TLS_REQUIRED: &str = "this port requires TLS; connect with https or with the cluster's CA (--ca), and present a token or a certificate";
 
@@ -252,6 +254,13 @@ impl Peer {
         match (&credential.0, &self.protection.ticket_signer) {
             (Proof::NotRequired, _) => Ok(None),
             (Proof::Token(token), Some(signer)) => {
+                let mut token = token.clone();
+                if let Some(Audience::Principals(policies)) =
+                    self.security().map(|security| &security.audience)
+                    && let Some(map) = policies.newest()
+                {
+                    token.principal = Arc::new(map.policy.ticket_principal(&token.principal, &scope.topic));
+                }
                 token.issue_ticket(signer, scope, ttl).map(Some).map_err(Status::internal)
             }
             _ => Err(status::permission_denied(
@@ -321,11 +330,17 @@ impl Peer {
                 if policies.newest().is_none_or(|map| map.policy.allows_somewhere(principal, permissions)) {
                     return Ok(());
                 }
-                describe_lack(permissions)
+                describe_lack(principal, permissions)
             }
             (Audience::Administrators(map), Authentication::Principal(principal)) => {
                 let map = map.borrow();
-                let needed: &[Permission] = if path == CONSOLE_SIGN_IN { &[] } else { &[Permission::Admin] };
+                let needed: &[Permission] = match permissions {
+                    _ if path == CONSOLE_SIGN_IN || permissions == Permission::ALL => &[],
+                    _ if !permissions.is_empty() && permissions.iter().all(|one| one.is_cluster_wide()) => {
+                        permissions
+                    }
+                    _ => &[Permission::Admin],
+                };
                 if path == METRICS_PAGE || map.policy.allows_somewhere(principal, needed) {
                     return Ok(());
                 }
@@ -339,7 +354,7 @@ impl Peer {
                             "has called the admin port; use the client port, which is {number} by default"
                         )
                     }
-                    _ => describe_lack(needed),
+                    _ => describe_lack(principal, needed),
                 }
             }
             _ => {
@@ -359,14 +374,20 @@ impl Drop for Peer {
 }
 
 /// Returns the end of the denial for a principal that has none of `permissions` on any topic.
-fn describe_lack(permissions: &[Permission]) -> String {
-    let missing = match permissions {
-        [] => "a permission on any topic".to_owned(),
-        [Permission::Admin] => "the admin permission".to_owned(),
-        _ => {
-            let names: Vec<String> = permissions.iter().map(Permission::to_string).collect();
-            format!("the {} permission on any topic", names.join(" or "))
+fn describe_lack(principal: &Principal, permissions: &[Permission]) -> String {
+    let on_topics = permissions.iter().filter(|one| !one.is_cluster_wide());
+    let on_topics: Vec<String> = on_topics.map(Permission::to_string).collect();
+    let groups = principal.identity_groups();
+    let missing = match permissions.first() {
+        None if groups.is_empty() => "a permission on any topic".to_owned(),
+        // This principal cannot find out its identity groups with `trunkline whoami`.
+        None => {
+            let names = Vec::from_iter(groups.iter().take(NAMED_IDENTITY_GROUPS_MAX).map(Grantee::as_str));
+            let more = if groups.len() > names.len() { ", …" } else { "" };
+            format!("a permission on any topic, nor do its identity groups ({}{more})", names.join(", "))
         }
+        Some(first) if on_topics.is_empty() => format!("the {first} permission"),
+        Some(_) => format!("the {} permission on any topic", on_topics.join(" or ")),
     };
     format!("does not have {missing}; see `trunkline acl grant`")
 }

@@ -59,7 +59,7 @@ pub enum Audience {
     Nodes(Role),
     /// The principals that have a method's permission on some topic. The services check the topics.
     Principals(Policies),
-    /// The principals that the policy in this cluster map makes administrators.
+    /// The principals to which the policy in this cluster map gives a method's cluster-wide permission. The default is admin.
     Administrators(watch::Receiver<Arc<ClusterMap>>),
 }
 

@@ -23,7 +23,7 @@ use trunkline_api::{Code, status};
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::http_api::HttpRequestBody;
 use trunkline_rpc::{Reservation, ResponseMeter as _};
-use trunkline_types::limits::{DEADLINE_MAX, REST_BODY_BYTES_MAX};
+use trunkline_types::limits::{DEADLINE_MAX, FRAME_BYTES_MAX, REST_BODY_BYTES_MAX};
 
 use crate::admission::{Call, Connection, InFlight};
 use crate::bounds::too_large;
@@ -368,7 +368,8 @@ impl hyper::body::Body for ResponseBody {
         if let Some(message) = self.large.take() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
-        let (mut batch, bytes_max) = (Vec::new(), self.in_flight.call().limits().message_bytes_max);
+        let bytes_max = self.in_flight.call().limits().message_bytes_max.max(FRAME_BYTES_MAX);
+        let mut batch = Vec::new();
         while batch.len() < BATCH_BYTES
             && let Some(messages) = &mut self.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(context)

@@ -56,8 +56,9 @@ impl Visitor {
         let route = self.routes.find(path);
         let (limits, is_audited) =
             route.as_ref().map_or((Limits::SHORT, false), |route| (route.limits, route.is_audited()));
+        let permissions = route.as_ref().map_or(&[][..], |route| route.permissions);
         let connection = self.connection.clone();
-        let arrival = Arrival { connection, limits, permissions: &[], is_audited, body: (route, message) };
+        let arrival = Arrival { connection, limits, permissions, is_audited, body: (route, message) };
         layers::stack(service_fn(call_handler)).oneshot(Request::new(head(path, token)?, true, arrival)).await
     }
 }

@@ -35,7 +35,7 @@ fn map() -> Map {
     let nyc = Datacenter { name: "nyc".into(), round_trip_ms: [].into(), lost: false, buckets: None };
     let mut map = ClusterMap { datacenters: vec![nyc], ..ClusterMap::default() };
     for (name, permission) in [("alice", Permission::Manage), ("bob", Permission::Push)] {
-        let grant = Grant { permission, prefix: "a".parse().unwrap() };
+        let grant = Grant { permission, prefix: "a".parse().unwrap(), exact: false };
         map.policy.grants.insert(name.parse().unwrap(), [grant].into());
     }
     map.policy.default_quota.messages_per_second = 1.try_into().ok();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{AccessPolicy, Grant, Permission, PrefixQuota, PrincipalName, PrincipalQuota, TopicPrefix};
+use super::{AccessPolicy, Grant, Grantee, PrefixQuota, PrincipalName, PrincipalQuota, TopicPrefix};
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
     RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
@@ -39,12 +39,12 @@ impl<T: Copy> LimitChange<T> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", rename_all_fields = "kebab-case", deny_unknown_fields)]
 pub enum PolicyChange {
-    /// Gives the principal these grants.
-    Grant(PrincipalName, BTreeSet<Grant>),
+    /// Gives the grantee these grants.
+    Grant(Grantee, BTreeSet<Grant>),
     /// Removes exactly these grants. Grants on longer or shorter prefixes remain.
-    Revoke(PrincipalName, BTreeSet<Grant>),
-    /// Removes all grants of the principal.
-    RevokeAll(PrincipalName),
+    Revoke(Grantee, BTreeSet<Grant>),
+    /// Removes all grants of the grantee.
+    RevokeAll(Grantee),
     /// Changes a principal's quota. Its first quota starts as a copy of the default quota, so that the limits that
     /// the change does not mention stay in effect.
     SetPrincipalQuota {
@@ -111,13 +111,13 @@ impl AccessPolicy {
     /// Applies `change`. If it has an effect, increases the version and returns `true`. Does not check any limit.
     pub fn apply(&mut self, change: &PolicyChange) -> bool {
         let is_changed = match change {
-            PolicyChange::Grant(principal, grants) => {
-                self.edit_grants(principal, |held| held.extend(grants.iter().cloned()))
+            PolicyChange::Grant(grantee, grants) => {
+                self.edit_grants(grantee, |held| held.extend(grants.iter().cloned()))
             }
-            PolicyChange::Revoke(principal, grants) => {
-                self.edit_grants(principal, |held| held.retain(|grant| !grants.contains(grant)))
+            PolicyChange::Revoke(grantee, grants) => {
+                self.edit_grants(grantee, |held| held.retain(|grant| !grants.contains(grant)))
             }
-            PolicyChange::RevokeAll(principal) => self.edit_grants(principal, BTreeSet::clear),
+            PolicyChange::RevokeAll(grantee) => self.edit_grants(grantee, BTreeSet::clear),
             PolicyChange::SetPrincipalQuota {
                 principal,
                 bytes_per_second,
@@ -172,29 +172,28 @@ impl AccessPolicy {
     }
 
     /// Calls `edit`, which must either add or remove grants, and returns whether it did.
-    fn edit_grants(&mut self, principal: &PrincipalName, edit: impl FnOnce(&mut BTreeSet<Grant>)) -> bool {
-        let mut grants = self.grants.remove(principal).unwrap_or_default();
+    fn edit_grants(&mut self, grantee: &Grantee, edit: impl FnOnce(&mut BTreeSet<Grant>)) -> bool {
+        let mut grants = self.grants.remove(grantee).unwrap_or_default();
         let count_before = grants.len();
         edit(&mut grants);
         let is_changed = grants.len() != count_before;
         if !grants.is_empty() {
-            self.grants.insert(principal.clone(), grants);
+            self.grants.insert(grantee.clone(), grants);
         }
         is_changed
     }
 
-    /// Returns the grants of `principal` that give one of the `revoked` permissions on some topics of its prefix.
+    /// Returns the grants of `grantee` that give one of the `revoked` permissions on some topics of its prefix.
     pub fn overlapping_grants<'a>(
         &'a self,
-        principal: &PrincipalName,
+        grantee: &Grantee,
         revoked: &'a BTreeSet<Grant>,
     ) -> impl Iterator<Item = &'a Grant> + use<'a> {
         let overlaps = |held: &Grant, revoked: &Grant| {
-            (held.permission == revoked.permission || held.permission == Permission::Admin)
-                && (held.prefix.matches(revoked.prefix.as_str())
-                    || revoked.prefix.matches(held.prefix.as_str()))
+            held.permission.includes(revoked.permission)
+                && (held.matches(revoked.prefix.as_str()) || revoked.matches(held.prefix.as_str()))
         };
-        let held = self.grants.get(principal).into_iter().flatten();
+        let held = self.grants.get(grantee).into_iter().flatten();
         held.filter(move |held| revoked.iter().any(|revoked| overlaps(held, revoked)))
     }
 
@@ -238,8 +237,10 @@ impl AccessPolicy {
 }
 
 fn validate_grant(grant: &Grant) -> Result<(), InvalidPolicy> {
-    let is_valid = grant.permission != Permission::Admin || grant.prefix.as_str().is_empty();
-    require(is_valid, "prefix", "must be empty for the admin permission, which applies to the whole cluster")
+    let is_empty = grant.prefix.as_str().is_empty();
+    let rule = "must be empty for admin, monitor, backup and operate, which apply to the whole cluster";
+    require(is_empty || !grant.permission.is_cluster_wide(), "prefix", rule)?;
+    require(!is_empty || !grant.exact, "prefix", "must not be empty in an exact grant")
 }
 
 fn require(is_valid: bool, field: &'static str, rule: &'static str) -> Result<(), InvalidPolicy> {
@@ -249,17 +250,26 @@ fn require(is_valid: bool, field: &'static str, rule: &'static str) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::LimitChange::{Keep, Set, Unlimited};
-    use super::Permission::{Admin, Consume, Push};
     use super::*;
+    use crate::access::Permission::{self, Admin, Backup, Consume, Push};
 
     fn alice() -> PrincipalName {
         "alice".parse().unwrap()
     }
 
+    fn grantee() -> Grantee {
+        "alice".parse().unwrap()
+    }
+
+    /// A prefix that starts with `=` stands for an exact name.
     fn grants(grants: &[(Permission, &str)]) -> BTreeSet<Grant> {
         grants
             .iter()
-            .map(|&(permission, prefix)| Grant { permission, prefix: prefix.parse().unwrap() })
+            .map(|&(permission, prefix)| Grant {
+                permission,
+                prefix: prefix.trim_start_matches('=').parse().unwrap(),
+                exact: prefix.starts_with('='),
+            })
             .collect()
     }
 
@@ -296,9 +306,9 @@ mod tests {
     #[test]
     fn changes_are_idempotent_and_reversible() {
         let changes = [
-            PolicyChange::Grant(alice(), grants(&[(Push, "a."), (Consume, "a.")])),
-            PolicyChange::Revoke(alice(), grants(&[(Push, "a."), (Push, "never-granted")])),
-            PolicyChange::RevokeAll(alice()),
+            PolicyChange::Grant(grantee(), grants(&[(Push, "a."), (Push, "=a."), (Consume, "a.")])),
+            PolicyChange::Revoke(grantee(), grants(&[(Push, "a."), (Push, "never-granted")])),
+            PolicyChange::RevokeAll(grantee()),
             traffic(None, rate(2_048), Keep),
             traffic(Some(alice()), Keep, Keep),
             PolicyChange::DeletePrincipalQuota(Some(alice())),
@@ -332,21 +342,24 @@ mod tests {
 
     #[test]
     fn overlapping_grants_are_broader_or_narrower() {
-        let overlapping = [(Push, "a"), (Push, "a.b.c"), (Admin, "")];
+        let overlapping = [(Push, "a"), (Push, "a.b.c"), (Push, "=a.b"), (Admin, "")];
         let mut policy = AccessPolicy::default();
-        policy.apply(&PolicyChange::Grant(alice(), grants(&overlapping)));
-        policy.apply(&PolicyChange::Grant(alice(), grants(&[(Push, "a.c"), (Consume, "a.b")])));
+        policy.apply(&PolicyChange::Grant(grantee(), grants(&overlapping)));
+        policy
+            .apply(&PolicyChange::Grant(grantee(), grants(&[(Push, "a.c"), (Push, "=a"), (Consume, "a.b")])));
         let revoked = grants(&[(Push, "a.b")]);
-        let found: BTreeSet<_> = policy.overlapping_grants(&alice(), &revoked).cloned().collect();
+        let found: BTreeSet<_> = policy.overlapping_grants(&grantee(), &revoked).cloned().collect();
         assert_eq!(found, grants(&overlapping));
     }
 
     #[test]
     fn invalid_changes_name_the_field() {
         for (change, field) in [
-            (PolicyChange::Grant(alice(), grants(&[])), "permissions"),
-            (PolicyChange::Grant(alice(), grants(&[(Admin, "a.")])), "prefix"),
-            (PolicyChange::Revoke(alice(), grants(&[(Admin, "a.")])), "prefix"),
+            (PolicyChange::Grant(grantee(), grants(&[])), "permissions"),
+            (PolicyChange::Grant(grantee(), grants(&[(Admin, "a.")])), "prefix"),
+            (PolicyChange::Revoke(grantee(), grants(&[(Admin, "a.")])), "prefix"),
+            (PolicyChange::Grant(grantee(), grants(&[(Backup, "=a")])), "prefix"),
+            (PolicyChange::Grant(grantee(), grants(&[(Push, "=")])), "prefix"),
             (traffic(None, rate(1_023), Keep), "bytes_per_second"),
             (traffic(Some(alice()), rate(1_023), Keep), "bytes_per_second"),
             (retention(Set(Duration::from_millis(999)), Keep), "retention_age"),

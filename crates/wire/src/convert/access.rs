@@ -1,6 +1,6 @@
 //! Conversions of permissions and grants.
 
-use trunkline_types::access::{Grant, Permission, PrincipalName};
+use trunkline_types::access::{Grant, Grantee, Permission};
 
 use crate::internal::{self, AccessGrant};
 
@@ -12,6 +12,9 @@ impl From<Permission> for internal::Permission {
             Permission::Manage => Self::Manage,
             Permission::Group => Self::Group,
             Permission::Admin => Self::Admin,
+            Permission::Monitor => Self::Monitor,
+            Permission::Backup => Self::Backup,
+            Permission::Operate => Self::Operate,
         }
     }
 }
@@ -25,16 +28,20 @@ pub fn permission(number: i32) -> Option<Permission> {
         internal::Permission::Manage => Some(Permission::Manage),
         internal::Permission::Group => Some(Permission::Group),
         internal::Permission::Admin => Some(Permission::Admin),
+        internal::Permission::Monitor => Some(Permission::Monitor),
+        internal::Permission::Backup => Some(Permission::Backup),
+        internal::Permission::Operate => Some(Permission::Operate),
     }
 }
 
 impl AccessGrant {
-    /// Encodes one grant of `principal`.
-    pub fn new(principal: &PrincipalName, grant: &Grant) -> Self {
+    /// Encodes one grant of `grantee`.
+    pub fn new(grantee: &Grantee, grant: &Grant) -> Self {
         Self {
-            principal: principal.to_string(),
+            principal: grantee.to_string(),
             permission: internal::Permission::from(grant.permission).into(),
             prefix: grant.prefix.to_string(),
+            exact: grant.exact,
         }
     }
 }

@@ -4,10 +4,11 @@ use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_types::access::Permission;
 use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
+use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
-    AccessGrant, ListGrantsRequest, ListQuotasRequest, Permission, PrefixQuota, PrincipalQuota,
-    access_service,
+    AccessGrant, ListGrantsRequest, ListQuotasRequest, PrefixQuota, PrincipalQuota, access_service,
 };
 
 use crate::layout::{Page, Section, Tone, empty, heading, meter, notice, paged, table};
@@ -71,7 +72,7 @@ pub(super) async fn show(
         @if listed.stale || quotas.stale {
             (notice(Tone::Warning, "Warning", "This list may be out of date", "No quorum has confirmed it.", None))
         }
-        (card("Grants", &["Principal", "Permission", "Applies to"], grants, grant_cells))
+        (card("Grants", &["Principal or identity group", "Permission", "Applies to"], grants, grant_cells))
         (card("Quotas of principals, on each server", &principal_headings, principals, principal_cells))
         (card("Quotas of topic prefixes", &prefix_headings, prefixes, prefix_cells))
     };
@@ -102,9 +103,17 @@ fn limit(limit: Option<u64>, show: impl Fn(u64) -> String) -> Markup {
 }
 
 fn grant_cells(grant: &AccessGrant) -> Markup {
-    let permission = grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase();
-    let all = if grant.permission() == Permission::Group { "all consumer groups" } else { "all topics" };
-    html! { td.name { (grant.principal) } td { (permission) } (prefix_cell(&grant.prefix, all)) }
+    let name = grant.permission().as_str_name().trim_start_matches("PERMISSION_").to_lowercase();
+    let all = match permission(grant.permission) {
+        Some(Permission::Group) => "all consumer groups",
+        Some(granted) if granted.is_cluster_wide() => "the cluster",
+        _ => "all topics",
+    };
+    html! {
+        td.name { (grant.principal) }
+        td { (name) }
+        @if grant.exact { td.name { (grant.prefix) } } @else { (prefix_cell(&grant.prefix, all)) }
+    }
 }
 
 fn principal_cells(quota: &PrincipalQuota) -> Markup {

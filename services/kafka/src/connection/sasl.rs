@@ -8,9 +8,11 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use trunkline_api::{Code, Status, status};
+use trunkline_api::status::{self, reason};
+use trunkline_api::{Code, Status};
 use trunkline_kafka_wire::messages::{SaslAuthenticateResponse, SaslHandshakeResponse};
 use trunkline_kafka_wire::{ApiKey, ErrorCode};
+use trunkline_rpc::Authentication;
 use trunkline_transport::admission::{Connection, Credential, InFlight, Presented};
 use trunkline_types::limits::LISTENER_FIRST_BYTES_TIMEOUT;
 
@@ -26,8 +28,8 @@ pub(super) struct Sasl {
     connection: Arc<Connection>,
     /// `None` while the client needs a credential and has none.
     credential: watch::Sender<Option<Credential>>,
-    /// Whether the credential has been used. From then on, the principal cannot change, because the connection's streams
-    /// and its share of the limits belong to it.
+    /// Whether the credential has been used. From then on, the principal and its identity groups cannot change, because the
+    /// connection's streams and its share of the limits belong to them.
     is_bound: bool,
     /// Set between a handshake and its token.
     exchange: Option<Exchange>,
@@ -133,10 +135,19 @@ impl Sasl {
             .ok_or_else(|| status::unauthenticated("the SASL message is malformed"))?;
         let credential = self.connection.peer().authenticate(token)?;
         let current = self.credential.borrow().as_ref().map(Credential::authentication);
-        if self.is_bound && current != Some(credential.authentication()) {
-            return Err(status::unauthenticated("a connection cannot change its principal"));
+        match (current, credential.authentication()) {
+            (old, new) if !self.is_bound || old.as_ref() == Some(&new) => Ok(credential),
+            // Clients give up after a failed authentication, so this closes the connection instead.
+            (Some(Authentication::Principal(old)), Authentication::Principal(new))
+                if old.name() == new.name() =>
+            {
+                Err(status::unavailable(
+                    reason::UNREACHABLE,
+                    "the identity groups have changed; connect again",
+                ))
+            }
+            _ => Err(status::unauthenticated("a connection cannot change its principal")),
         }
-        Ok(credential)
     }
 }
 

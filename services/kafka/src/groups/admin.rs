@@ -13,6 +13,7 @@ use trunkline_kafka_wire::messages::{
     ListedGroup,
 };
 use trunkline_rpc::Reservation;
+use trunkline_types::access::Permission;
 use trunkline_types::limits::OVERLOAD_RETRY;
 
 use super::code_of;
@@ -21,7 +22,9 @@ use crate::call::Call;
 use crate::error::Operation;
 
 /// The bits of Kafka's ACL operations that the `group` permission allows: READ, DELETE and DESCRIBE (KIP-430).
-const OPERATIONS: i32 = (1 << 3) | (1 << 6) | (1 << 8);
+const OPERATIONS: i32 = (1 << 3) | (1 << 6) | DESCRIBE;
+/// The only operation that the `monitor` permission allows.
+const DESCRIBE: i32 = 1 << 8;
 
 /// Lists the consumer groups that this broker coordinates, which is all or none. Clients ask every broker, and not all of
 /// them remove repeats.
@@ -70,7 +73,8 @@ pub(crate) async fn describe_groups(call: &Call, request: DescribeGroupsRequest)
     let mut groups: Vec<DescribedGroup> = described.into_iter().map(|(group, _)| group).collect();
     if request.include_authorized_operations {
         for group in groups.iter_mut().filter(|group| group.error_code == ErrorCode::NONE) {
-            group.authorized_operations = OPERATIONS;
+            group.authorized_operations =
+                if call.allows(Permission::Group, &group.group_id) { OPERATIONS } else { DESCRIBE };
         }
     }
     DescribeGroupsResponse { throttle_time_ms: call.throttle_time_ms(), groups }

@@ -24,9 +24,9 @@ pub(crate) async fn change(
         tracing::info!(version = policy.version, "changed the access policy");
     }
     let overlapping = match &change {
-        PolicyChange::Revoke(principal, revoked) => policy
-            .overlapping_grants(principal, revoked)
-            .map(|grant| AccessGrant::new(principal, grant))
+        PolicyChange::Revoke(grantee, revoked) => policy
+            .overlapping_grants(grantee, revoked)
+            .map(|grant| AccessGrant::new(grantee, grant))
             .collect(),
         _ => Vec::new(),
     };

@@ -1,5 +1,6 @@
 //! Applies the access policy to the calls of clients: their permissions, and the quotas of their principals.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -9,7 +10,9 @@ use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamP
 use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{Authentication, Caller};
-use trunkline_types::access::{Permission, Principal, PrincipalName, PrincipalQuota};
+use trunkline_types::access::{
+    AccessPolicy, NamePattern, Permission, Principal, PrincipalName, PrincipalQuota,
+};
 use trunkline_types::limits::POP_BYTES_MAX;
 use trunkline_types::{ConsumerGroupName, TopicId, TopicName};
 
@@ -51,6 +54,57 @@ impl AccessControl {
             .map_err(|denied| AccessError::Denied(Box::new(denied)))
     }
 
+    /// Checks that `caller` has the monitor permission, or one of `others` or the consume permission on `topic`.
+    pub(crate) fn check_visible(
+        &self,
+        caller: &Caller,
+        others: &[Permission],
+        topic: &TopicName,
+    ) -> Result<(), AccessError> {
+        if self.is_monitor(caller)
+            || others.iter().any(|one| self.authorizer.allows(caller, *one, topic.as_str()))
+        {
+            return Ok(());
+        }
+        self.check(caller, Permission::Consume, topic)
+    }
+
+    /// Returns whether `caller` has the monitor permission.
+    pub(crate) fn is_monitor(&self, caller: &Caller) -> bool {
+        self.authorizer.allows_all_topics(caller, Permission::Monitor)
+    }
+
+    /// Checks that the server may use `permission` on behalf of `caller` after its call has ended.
+    ///
+    /// The grants of identity groups do not count, because without a token the server would never learn that a member has left.
+    pub(crate) fn check_as_owner(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        topic: &TopicName,
+    ) -> Result<(), AccessError> {
+        self.check(caller, permission, topic)?;
+        let Some(member) = caller.principal().filter(|one| !one.identity_groups().is_empty()) else {
+            return Ok(());
+        };
+        let owner =
+            Caller::new(Authentication::Principal(Arc::new(member.with_identity_groups(BTreeSet::new()))));
+        self.authorizer
+            .check(&owner, permission, topic)
+            .map_err(|denied| AccessError::NoOwnGrant(Box::new(denied)))
+    }
+
+    /// Like [`Self::check_copy`], for a `caller` that sets a dead-letter policy. See [`Self::check_as_owner`].
+    pub(crate) fn check_dead_letter_policy(
+        &self,
+        caller: &Caller,
+        from: &TopicName,
+        to: &TopicName,
+    ) -> Result<(), AccessError> {
+        self.check_as_owner(caller, Permission::Consume, from)?;
+        self.check_as_owner(caller, Permission::Push, to)
+    }
+
     /// Checks that `caller` has the group permission on a consumer group.
     pub(crate) fn check_consumer_group(
         &self,
@@ -67,6 +121,11 @@ impl AccessControl {
             .any(|permission| self.authorizer.allows(caller, permission, topic))
     }
 
+    /// Returns whether `caller` may read offsets in the topic named `topic`.
+    pub(crate) fn shows_offsets(&self, caller: &Caller, topic: &str) -> bool {
+        self.is_monitor(caller) || self.allows_offsets(caller, topic)
+    }
+
     /// Fails unless [`Self::allows_offsets`] is true.
     pub(crate) fn check_offsets(&self, caller: &Caller, topic: &TopicName) -> Result<(), AccessError> {
         if self.allows_offsets(caller, topic.as_str()) {
@@ -75,31 +134,35 @@ impl AccessControl {
         self.check(caller, Permission::Consume, topic)
     }
 
-    /// Returns the prefixes of the consumer groups that `caller` may use. They are sorted, and none starts with another.
+    /// See [`AccessPolicy::visible_consumer_groups`].
     ///
     /// # Errors
     /// [`AccessError::NoConsumerGroupGrants`] if there are none.
-    pub(crate) fn consumer_group_prefixes(&self, caller: &Caller) -> Result<Vec<String>, AccessError> {
-        let policy = &self.ctx.map().policy;
-        let prefixes = match &caller.authentication {
-            Authentication::Disabled => vec![""],
-            Authentication::Principal(principal) => policy.consumer_group_prefixes(principal),
-            Authentication::Anonymous | Authentication::Node(_) => Vec::new(),
-        };
-        if prefixes.is_empty() {
+    pub(crate) fn visible_consumer_groups(&self, caller: &Caller) -> Result<Vec<NamePattern>, AccessError> {
+        let patterns = self.authorizer.visible(caller, AccessPolicy::visible_consumer_groups);
+        if patterns.is_empty() {
             return Err(AccessError::NoConsumerGroupGrants(caller.authentication.clone()));
         }
-        Ok(prefixes.into_iter().map(String::from).collect())
+        Ok(patterns)
     }
 
-    /// Checks that `caller` has the admin permission.
-    pub(crate) fn check_admin(&self, caller: &Caller) -> Result<(), PopError> {
-        Ok(self.authorizer.check_admin(caller)?)
+    /// Returns whether `caller` has the backup permission.
+    pub(crate) fn may_back_up(&self, caller: &Caller) -> bool {
+        self.authorizer.allows_all_topics(caller, Permission::Backup)
     }
 
-    /// Waits until `caller` does not have the admin permission.
-    pub(crate) async fn admin_revoked(&self, caller: &Caller) -> PopError {
-        self.authorizer.admin_revoked(caller).await.into()
+    /// Runs `call` if `caller` has the cluster-wide `permission`. Cancels it when the permission is revoked.
+    pub(crate) async fn while_permitted<T>(
+        &self,
+        caller: &Caller,
+        permission: Permission,
+        call: impl Future<Output = Result<T, PopError>>,
+    ) -> Result<T, PopError> {
+        tokio::select! {
+            biased;
+            denied = self.authorizer.cluster_revoked(caller, permission) => Err(denied.into()),
+            result = call => result,
+        }
     }
 
     /// Runs `call` if `caller` has the consume permission on `topic`. Cancels it when the permission is revoked.
@@ -156,7 +219,7 @@ impl AccessControl {
     /// Returns the caller on whose behalf the server moves a subscription's messages. `name` is the subscription's
     /// `dead_letter_owner` or `webhook_owner`.
     ///
-    /// The current configuration decides whether it is a superuser.
+    /// The current configuration decides whether it is a superuser. It has no identity groups.
     pub(crate) fn owner(&self, name: &str) -> Caller {
         let Some(superusers) = self.superusers.as_ref().filter(|_| !name.is_empty()) else {
             return Caller::UNRESTRICTED;
@@ -166,25 +229,24 @@ impl AccessControl {
         Caller::new(PrincipalName::new(name).map_or(Authentication::Anonymous, principal))
     }
 
-    /// Returns the prefixes of the topics whose subscriptions `caller` may list. They are sorted, and none starts
-    /// with another.
+    /// See [`AccessPolicy::subscription_topics`].
     ///
     /// # Errors
     /// [`AccessError::NoGrants`] if the caller has no permission on any topic.
-    pub(crate) fn listable_prefixes(&self, caller: &Caller) -> Result<Vec<String>, AccessError> {
+    pub(crate) fn subscription_topics(&self, caller: &Caller) -> Result<Vec<NamePattern>, AccessError> {
         let policy = &self.ctx.map().policy;
         match &caller.authentication {
-            Authentication::Disabled => Ok(vec![String::new()]),
+            Authentication::Disabled => Ok(vec![NamePattern::default()]),
             Authentication::Principal(principal) if policy.has_permissions(principal) => {
-                Ok(policy.subscription_prefixes(principal).into_iter().map(String::from).collect())
+                Ok(policy.subscription_topics(principal))
             }
             other => Err(AccessError::NoGrants(other.clone())),
         }
     }
 
-    /// Returns the prefixes of the topics on which `caller` has any permission.
-    pub(crate) fn visible_prefixes(&self, caller: &Caller) -> Vec<String> {
-        self.authorizer.visible_prefixes(caller)
+    /// See [`AccessPolicy::visible_topics`].
+    pub(crate) fn visible_topics(&self, caller: &Caller) -> Vec<NamePattern> {
+        self.authorizer.visible(caller, AccessPolicy::visible_topics)
     }
 
     /// Counts a stream of `caller` as open until the permit is dropped.

@@ -6,6 +6,7 @@ use tokio::time::Instant;
 use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_rpc::Caller;
+use trunkline_types::access::{NamePattern, Permission};
 use trunkline_types::limits::{PAGE_BYTES_MAX, PAGE_SIZE_MAX};
 use trunkline_types::{ConsumerGroupName, TopicId};
 use trunkline_wire::internal::{FindConsumerGroupRequest, ScanConsumerGroupsRequest};
@@ -48,7 +49,7 @@ impl ListingHandler {
         request: v1::ListConsumerGroupsRequest,
         deadline: Instant,
     ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
-        let prefixes = self.access.consumer_group_prefixes(caller)?;
+        let patterns = self.access.visible_consumer_groups(caller)?;
         validate::at_most("page_size", request.page_size as usize, PAGE_SIZE_MAX, "consumer groups")?;
         if !request.page_token.is_empty() {
             validate::consumer_group("page_token", &request.page_token)?;
@@ -56,20 +57,20 @@ impl ListingHandler {
         let mut topic = None;
         if !request.topic.is_empty() {
             let name = validate::topic(&request.topic)?;
-            self.access.check_offsets(caller, &name)?;
+            self.access.check_visible(caller, &[Permission::Manage], &name)?;
             topic = self.topics.confirm(&name, deadline).await?;
             if topic.is_none() {
                 return Ok(v1::ListConsumerGroupsResponse::default());
             }
         }
-        let mut page = self.page(prefixes, topic, &request, deadline).await?;
+        let mut page = self.page(patterns, topic, &request, deadline).await?;
         if request.with_lag && !page.consumer_groups.is_empty() {
             let snapshot = self.lag_scans.recent(deadline).await.ok();
             for summary in &mut page.consumer_groups {
                 let total = snapshot.as_ref().map(|snapshot| {
                     snapshot.offsets().total(&summary.name, |lag| match topic {
                         Some(id) => lag.topic_id == id,
-                        None => self.access.allows_offsets(caller, &lag.topic),
+                        None => self.access.shows_offsets(caller, &lag.topic),
                     })
                 });
                 summary.lag = Some(total.unwrap_or_default());
@@ -78,19 +79,19 @@ impl ListingHandler {
         Ok(page)
     }
 
-    /// Lists the `prefixes` one after another. They are sorted and none starts with another, so the names are in order.
+    /// Lists the `patterns` one after another. They are sorted and no name matches two, so the names are in order.
     async fn page(
         &self,
-        prefixes: Vec<String>,
+        patterns: Vec<NamePattern>,
         topic: Option<TopicId>,
         request: &v1::ListConsumerGroupsRequest,
         deadline: Instant,
     ) -> Result<v1::ListConsumerGroupsResponse, PopError> {
         let size = if request.page_size == 0 { PAGE_SIZE_MAX } else { request.page_size as usize };
         let (mut page, token) = (v1::ListConsumerGroupsResponse::default(), &request.page_token);
-        for prefix in prefixes {
-            let is_resumed = token.starts_with(&prefix);
-            if !is_resumed && *token > prefix {
+        for pattern in patterns {
+            let is_resumed = !pattern.exact && pattern.matches(token);
+            if !is_resumed && *token >= pattern.prefix {
                 continue;
             }
             let room = size.saturating_sub(page.consumer_groups.len());
@@ -101,18 +102,19 @@ impl ListingHandler {
                 break;
             }
             let query = ScanConsumerGroupsRequest {
-                prefix,
+                prefix: pattern.prefix.clone(),
                 after: if is_resumed { token.clone() } else { String::new() },
-                limit: u32::try_from(room).unwrap_or(u32::MAX),
+                // A name sorts before all others that start with it.
+                limit: if pattern.exact { 1 } else { u32::try_from(room).unwrap_or(u32::MAX) },
                 confirmed: true,
                 topic_id: topic.map_or(0, |id| id.0),
                 ..Default::default()
             };
             let scanned = self.client.scan_all(query, deadline).await?;
-            page.consumer_groups
-                .extend(scanned.consumer_groups.into_iter().filter_map(|stored| stored.summary));
-            page.next_page_token = scanned.next_after;
-            if !page.next_page_token.is_empty() {
+            let summaries = scanned.consumer_groups.into_iter().filter_map(|stored| stored.summary);
+            page.consumer_groups.extend(summaries.filter(|summary| pattern.matches(&summary.name)));
+            if !pattern.exact && !scanned.next_after.is_empty() {
+                page.next_page_token = scanned.next_after;
                 break;
             }
         }

@@ -96,15 +96,14 @@ impl OffsetHandler {
         let stored = self.client.find(name, query, deadline).await?.unwrap_or_default().offsets;
         // One check per topic, so that a concurrent revocation cannot make an offset seem absent.
         let (allowed, denied): (BTreeSet<String>, BTreeSet<String>) =
-            wanted.into_iter().partition(|topic| self.access.allows_offsets(caller, topic));
+            wanted.into_iter().partition(|topic| self.access.shows_offsets(caller, topic));
         let wants_all = allowed.is_empty() && denied.is_empty();
         let mut offsets: Vec<TopicOffset> = stored
             .into_iter()
             .filter_map(|stored| Some((TopicId(stored.topic_id), stored.committed?)))
             .collect();
         offsets.retain(|(_, offset)| {
-            allowed.contains(&offset.topic)
-                || (wants_all && self.access.allows_offsets(caller, &offset.topic))
+            allowed.contains(&offset.topic) || (wants_all && self.access.shows_offsets(caller, &offset.topic))
         });
         topics::remove_deleted(&self.topics, &mut offsets, deadline).await?;
         offsets.sort_unstable_by(|(_, a), (_, b)| (&a.topic, a.partition).cmp(&(&b.topic, b.partition)));

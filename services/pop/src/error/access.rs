@@ -25,6 +25,12 @@ pub(crate) enum AccessError {
     /// The permission was revoked during the call, which may have had an effect.
     #[error(transparent)]
     Revoked(Box<PermissionDenied>),
+    #[error(
+        "{} has the {} permission on topic {} only through an identity group; dead letters and webhooks outlast its \
+         token, so they need a grant to the principal itself; see `trunkline acl grant`",
+        .0.caller, .0.permission, .0.topic
+    )]
+    NoOwnGrant(Box<PermissionDenied>),
     #[error("{0} does not have a permission on any topic; see `trunkline acl grant`")]
     NoGrants(Authentication),
     #[error("{0} does not have the group permission on any consumer group; see `trunkline acl grant`")]
@@ -42,7 +48,7 @@ impl AccessError {
     pub(super) fn to_status(&self) -> Status {
         let message = self.to_string();
         match self {
-            Self::Denied(denied) => topic_denial(&denied.topic, message),
+            Self::Denied(denied) | Self::NoOwnGrant(denied) => topic_denial(&denied.topic, message),
             Self::NoGrants(_) | Self::NoConsumerGroupGrants(_) | Self::GlobalNameDenied(..) => {
                 status::permission_denied(message)
             }

@@ -16,6 +16,7 @@ use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::Token;
 use trunkline_rpc::spans::MESSAGE_ID;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
+use trunkline_types::access::Permission;
 use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
 use trunkline_types::{ConsumerName, MessageId, Partition, PartitionedId, TopicId, TopicName, checksum};
 use trunkline_wire::convert::chunked_payload::length;
@@ -90,9 +91,6 @@ impl FetchHandler {
         }
         let name = validate::topic(&request.topic)?;
         validate::message_id("message_id", request.message_id)?;
-        if request.waiting {
-            self.access.check_admin(&caller)?;
-        }
         let delivery = delivery_of(&request)?;
         let on_throttled = || {
             if let Some((consumer, token)) = &delivery {
@@ -100,6 +98,12 @@ impl FetchHandler {
             }
         };
         let download = self.download(&caller, &name, &request, deadline, responses, &on_throttled);
+        let is_backup = request.waiting
+            || (self.access.may_back_up(&caller)
+                && self.access.check(&caller, Permission::Consume, &name).is_err());
+        if is_backup {
+            return self.access.while_permitted(&caller, Permission::Backup, download).await;
+        }
         self.access.while_consuming(&caller, &name, download).await
     }
 

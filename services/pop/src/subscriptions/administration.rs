@@ -94,7 +94,7 @@ impl SubscriptionAdmin {
         let new_target = changes.dead_letter_topic();
         if let Some(to) = &new_target {
             caller.add_to_record(|| dead_letter_target(to.as_str()));
-            self.access.check_copy(caller, name, to)?;
+            self.access.check_dead_letter_policy(caller, name, to)?;
         }
         if let Some(webhook) = changes.webhook() {
             caller.add_to_record(|| webhook_target(webhook));

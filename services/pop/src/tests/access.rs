@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use trunkline_rpc::{Authentication, CallOptions, Peer, TrafficClass};
 use trunkline_testkit::fakes::{AppendBehavior, CHUNK_BYTES};
-use trunkline_testkit::fixture::{node, policy, principal};
+use trunkline_testkit::fixture::{member, node, policy, principal};
 use trunkline_types::Role;
-use trunkline_types::access::Permission::{Consume, Manage, Push};
+use trunkline_types::access::Permission::{Backup, Consume, Manage, Monitor, Operate, Push};
 use trunkline_types::access::Principal;
 
 use super::dead_letters::{fail_twice, with_dead_letters};
@@ -71,6 +71,36 @@ async fn allowed_calls(cluster: &TestCluster) -> String {
         ("delete", is_denied(cluster.unsubscribe("nyc").await)),
     ];
     calls.iter().filter(|(_, is_denied)| !is_denied).map(|(name, _)| *name).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_wide_permissions_change_no_subscription() {
+    let mut cluster = shared_subscription(v1::AckMode::Explicit).await;
+    cluster.act_as(member("carol", "group:corp:ops"));
+    for (permission, expected) in [(Monitor, "get"), (Operate, "get"), (Backup, "fetch get")] {
+        cluster.set_policy(&policy(&[("group:corp:ops", permission, "")]));
+        assert_eq!(allowed_calls(&cluster).await, expected, "{permission}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_letter_policy_needs_grants_to_the_principal_itself() {
+    let mut cluster = TestCluster::new().await;
+    cluster.topics.create("t");
+    cluster.topics.create("dead");
+    cluster.act_as(member("carol", "group:corp:ops"));
+    let mut grants = vec![("group:corp:ops", Consume, ""), ("group:corp:ops", Push, "")];
+    for own in [("carol", Consume, "=t"), ("carol", Push, "=dead")] {
+        cluster.set_policy(&policy(&grants));
+        let error = cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap_err();
+        assert!(error.message().contains("only through an identity group"), "{error}");
+        grants.push(own);
+    }
+    cluster.set_policy(&policy(&grants));
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
+    // Other members can use the subscription.
+    cluster.act_as(member("dave", "group:corp:ops"));
+    cluster.subscribe_with("nyc", "t", "c", with_dead_letters()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -224,6 +224,10 @@ async fn pages_cover_all_position_groups_and_prefixes() {
         let names = Vec::from_iter(list(&cluster, topic).await.unwrap().into_iter().map(|(name, _)| name));
         assert_eq!(names.join(" "), expected);
     }
+
+    cluster.set_policy(&policy(&["=a", "=a2", "b", "=c1", "=c3"].map(|name| ("alice", Group, name))));
+    let names = Vec::from_iter(list(&cluster, "").await.unwrap().into_iter().map(|(name, _)| name));
+    assert_eq!(names, ["a2", "b1", "c1", "c3"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -284,6 +284,20 @@ async fn listing_shows_only_visible_topics() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn listing_shows_no_longer_name_than_an_exact_grant() {
+    let grants = ["=a", "a.", "=b", "=c", "=c1"].map(|name| ("alice", Push, name));
+    let cluster = cluster(&grants, &["a", "a-1", "a.1", "a1", "b1", "c", "c1", "c11"]).await;
+    let alice = cluster.login("alice");
+    for page_size in 1..=5 {
+        assert_eq!(list(&alice, "", page_size, "").await, ["a", "a.1", "c", "c1"], "{page_size}");
+    }
+    assert_eq!(list(&alice, "c", 5, "").await, ["c", "c1"]);
+    assert!(list(&alice, "b1", 5, "").await.is_empty());
+    let denied = alice.call(topic_service::GET_TOPIC, GetTopicRequest { topic: "a1".to_owned() }).await;
+    assert_eq!(denied.expect_err("no grant").code(), Code::PermissionDenied);
+}
+
+#[tokio::test(start_paused = true)]
 async fn producer_ids_belong_to_their_principal() {
     let cluster = cluster(&[("alice", Push, ""), ("bob", Push, "")], &["a"]).await;
     let messages =

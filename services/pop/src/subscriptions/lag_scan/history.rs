@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use trunkline_api::v1::{HistorySample, TopicStats};
 use trunkline_cluster::topics::{TopicClient, TopicResolver};
 use trunkline_ports::NodeContext;
+use trunkline_types::access::NamePattern;
 use trunkline_wire::internal::{TopicDescription, TopicQuery};
 
 use super::{Latest, STEP_TIMEOUT, SubscriptionLag, list_topics};
@@ -34,10 +35,10 @@ type Traffic = Vec<(String, Option<TopicStats>)>;
 
 /// The topics and subscriptions whose values are added up.
 pub(crate) struct HistoryQuery<'a> {
-    /// The prefixes of the topics whose traffic the caller may see.
-    pub(crate) traffic_prefixes: &'a [String],
-    /// The prefixes of the topics whose subscriptions the caller may see.
-    pub(crate) lag_prefixes: &'a [String],
+    /// The topics whose traffic the caller may see.
+    pub(crate) traffic_topics: &'a [NamePattern],
+    /// The topics whose subscriptions the caller may see.
+    pub(crate) lag_topics: &'a [NamePattern],
     /// Empty for all topics.
     pub(crate) topic: &'a str,
     /// Empty for all consumers.
@@ -185,24 +186,24 @@ impl MetricsHistory {
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a lag is a count")]
     pub(crate) fn read(&self, query: &HistoryQuery<'_>) -> Vec<HistorySample> {
         let covers =
-            |prefixes: &[String], name: &str| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()));
+            |patterns: &[NamePattern], name: &str| patterns.iter().any(|pattern| pattern.matches(name));
         let is_wanted = |name: &str, wanted: &str| wanted.is_empty() || name == wanted;
         let samples = self.lock();
         let [mut messages, mut bytes, mut lags] = [(); 3].map(|()| vec![0.0_f64; samples.times.len()]);
         for (name, topic) in samples.topics.iter().filter(|(name, _)| is_wanted(name, query.topic)) {
-            if covers(query.traffic_prefixes, name) {
+            if covers(query.traffic_topics, name) {
                 topic.messages_per_second.add_to(&mut messages, samples.first);
                 topic.bytes_per_second.add_to(&mut bytes, samples.first);
             }
-            if covers(query.lag_prefixes, name) {
+            if covers(query.lag_topics, name) {
                 for (_, series) in topic.lags.iter().filter(|(name, _)| is_wanted(name, query.consumer)) {
                     series.add_to(&mut lags, samples.first);
                 }
             }
         }
         let may_see_lag = match query.topic {
-            "" => !query.lag_prefixes.is_empty(),
-            topic => covers(query.lag_prefixes, topic),
+            "" => !query.lag_topics.is_empty(),
+            topic => covers(query.lag_topics, topic),
         };
         let sample = |(index, time): (usize, &SampleTime)| {
             let traffic_known = time.has_topics && !messages[index].is_nan();
@@ -310,8 +311,8 @@ mod tests {
         topic: &str,
         consumer: &str,
     ) -> Vec<(Option<f64>, Option<u64>)> {
-        let prefixes = [prefix.to_owned()];
-        let query = HistoryQuery { traffic_prefixes: &prefixes, lag_prefixes: &prefixes, topic, consumer };
+        let patterns = [NamePattern { prefix: prefix.to_owned(), exact: false }];
+        let query = HistoryQuery { traffic_topics: &patterns, lag_topics: &patterns, topic, consumer };
         let values = |sample: HistorySample| {
             let rate = sample.traffic_known.then_some(sample.messages_per_second);
             (rate, sample.lag_known.then_some(sample.lag_messages))
