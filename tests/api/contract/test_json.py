@@ -81,6 +81,7 @@ topics trim NAME --below 2 --yes
 topics delete NAME --yes
 acl grant NAME push --prefix NAME.
 acl list
+whoami
 acl revoke NAME push --prefix NAME.
 quota set --prefix NAME. --topics 5
 quota list

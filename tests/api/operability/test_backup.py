@@ -51,6 +51,8 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
         wait_until(lambda: client.position() == 2)
         old.change_policy(
             "acl grant app consume --prefix t",
+            "acl grant group:corp:/ops push --topic t",
+            "acl grant job backup",
             "quota set --principal app --streams 7",
             "quota set --default --streams 500",
             "quota set --prefix other. --topics 3 --retention-age 1h",

@@ -410,7 +410,7 @@ def test_user_has_only_the_permissions_of_the_token(secured, topic):
     for path in ("/topics", "/subscriptions", "/"):
         assert other.topic not in user.wait_for(own.topic, path).text
     overview = user.get("/")
-    assert "does not have the admin permission" in overview.text and "nyc-store-1" not in overview.text
+    assert "does not have the monitor permission" in overview.text and "nyc-store-1" not in overview.text
     assert "secret" in user.get("/message", topic=own.topic, id=1).text
     for denied in (
         user.get("/slos"),

@@ -133,6 +133,7 @@ def commit_offset(client, name, topic):
     assert BY_NAME["ConsumerGroupService/CommitOffsets"].call(client.channel, request).errors == [0]
 
 
+# test_matrix.py has the further calls that monitor, backup and operate allow.
 # The permissions of which a caller needs one on the topic or the consumer group. A list shows only the topics that pass this test.
 PERMISSIONS = {
     **dict.fromkeys(["PushService/Push", "PushService/PushStream", "PushService/GetReceipt"], {"push"}),
@@ -146,7 +147,8 @@ PERMISSIONS = {
     "LogService/ReadBatches": {"consume"},
     **{f"LogService/{name}": {"push", "consume", "manage"} for name in ("FindIds", "ListSlowProducers")},
     **dict.fromkeys(consumer_group_requests("any", "any"), {"group"}),
-    **dict.fromkeys(BACKUP_CALLS, {"admin"}),
+    **dict.fromkeys(BACKUP_CALLS[:5], {"backup"}),
+    **dict.fromkeys(BACKUP_CALLS[5:], {"admin"}),
 }
 LISTS = ("TopicService/ListTopics", "PopService/ListSubscriptions")
 # The calls on dead letters also need the consume permission on this topic. A redrive also needs push on its own topic.

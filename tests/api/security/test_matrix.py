@@ -7,7 +7,7 @@ import pytest
 from client import ApiError, fails, outcome, wait_until
 from cluster import Dev, Processes, http_get
 from credentials import DAY, HOUR, PLAINTEXT, Authority, Credential, TokenKey
-from rpcs import BY_NAME, LISTS, METHODS, PERMISSIONS, Target, call
+from rpcs import BACKUP_CALLS, BY_NAME, LISTS, METHODS, PERMISSIONS, Target, call
 
 ROLES = PUSH, POP, ID, POSITION, STORE, PROBE = "push", "pop", "message-id", "subscription-position", "message-store", "probe"
 OPERATOR = "operator"
@@ -69,7 +69,7 @@ INTERNAL = {
 ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
     *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate".split()),
-    *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
+    *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas DescribeCaller".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}
 # No listener serves this RPC.
@@ -197,7 +197,7 @@ def test_node_of_another_cluster_is_rejected(matrix, tmp_path):
 
 
 def for_principal_without_permission(name, listener):
-    if name in HEALTH or (name, listener) == (REFLECTION, "clients"):
+    if name in HEALTH or (name, listener) in ((REFLECTION, "clients"), ("AccessService/DescribeCaller", "admin")):
         return {"OK"}
     if listener in ROLES:
         return {UNAUTHENTICATED, DENIED}
@@ -225,6 +225,36 @@ def test_probe_can_only_list_foreign_subscriptions_and_consumer_groups(matrix):
         return None if is_allowed else for_principal_without_permission(name, listener)
 
     matrix.assert_rejected(matrix.cluster.principal("system:probe"), expected)
+
+
+MONITOR = {
+    *LISTS,
+    *(f"AdminService/{name}" for name in ("Status", "GetSlos", "GetChange")),
+    *(f"ConsumerGroupService/{name}" for name in ("GetOffsets", "GetConsumerGroup", "ListConsumerGroups")),
+    *"TopicService/GetTopic PopService/GetSubscription PopService/GetHistory LogService/FindIds LogService/ListSlowProducers".split(),
+}
+# All that each permission allows, beyond the calls of every principal.
+CLUSTER_WIDE = {
+    "monitor": MONITOR,
+    "backup": {*MONITOR, *BACKUP_CALLS[:5], "PopService/Fetch", "AccessService/ListGrants", "AccessService/ListQuotas"},
+    "operate": {*MONITOR, *(name for name in ADMIN if name.startswith("AdminService/"))},
+}
+
+
+@pytest.mark.parametrize("permission", CLUSTER_WIDE)
+def test_cluster_wide_permission_allows_only_its_task(dev_matrix, permission):
+    def expected(name, listener):
+        is_allowed = name in CLUSTER_WIDE[permission] and is_served(name, listener)
+        return None if is_allowed or listener in ROLES else for_principal_without_permission(name, listener)
+
+    dev_matrix.cluster.change_policy(f"acl grant only-{permission} {permission}")
+    credential = dev_matrix.cluster.principal(f"only-{permission}")
+    dev_matrix.assert_rejected(credential, expected)
+    for name in sorted(CLUSTER_WIDE[permission]):
+        # An empty request keeps a call from changing the cluster.
+        listener, request = ("admin", {}) if name in ADMIN else ("clients", dev_matrix.requests[name])
+        code = outcome(lambda: call(credential, dev_matrix.address(listener), name, **request))
+        assert code == "OK" or (name in ADMIN and code not in (UNAUTHENTICATED, DENIED)), f"{name}: {code}"
 
 
 def test_client_certificate_without_permission_is_rejected(matrix, tmp_path):

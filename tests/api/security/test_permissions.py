@@ -6,7 +6,7 @@ import os
 
 import pytest
 from client import MIB, ApiError, fails, ids, messages, outcome, payloads, seconds, stays, tokens, wait_until
-from rpcs import BACKUP_CALLS, BY_NAME, DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target
+from rpcs import BACKUP_CALLS, BY_NAME, DEAD_LETTER_TOPIC, LISTS, PERMISSIONS, PUBLIC_METHODS, Target, commit_offset
 from trunkline.v1.message_pb2 import ACK_LEVEL_EVERYWHERE, ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 
@@ -87,6 +87,29 @@ def test_grant_covers_only_names_with_its_prefix(tenant):
         with fails(*DENIED, not_stored=True) as raised:
             user.Push(topic=topic, messages=messages(b"x"))
         assert all(word in raised.value.message for word in (user.name, "push", topic))
+
+
+def test_exact_grant_covers_no_longer_name(secured, tenant):
+    def listed():
+        groups = BY_NAME["ConsumerGroupService/ListConsumerGroups"].call(user.channel, {}).consumer_groups
+        subscriptions = user.ListSubscriptions(topic="", consumer="").subscriptions
+        return [one.name for one in (*user.ListTopics().topics, *groups)] + [one.topic for one in subscriptions]
+
+    name, topic, longer = tenant.name, tenant.topic, f"{tenant.topic}2"
+    for one in (topic, longer):
+        tenant.admin.using(topic=one).subscribe()
+        commit_offset(tenant.admin, one, topic)
+    secured.change_policy(f"acl grant {name} push,consume --topic {topic}", f"acl grant {name} group --consumer-group {topic}")
+    user = tenant.client(name)
+    wait_until(lambda: listed() == [topic] * 3)
+    assert user.push(b"x") == [1]
+    other = user.using(topic=longer)
+    assert {outcome(call) for call in (other.GetTopic, other.Read, lambda: other.Push(messages=messages(b"x")))} == {"PERMISSION_DENIED"}
+    assert outcome(lambda: commit_offset(user, longer, topic)) == "PERMISSION_DENIED"
+
+    assert secured.cli("acl", "revoke", name, "push", "--prefix", topic, check=False).returncode
+    secured.change_policy(f"acl revoke {name} push --topic {topic}")
+    assert outcome(lambda: user.Push(messages=messages(b"x"))) == "PERMISSION_DENIED"
 
 
 def test_push_creates_a_topic_only_with_manage(tenant):
