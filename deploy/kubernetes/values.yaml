@@ -106,7 +106,7 @@ backup:
   keep: 7
   # The age of the last backup at which TrunklineBackupOverdue fires.
   alertAfter: 48h
-  # A Secret with environment variables: TRUNKLINE_TOKEN, and the credentials of the object store.
+  # A Secret with environment variables: TRUNKLINE_TOKEN, of a principal with the backup permission, and the credentials of the object store.
   secretName: backup
   # NetworkPolicy egress rules that allow connections to the object store.
   egress: [{ ports: [{ port: 443 }] }]
