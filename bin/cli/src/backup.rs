@@ -96,7 +96,7 @@ pub struct RestoreArgs {
     /// Leave out the topics whose names are taken, instead of restoring nothing
     #[arg(long, conflicts_with = "topic")]
     skip_existing: bool,
-    /// Do not restore grants and quotas
+    /// Do not restore grants and quotas. Revoked credentials stay revoked
     #[arg(long)]
     no_acls: bool,
     /// Restore all grants and quotas, even those that were revoked or changed after the backup

@@ -43,6 +43,7 @@ mod probe_topics;
 mod push;
 mod quota;
 mod resize;
+mod revocations;
 mod scrub;
 mod seek;
 mod slo;
@@ -59,12 +60,15 @@ mod topics;
 use clap::{ArgMatches, Subcommand};
 
 pub use admin::call_first as call_admin;
-pub use args::{AckArgs, AckLevelArg, Admin, CompressionArg, Connection, CredentialArgs, duration};
+pub use args::{
+    AckArgs, AckLevelArg, Admin, AdminConnection, CompressionArg, Connection, CredentialArgs, duration,
+};
 pub use cluster::{ClusterCommand, run_cluster};
 pub use context::Context;
 pub use failure::{ErrorLine, Exit, Failure};
 pub use names::complete;
 pub use printer::Printer;
+pub use revocations::revoke;
 
 /// A subcommand of `trunkline` that calls a running cluster, such as `push`, `pop` or `status`.
 #[derive(Clone, Debug, Subcommand)]
@@ -120,6 +124,9 @@ pub enum Command {
     /// Limit the traffic of principals, and the topics, subscriptions and retention of topic prefixes
     #[command(subcommand)]
     Quota(quota::Command),
+    /// List and delete the revocations of tokens and certificates
+    #[command(subcommand)]
+    Revocations(revocations::Command),
     /// Create, list, verify, restore and prune backups
     #[command(subcommand)]
     Backup(backup::Command),
@@ -187,6 +194,7 @@ pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -
         Command::Lag(args) => lag::run(args, &mut context).await,
         Command::Acl(command) => acl::run(command, &mut context).await,
         Command::Quota(command) => quota::run(command, &mut context).await,
+        Command::Revocations(command) => revocations::run(command, &mut context).await,
         Command::Backup(command) => Box::pin(backup::run(command, &mut context)).await,
         Command::Export(args) => Box::pin(backup::lines::export(args, &mut context)).await,
         Command::Import(args) => Box::pin(backup::lines::import(args, &mut context)).await,

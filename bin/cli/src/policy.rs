@@ -1,4 +1,4 @@
-//! Arguments and output that `trunkline acl` and `trunkline quota` share.
+//! Arguments and output that the commands for the access policy share.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ pub(crate) fn print_change(
     if !response.unconfirmed_datacenters.is_empty() {
         context.note(&format!(
             "warning: the change is committed, but not confirmed in {}; a server that is cut off uses the previous \
-             grants and quotas until it reconnects",
+             grants, quotas and revocations until it reconnects",
             response.unconfirmed_datacenters.join(", ")
         ));
     }

@@ -131,7 +131,7 @@ pub(crate) fn router(state: AdminState) -> Router {
 /// Replaces the handler of a method that needs the certificate of the message-id role. The error is `UNAVAILABLE`, so that
 /// the CLI tries its next address.
 fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
-    const CHANGES: [&str; 11] = [
+    const CHANGES: [&str; 13] = [
         admin_service::CHANGE_CLUSTER.path(),
         admin_service::GET_CHANGE.path(),
         admin_service::CANCEL_CHANGE.path(),
@@ -143,6 +143,8 @@ fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
         access_service::REVOKE.path(),
         access_service::SET_PRINCIPAL_QUOTA.path(),
         access_service::SET_PREFIX_QUOTA.path(),
+        access_service::ADD_REVOCATION.path(),
+        access_service::DELETE_REVOCATION.path(),
     ];
     if !CHANGES.contains(&path) {
         return handler;

@@ -1,24 +1,27 @@
-//! `trunkline certs`: creates, renews and rotates the certificates of a cluster.
+//! `trunkline certs`: creates, renews, revokes and rotates the certificates of a cluster.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Table;
 use serde::Serialize;
 use serde_json::json;
 use trunkline_auth::issue::{Directory, Phase, Step, TTL_MAX};
-use trunkline_cli::Printer;
-use trunkline_types::access::PrincipalName;
+use trunkline_cli::{AdminConnection, Context};
+use trunkline_tls::rustls::pki_types::CertificateDer;
+use trunkline_tls::rustls::pki_types::pem::PemObject as _;
+use trunkline_tls::{Identity, PeerCertificate};
+use trunkline_types::access::{CredentialId, PrincipalName, Revocation};
 
 const DEFAULT_DIRECTORY: &str = "certs";
 /// The instruction that follows each change of the directory.
 pub(crate) const DISTRIBUTE: &str =
     "Copy each subdirectory to the processes that use it. Nodes reload their files without a restart.";
 
-/// Create, renew and rotate the certificates of a cluster
+/// Create, renew, revoke and rotate the certificates of a cluster
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     trunkline certs init --cluster prod --host pubsub.example.com\n  \
@@ -63,6 +66,15 @@ enum Command {
         out: PathBuf,
         #[command(flatten)]
         lifetime: Lifetime,
+    },
+    /// Revoke a client certificate in every datacenter, and end its streams. Safe to repeat
+    #[command(after_help = "Examples:\n  trunkline certs revoke billing-certs/tls.crt")]
+    Revoke {
+        /// The certificate, as a PEM file. Without it, use `trunkline token revoke` with --id or --principal
+        #[arg(value_name = "CERT_FILE")]
+        file: PathBuf,
+        #[command(flatten)]
+        connection: AdminConnection,
     },
     /// Replace the CA in three steps, without downtime. Distribute the files after each step
     RotateCa {
@@ -144,13 +156,13 @@ impl Location {
 }
 
 impl Certs {
-    pub(crate) fn run(self, printer: &mut Printer) -> Result<()> {
+    pub(crate) async fn run(self, context: &mut Context) -> Result<()> {
         let (path, text) = match self.command {
             Command::Init { cluster, hosts, lifetime, if_missing } => {
                 let path = self.location.dir.unwrap_or_else(|| DEFAULT_DIRECTORY.into());
                 if if_missing && Directory::exists(&path) {
                     let line = json!({ "directory": path.display().to_string() });
-                    return Ok(printer.print(&line, |_, _| Ok(()))?);
+                    return Ok(context.out.print(&line, |_, _| Ok(()))?);
                 }
                 Directory::init(&path, &cluster, &hosts.host, lifetime.ttl)?;
                 let text = describe_init(&path, &cluster);
@@ -173,16 +185,36 @@ impl Certs {
                 );
                 (path, text)
             }
+            Command::Revoke { file, connection } => {
+                let id =
+                    read_client_id(&file).with_context(|| format!("cannot revoke {}", file.display()))?;
+                return Ok(trunkline_cli::revoke(Revocation::Credential(id), &connection, context).await?);
+            }
             Command::RotateCa { step, lifetime } => {
                 let directory = self.location.open()?;
                 (directory.path().to_owned(), rotate_ca(&directory, step.into(), lifetime.ttl)?)
             }
             Command::Show => {
-                return Ok(printer.print(&Contents::read(&self.location.open()?)?, Contents::write_text)?);
+                return Ok(context
+                    .out
+                    .print(&Contents::read(&self.location.open()?)?, Contents::write_text)?);
             }
         };
-        Ok(printer.announce(json!({ "directory": path.display().to_string() }), &text)?)
+        Ok(context.out.announce(json!({ "directory": path.display().to_string() }), &text)?)
     }
+}
+
+/// Returns the ID of the first certificate in a PEM file. Fails unless it is a client certificate.
+fn read_client_id(path: &Path) -> Result<CredentialId> {
+    // The parser's errors quote lines of the file, which may be part of a key.
+    let leaf = CertificateDer::from_pem_slice(&std::fs::read(path)?).ok();
+    let leaf = leaf.context("it contains no certificate in PEM format")?;
+    let parsed = PeerCertificate::parse(std::slice::from_ref(&leaf)).map_err(|problem| anyhow!(problem))?;
+    ensure!(
+        matches!(parsed.identity, Identity::Client(_)),
+        "it is a node certificate, which only a new CA can invalidate; see `trunkline certs rotate-ca`"
+    );
+    Ok(trunkline_auth::issued_certificate(&leaf).context("the certificate is malformed")?.id)
 }
 
 fn describe_init(path: &Path, cluster: &str) -> String {

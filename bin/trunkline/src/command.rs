@@ -153,8 +153,16 @@ impl Trunkline {
             Command::Cluster(Cluster { command: ClusterCommand::Resize(command) }) => {
                 return trunkline_cli::run_cluster(command, read_map, context(out)).await.into();
             }
-            Command::Certs(certs) => certs.run(&mut out),
-            Command::Token(token) => token.run(&mut out),
+            Command::Certs(certs) => {
+                let mut context = context(out);
+                let outcome = certs.run(&mut context).await;
+                return finish(context.out, outcome);
+            }
+            Command::Token(token) => {
+                let mut context = context(out);
+                let outcome = token.run(&mut context).await;
+                return finish(context.out, outcome);
+            }
             Command::Health(health) => health.run(&command_process(), &mut out).await,
             Command::Probe(probe_args) => return probe_args.run(context(out)).await,
             Command::Client(command) => return run_client_command(*command, &matches, out).await,
@@ -163,8 +171,15 @@ impl Trunkline {
             }
             Command::ManPages(pages) => pages.write(unwrap_notes(Self::command()), &mut out),
         };
-        out.finish(outcome.map_err(|error| to_failure(&error))).into()
+        finish(out, outcome)
     }
+}
+
+/// Prints the error of a command of this crate, and returns the exit code.
+fn finish(out: Printer, outcome: anyhow::Result<()>) -> ExitCode {
+    let convert =
+        |error: anyhow::Error| error.downcast::<Failure>().unwrap_or_else(|other| to_failure(&other));
+    out.finish(outcome.map_err(convert)).into()
 }
 
 /// Prints the help, the version or a usage error, and exits. A usage error is JSON if `args` include `--json`.

@@ -20,7 +20,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         &["serve", "config", "cluster", "stores", "nodes", "datacenters", "commit-time", "scrub"],
     ),
     ("Monitoring", &["status", "health", "slo", "probe", "bench"]),
-    ("Security", &["certs", "token", "acl", "quota"]),
+    ("Security", &["certs", "token", "revocations", "acl", "quota"]),
     ("Backups", &["backup", "export", "import"]),
     ("Shell integration", &["completions", "man-pages"]),
 ];

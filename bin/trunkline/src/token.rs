@@ -1,24 +1,26 @@
-//! `trunkline token`: issues tokens, and rotates the key that signs them.
+//! `trunkline token`: issues and revokes tokens, and rotates the key that signs them.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Result;
-use clap::{Args, Subcommand};
+use anyhow::{Context as _, Result};
+use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 use serde_json::{Value, json};
 use trunkline_auth::issue::{Directory, Phase, Step};
-use trunkline_cli::Printer;
+use trunkline_cli::{AdminConnection, Context, Printer};
 use trunkline_client::Endpoints;
-use trunkline_types::access::PrincipalName;
+use trunkline_types::access::{CredentialId, PrincipalName, Revocation, UNIX_SECONDS_MAX};
 
 use crate::certs::{DISTRIBUTE, Location, StepArgument, no_rotation, parse_ttl};
 
-/// Issue bearer tokens without an identity provider, and rotate their signing key
+/// Issue bearer tokens without an identity provider, revoke any token, and rotate the signing key
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  \
     trunkline token create --subject billing > billing.token\n  \
     trunkline token create --subject admin --ttl 1h --dir /etc/trunkline/certs\n  \
     trunkline token create --subject billing --google-key-file > key.json\n  \
+    trunkline token revoke --token-file billing.token\n  \
     trunkline token rotate-key start")]
 pub(crate) struct Token {
     #[command(flatten)]
@@ -45,6 +47,26 @@ enum Command {
         #[arg(long, env = "TRUNKLINE_ENDPOINTS", value_name = "HOST:PORT", default_value_t = Endpoints::dev(), hide_default_value = true)]
         endpoints: Endpoints,
     },
+    /// Revoke a token in every datacenter, and end its streams and tickets. Safe to repeat
+    #[command(after_help = "Examples:
+  trunkline token revoke --token-file billing.token
+  trunkline token revoke --id 1800000000-9f86d081884c7d659a2feaa0c55ad015
+  trunkline token revoke --principal corp:alice")]
+    #[command(group(ArgGroup::new("revoked").required(true)))]
+    Revoke {
+        /// A file with the token, or a Google key file. Only its ID is sent. A token that was signed with a key file
+        /// stands for that file
+        #[arg(long, value_name = "FILE", group = "revoked")]
+        token_file: Option<PathBuf>,
+        /// The ID of a token or client certificate, from the field `credential` of the audit log
+        #[arg(long, group = "revoked")]
+        id: Option<CredentialId>,
+        /// All tokens, key files and client certificates of this principal that have been issued so far
+        #[arg(long, value_name = "NAME", group = "revoked")]
+        principal: Option<PrincipalName>,
+        #[command(flatten)]
+        connection: AdminConnection,
+    },
     /// Replace the signing key in three steps, without downtime. Distribute the files after each step
     RotateKey {
         /// The step to perform; each is safe to repeat
@@ -60,10 +82,10 @@ struct Line {
 }
 
 impl Token {
-    pub(crate) fn run(self, out: &mut Printer) -> Result<()> {
-        let directory = self.location.open()?;
+    pub(crate) async fn run(self, context: &mut Context) -> Result<()> {
         match self.command {
             Command::Create { subject, ttl, google_key_file, endpoints } => {
+                let (directory, out) = (self.location.open()?, &mut context.out);
                 if google_key_file {
                     let address = &endpoints.iter().next().expect("a list of endpoints is not empty").address;
                     let file = directory.create_key_file(
@@ -79,9 +101,22 @@ impl Token {
                     Line { token: directory.create_token(&subject, ttl)?, subject: subject.to_string() };
                 Ok(out.print(&line, |line, out| writeln!(out, "{}", line.token))?)
             }
-            Command::RotateKey { step } => rotate_key(&directory, step.into(), out),
+            Command::Revoke { token_file, id, principal, connection } => {
+                let id = token_file.as_deref().map(read_id).transpose()?.or(id);
+                let all = principal.map(|principal| Revocation::Principal(principal, UNIX_SECONDS_MAX));
+                let revocation =
+                    id.map(Revocation::Credential).or(all).expect("one of the flags is required");
+                Ok(trunkline_cli::revoke(revocation, &connection, context).await?)
+            }
+            Command::RotateKey { step } => rotate_key(&self.location.open()?, step.into(), &mut context.out),
         }
     }
+}
+
+/// The errors do not repeat `path`, because it may be a token that was passed by mistake.
+fn read_id(path: &Path) -> Result<CredentialId> {
+    let text = std::fs::read_to_string(path).context("cannot read --token-file")?;
+    trunkline_auth::token_id(&text).context("--token-file has neither a token nor a key file")
 }
 
 fn rotate_key(directory: &Directory, step: Step, out: &mut Printer) -> Result<()> {

@@ -25,7 +25,9 @@ pub const LEAF_TTL: Duration = Duration::from_hours(365 * 24);
 /// The lifetime of a CA, and the longest lifetime of a certificate or token: 3650 days.
 pub const TTL_MAX: Duration = Duration::from_hours(3650 * 24);
 /// How long before its creation a credential is valid, so that a machine with a slow clock accepts it.
-const BACKDATING: Duration = Duration::from_mins(5);
+pub(crate) const BACKDATING: Duration = Duration::from_mins(5);
+/// The start of the common name of an [`Authority`].
+pub(crate) const CA_NAME_PREFIX: &str = "Trunkline CA ";
 
 /// The reason why issuing failed.
 #[derive(Debug, Error)]

@@ -55,6 +55,11 @@ pub(crate) fn inner_token<'a>(header: &'a Header, claims: &'a Claims) -> Option<
     }
 }
 
+/// Returns the inner token, if `file` is the JSON of a key file.
+pub(crate) fn inner_token_of_file(file: &Value) -> Option<&str> {
+    file.get("private_key_id")?.as_str()?.strip_prefix(KEY_ID_PREFIX)
+}
+
 fn inner_token_of_uri(uri: &str) -> Option<&str> {
     uri.split_once(KEY_ID_QUERY)?.1.strip_prefix(KEY_ID_PREFIX)
 }

@@ -1,5 +1,6 @@
 //! Verifies JSON Web Tokens (RFC 7519) against keys that are already in memory.
 
+pub(crate) mod issued;
 pub(crate) mod ticket;
 
 use std::fmt;
@@ -12,8 +13,9 @@ use jsonwebtoken::{AlgorithmFamily, Header};
 use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
-use trunkline_types::access::{Principal, PrincipalName};
+use trunkline_types::access::{IssuedCredential, Principal, PrincipalName, UNIX_SECONDS_MAX};
 
+use self::issued::issued_token;
 use crate::error::{Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
 use crate::key_source::KeySource;
@@ -26,8 +28,6 @@ pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// How far an issuer's clock may be ahead. Expiry has no leeway, because streams must end when their token expires.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
-/// The end of the year 9999, which is the last time that RFC 3339 can express.
-const UNIX_SECONDS_MAX: f64 = 253_402_300_799.0;
 
 type Claims = Map<String, Value>;
 
@@ -38,6 +38,9 @@ pub struct VerifiedToken {
     pub principal: Arc<Principal>,
     /// The time of the `exp` claim.
     pub expires_at: SystemTime,
+    /// The credential whose revocation ends this one: the token itself, or the key file or token from which it is derived.
+    /// The verifier does not check revocations.
+    pub issued: IssuedCredential,
     key: Arc<Key>,
 }
 
@@ -233,8 +236,8 @@ impl TokenVerifier {
             Err(_) if expiry.is_ok() => issuer.new_signing_key(token, header)?,
             found => found?,
         };
-        let expires_at = expiry?;
-        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, key })
+        let (expires_at, issued) = (expiry?, issued_token(token, claims)?);
+        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, issued, key })
     }
 
     /// Verifies a token that a client has signed with a [key file](key_file). Only `inner` determines the principal.
@@ -367,19 +370,24 @@ fn parse(token: &str) -> Result<(Header, Claims), TokenError> {
 
 /// Checks the claims `exp` and `nbf`, and returns the time of expiry.
 fn check_times(claims: &Claims) -> Result<SystemTime, TokenError> {
-    let time = |claim: &Value| {
-        let seconds =
-            claim.as_f64().ok_or(TokenError::Malformed("the claims \"exp\" and \"nbf\" must be numbers"))?;
-        Ok(UNIX_EPOCH + Duration::from_secs_f64(seconds.clamp(0.0, UNIX_SECONDS_MAX)))
-    };
-    let expires_at =
-        time(claims.get("exp").ok_or(TokenError::Malformed("it has no expiry (claim \"exp\")"))?)?;
-    let now = clock::now();
-    match claims.get("nbf").map(time).transpose()? {
+    let (expires_at, now) = (expiry_of(claims)?, clock::now());
+    match claims.get("nbf").map(time_of).transpose()? {
         _ if expires_at <= now => Err(TokenError::Expired(expires_at)),
         Some(not_before) if not_before > now + NOT_BEFORE_LEEWAY => Err(TokenError::NotYetValid(not_before)),
         _ => Ok(expires_at),
     }
+}
+
+/// Returns the time of the claim `exp`.
+fn expiry_of(claims: &Claims) -> Result<SystemTime, TokenError> {
+    time_of(claims.get("exp").ok_or(TokenError::Malformed("it has no expiry (claim \"exp\")"))?)
+}
+
+/// Returns the time that a claim states in seconds since the Unix epoch.
+fn time_of(claim: &Value) -> Result<SystemTime, TokenError> {
+    let seconds =
+        claim.as_f64().ok_or(TokenError::Malformed("the claims \"exp\" and \"nbf\" must be numbers"))?;
+    Ok(UNIX_EPOCH + Duration::from_secs_f64(seconds.clamp(0.0, UNIX_SECONDS_MAX as f64)))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ pub trait Cluster {
     /// Returns the current grants and quotas, from a linearizable read.
     async fn policy(&self) -> Result<AccessPolicy, Status>;
 
-    /// Adds the grants of `policy` and sets its quotas. Removes nothing.
+    /// Adds the revocations and grants of `policy`, and sets its quotas. Removes nothing.
     async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status>;
 
     /// Returns the whole payload of a large message. Fails with `DATA_LOSS` if no intact copy exists. `waiting` is

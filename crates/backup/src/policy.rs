@@ -1,6 +1,6 @@
-//! Decides which saved grants and quotas a restore adds. It must not undo a revocation of which it can know.
+//! Decides which saved grants, quotas and revocations a restore adds. It must not undo a revocation of which it can know.
 
-use trunkline_types::access::{AccessPolicy, Grant};
+use trunkline_types::access::{AccessPolicy, Grant, Revocations};
 
 use crate::cluster::Cluster;
 use crate::error::Error;
@@ -31,18 +31,42 @@ pub(crate) async fn plan(
     let current = cluster.policy().await?;
     if cluster.cluster_id().await? == backup.cluster_id || (is_resumed && !current.is_initial()) {
         let mut withheld = remove_revoked(&mut saved, &current);
+        saved.revocations = current.revocations.clone();
         if (AccessPolicy { version: current.version, grants: current.grants.clone(), ..saved }) != current {
             withheld.push("the quotas".to_owned());
         }
         return Ok(PolicyPlan { add: None, withheld });
     }
-    let withheld = match Selection::new(location, None, None, None).await.and_then(|newest| newest.policy()) {
-        Ok(newest) => remove_revoked(&mut saved, &newest),
-        // Damage to the newest backup is a reason to restore an older one.
-        Err(Error::Damaged(_)) => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    let newest = newest_policy(location).await?;
+    let withheld = newest.map(|newest| remove_revoked(&mut saved, &newest)).unwrap_or_default();
     Ok(PolicyPlan { add: Some(saved), withheld })
+}
+
+/// Gives another cluster the revocations of the newest backup, whichever backup `selection` is. The cluster may trust
+/// the same keys and identity providers, so a revoked credential could otherwise read the restored messages.
+pub(crate) async fn add_revocations(
+    cluster: &impl Cluster,
+    location: &Location,
+    selection: &Selection,
+) -> Result<(), Error> {
+    if cluster.cluster_id().await? == selection.backup.cluster_id {
+        return Ok(());
+    }
+    let saved = newest_policy(location).await?.map_or_else(|| selection.policy(), Ok)?.revocations;
+    let current = cluster.policy().await?.revocations;
+    let revocations: Revocations = saved.entries().filter(|entry| !current.includes(entry)).collect();
+    if revocations != Revocations::default() {
+        cluster.add_policy(&AccessPolicy { revocations, ..AccessPolicy::default() }).await?;
+    }
+    Ok(())
+}
+
+/// Returns `None` if the newest backup is damaged, which is a reason to restore an older one.
+async fn newest_policy(location: &Location) -> Result<Option<AccessPolicy>, Error> {
+    match Selection::new(location, None, None, None).await.and_then(|newest| newest.policy()) {
+        Err(Error::Damaged(_)) => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Removes the grants that `later` does not have from `saved`, and describes them.

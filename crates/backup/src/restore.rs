@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 use trunkline_api::v1;
+use trunkline_types::access::{AccessPolicy, Revocations};
 use trunkline_types::{ByteSize, hash64};
 
 use crate::cluster::Cluster;
@@ -31,7 +32,7 @@ pub struct RestoreOptions {
     pub rename: Option<String>,
     /// Leaves out the topics whose names are taken when the restore starts, instead of failing.
     pub skip_existing: bool,
-    /// Leaves the access policy alone.
+    /// Leaves the grants and quotas alone. Revocations are restored all the same.
     pub skip_policy: bool,
     /// Restores all saved grants and quotas, even those that may have been revoked or changed since.
     pub force_policy: bool,
@@ -63,7 +64,7 @@ pub struct RestoreReport {
 }
 
 /// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions, offsets and producer state,
-/// and adds the saved grants and quotas. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
+/// and adds the saved access policy. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
 ///
 /// An incomplete backup is restored too. The caller must check [`RestoreReport::missing`].
 ///
@@ -97,7 +98,7 @@ pub async fn restore(
 
     let mut plan = PolicyPlan::default();
     if options.topic.is_none() && !options.skip_policy {
-        let saved = selection.policy()?;
+        let saved = AccessPolicy { revocations: Revocations::default(), ..selection.policy()? };
         plan = if options.force_policy {
             PolicyPlan { add: Some(saved), withheld: Vec::new() }
         } else {
@@ -124,6 +125,9 @@ pub async fn restore(
         return Ok(report);
     }
 
+    if options.topic.is_none() {
+        policy::add_revocations(cluster, location, &selection).await?;
+    }
     // All topics are created first, so that no client takes a name by automatic creation.
     let (cluster_id, messages) = (backup.cluster_id, topics.iter().map(TopicEntry::message_count).sum());
     let transfer = &Transfer::start(Stage::Restore, messages, options.rate, progress);

@@ -50,7 +50,7 @@ impl Selection {
         self.missing.retain(|gap| !names.contains(&gap.topic));
     }
 
-    /// Returns the saved grants and quotas.
+    /// Returns the saved access policy.
     pub(crate) fn policy(&self) -> Result<AccessPolicy, Error> {
         let (json, object) = &self.policy;
         serde_json::from_slice(json).map_err(|problem| Error::damaged(object, problem))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_types::Role;
-use trunkline_types::access::Principal;
+use trunkline_types::access::{CredentialId, Principal};
 
 use crate::spans::CallTrace;
 
@@ -20,6 +20,8 @@ pub const AUDIT_TARGET: &str = "audit";
 pub struct Caller {
     /// The result of authenticating the caller.
     pub authentication: Authentication,
+    /// The ID of a principal's token or certificate, for the audit log.
+    pub credential: Option<CredentialId>,
     /// The remote address of the connection. `None` for a call within the process.
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
@@ -77,6 +79,7 @@ impl Caller {
     pub const fn new(authentication: Authentication) -> Self {
         Self {
             authentication,
+            credential: None,
             address: None,
             forwarded_for: None,
             is_admitted: false,
@@ -119,6 +122,7 @@ impl Caller {
         tracing::info!(
             target: AUDIT_TARGET,
             principal = self.authentication.to_string(),
+            credential = self.credential.map(tracing::field::display),
             action,
             resource,
             address = self.address.map(tracing::field::display),

@@ -142,6 +142,10 @@ crate::named_enum! {
         CommitTimeNeverGoesBack = "keep commit time ahead after a clock is corrected",
         /// Push and pop servers apply new grants, but keep those that were revoked.
         RevocationsIgnored = "keep grants after they are revoked",
+        /// Push and pop servers reject only the credentials that were revoked before their start.
+        RevokedCredentialsReadOnce = "read the revoked credentials only at the start",
+        /// Pruning removes the entries of expired credentials without replacing them, so a slow clock would accept those.
+        PrunedCredentialsAccepted = "accept a credential whose revocation was pruned",
         /// A stream is authorized only when it opens, so it outlives its permission.
         StreamsAuthorizedOnce = "authorize a stream only when it opens",
         /// A dispatcher copies dead letters without the permissions of the principal that set the policy.
@@ -413,6 +417,12 @@ impl PortHooks for MutantHooks {
             }
             Mutant::RevocationsIgnored if ctx.identity.role.serves_clients() => {
                 access::ignoring_revocations(ctx)
+            }
+            Mutant::RevokedCredentialsReadOnce if ctx.identity.role.serves_clients() => {
+                access::reading_revoked_credentials_once(ctx)
+            }
+            Mutant::PrunedCredentialsAccepted if ctx.identity.role.serves_clients() => {
+                access::accepting_pruned_credentials(ctx)
             }
             mutant => resize::ctx(mutant, ctx),
         };

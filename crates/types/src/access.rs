@@ -1,9 +1,10 @@
-//! Principals, and the access policy: the grants and quotas that apply to them.
+//! Principals, and the access policy: the grants, quotas and revocations that apply to them.
 //!
 //! The policy is part of the cluster map, so every node has a copy and decides about a call without asking another
 //! node.
 
 mod change;
+mod revocation;
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +21,9 @@ use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName};
 
 pub use change::{InvalidPolicy, LimitChange, PolicyChange};
+pub use revocation::{
+    CredentialId, InvalidCredentialId, IssuedCredential, Revocation, Revocations, UNIX_SECONDS_MAX,
+};
 
 /// The principal of the probes. Without a grant, it has every permission but `admin` on [`PROBE_TOPIC_PREFIX`], and it may list
 /// all subscriptions in order to monitor their lag.
@@ -275,7 +279,7 @@ impl PrefixQuota {
     }
 }
 
-/// All grants and quotas of a cluster. A call that no grant allows is denied.
+/// All grants, quotas and revocations of a cluster. A call that no grant allows is denied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "kebab-case", deny_unknown_fields)]
 pub struct AccessPolicy {
@@ -289,6 +293,8 @@ pub struct AccessPolicy {
     pub principal_quotas: BTreeMap<PrincipalName, PrincipalQuota>,
     /// The quotas of topic prefixes. A topic counts toward the quota of every prefix that it matches.
     pub prefix_quotas: BTreeMap<TopicPrefix, PrefixQuota>,
+    /// The credentials that listeners reject, also those of superusers.
+    pub revocations: Revocations,
 }
 
 impl AccessPolicy {

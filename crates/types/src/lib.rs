@@ -11,7 +11,7 @@
 //! - [`compaction`]: the result of a partition's latest compaction.
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
-//! - [`access`]: principals, grants and quotas.
+//! - [`access`]: principals, grants, quotas and revocations.
 //! - [`invariants`]: the guarantees that must hold under any failure.
 //! - [`limits`]: all size limits, count limits and timeouts.
 

@@ -248,6 +248,10 @@ pub const DISK_FILL_PERCENT_MAX: u64 = 90;
 pub const GRANTS_MAX: usize = 10_000;
 /// Maximum number of quotas in the access policy, of principals and of topic prefixes together.
 pub const QUOTAS_MAX: usize = 10_000;
+/// Maximum number of revoked credentials and principals in the access policy.
+pub const REVOCATIONS_MAX: usize = 2_000;
+/// The least time for which a revoked credential keeps its own entry after it has expired. It allows for wrong clocks.
+pub const REVOCATION_KEPT_AFTER_EXPIRY: Duration = Duration::from_hours(24);
 /// Maximum size of the access policy as JSON. With long names, this limit is reached before [`GRANTS_MAX`] and
 /// [`QUOTAS_MAX`]. It leaves room for the rest of the cluster map in one Raft entry, and so in one gRPC message.
 pub const POLICY_BYTES_MAX: usize = 1_280 * KIB;

@@ -14,6 +14,7 @@ mod metadata_change;
 mod producer_seq;
 mod relative_times;
 mod releases;
+mod revocation;
 mod stored_batch;
 
 pub use access::permission;

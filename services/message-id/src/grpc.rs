@@ -281,7 +281,7 @@ impl MapService for Server {
         context: CallContext,
         request: ChangePolicyRequest,
     ) -> Result<ChangePolicyResponse, Status> {
-        Ok(policy::change(self.map_group()?, &request, response_deadline(&context)).await?)
+        Ok(policy::change(self.map_group()?, &self.clocks, &request, response_deadline(&context)).await?)
     }
 
     async fn get_policy(

@@ -436,7 +436,7 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
 
 /// Returns samples of the other calls that the workload does not make: those that create the cluster map or change its
 /// policy, copies of an index and of a log, and a measurement of stored bytes.
-pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
+pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 16] {
     let json = |map: &ClusterMap| Bytes::from(serde_json::to_vec(map).expect("a map is plain data"));
     let ([admin, new], cluster) = (operator_nodes(), map.cluster.0);
     let voter = map.nodes_of(Role::MessageId).next().expect("the map is valid");
@@ -450,6 +450,8 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
     let traffic =
         internal::SetPrincipalQuotaRequest { principal: shop.into(), streams: limit, ..Default::default() };
     let topics = internal::SetPrefixQuotaRequest { prefix: shop.into(), topics: limit, ..Default::default() };
+    let revocation = Some(internal::Revocation { principal: shop.into(), ..Default::default() });
+    let revoked = internal::AddRevocationRequest { revocation: revocation.clone() };
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
     let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1 };
@@ -477,6 +479,9 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
         call(&admin, access_service::LIST_GRANTS, &internal::ListGrantsRequest { principal: shop.into() }),
         call(&admin, access_service::SET_PRINCIPAL_QUOTA, &traffic),
         call(&admin, access_service::SET_PREFIX_QUOTA, &topics),
+        call(&admin, access_service::ADD_REVOCATION, &revoked),
+        call(&admin, access_service::LIST_REVOCATIONS, &internal::ListRevocationsRequest {}),
+        call(&admin, access_service::DELETE_REVOCATION, &internal::DeleteRevocationRequest { revocation }),
         call(&admin, node_service::AWAIT_POLICY, &internal::AwaitPolicyRequest { version: 0 }),
         call(voter, map_service::CHANGE_POLICY, &internal::ChangePolicyRequest { cluster, change }),
         call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),

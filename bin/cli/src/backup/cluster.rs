@@ -12,13 +12,13 @@ use trunkline_api::status::is_wrong_address;
 use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Status, api};
 use trunkline_rpc::Network;
-use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
+use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota, Revocation};
 use trunkline_types::{ClusterMap, Partition};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
-    AccessGrant, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest,
-    ListQuotasResponse, SetPrefixQuotaRequest, SetPrincipalQuotaRequest, StatusRequest, access_service,
-    admin_service,
+    AccessGrant, AddRevocationRequest, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse,
+    ListQuotasRequest, ListQuotasResponse, ListRevocationsRequest, SetPrefixQuotaRequest,
+    SetPrincipalQuotaRequest, StatusRequest, access_service, admin_service,
 };
 
 use crate::admin;
@@ -141,10 +141,20 @@ impl Cluster for RemoteCluster {
             let quotas = self
                 .read_admin(access_service::LIST_QUOTAS, &ListQuotasRequest {}, |listed| !listed.stale)
                 .await?;
-            if !grants.stale && !quotas.stale && grants.policy_version == quotas.policy_version {
-                return decode_policy(&grants, &quotas).ok_or_else(|| {
+            let revoked = self
+                .read_admin(access_service::LIST_REVOCATIONS, &ListRevocationsRequest {}, |listed| {
+                    !listed.stale
+                })
+                .await?;
+            if !(grants.stale || quotas.stale || revoked.stale)
+                && [quotas.policy_version, revoked.policy_version] == [grants.policy_version; 2]
+            {
+                let mut policy = decode_policy(&grants, &quotas).ok_or_else(|| {
                     Status::internal("this version cannot read the cluster's grants and quotas; upgrade it")
-                });
+                })?;
+                policy.revocations =
+                    revoked.revocations.into_iter().map(Revocation::try_from).collect::<Result<_, _>>()?;
+                return Ok(policy);
             }
             sleep(RETRY_DELAY).await;
         }
@@ -152,6 +162,10 @@ impl Cluster for RemoteCluster {
     }
 
     async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status> {
+        for revocation in policy.revocations.entries() {
+            let request = AddRevocationRequest { revocation: Some(revocation.into()) };
+            self.call_admin(access_service::ADD_REVOCATION, &request).await?;
+        }
         let set = |value| Some(LimitUpdate { value });
         let default =
             Some(("", &policy.default_quota)).filter(|(_, quota)| **quota != PrincipalQuota::default());

@@ -24,10 +24,11 @@ use trunkline_wire::convert::permission;
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::node_service::AWAIT_POLICY;
 use trunkline_wire::internal::{
-    AccessChangeResponse, AccessGrant, AwaitPolicyRequest, ChangePolicyRequest, GetPolicyRequest,
-    GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest, ListQuotasResponse,
-    MeasureStorageResponse, PrefixQuota, PrincipalQuota, RevokeRequest, SetPrefixQuotaRequest,
-    SetPrincipalQuotaRequest,
+    AccessChangeResponse, AccessGrant, AddRevocationRequest, AwaitPolicyRequest, ChangePolicyRequest,
+    DeleteRevocationRequest, GetPolicyRequest, GrantRequest, LimitUpdate, ListGrantsRequest,
+    ListGrantsResponse, ListQuotasRequest, ListQuotasResponse, ListRevocationsRequest,
+    ListRevocationsResponse, MeasureStorageResponse, PrefixQuota, PrincipalQuota, Revocation, RevokeRequest,
+    SetPrefixQuotaRequest, SetPrincipalQuotaRequest,
 };
 
 use super::state::{AdminState, administrative};
@@ -48,6 +49,16 @@ fn grant_target(principal: &str, permissions: impl Iterator<Item: Debug>, prefix
     format!("{} permissions={names} {}", target("principal", principal), target("prefix", prefix))
 }
 
+/// Returns the target of an audit record, such as `principal=alice`.
+fn revocation_target(revocation: Option<&Revocation>) -> String {
+    match revocation {
+        Some(Revocation { expired: true, .. }) => "expired".to_owned(),
+        Some(one) if one.principal.is_empty() => target("credential", &one.credential_id),
+        Some(one) => target("principal", &one.principal),
+        None => String::new(),
+    }
+}
+
 impl AccessService for AdminState {
     type Error = Status;
 
@@ -62,6 +73,12 @@ impl AccessService for AdminState {
         administrative(Audit::Target(all_fields));
     const SET_PREFIX_QUOTA: Declaration<SetPrefixQuotaRequest> = administrative(Audit::Target(all_fields));
     const LIST_QUOTAS: Declaration<ListQuotasRequest> = administrative(Audit::Target(|_| String::new()));
+    const ADD_REVOCATION: Declaration<AddRevocationRequest> =
+        administrative(Audit::Target(|r| revocation_target(r.revocation.as_ref())));
+    const DELETE_REVOCATION: Declaration<DeleteRevocationRequest> =
+        administrative(Audit::Target(|r| revocation_target(r.revocation.as_ref())));
+    const LIST_REVOCATIONS: Declaration<ListRevocationsRequest> =
+        administrative(Audit::Target(|_| String::new()));
 
     async fn grant(
         &self,
@@ -145,6 +162,34 @@ impl AccessService for AdminState {
         });
         let (principals, prefixes) = (principals.collect(), prefixes.collect());
         Ok(ListQuotasResponse { principals, prefixes, policy_version: policy.version, stale })
+    }
+
+    async fn add_revocation(
+        &self,
+        context: CallContext,
+        request: AddRevocationRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        let entry = access::Revocation::try_from(request.revocation.unwrap_or_default())?;
+        submit(self, &context, PolicyChange::AddRevocation(entry)).await
+    }
+
+    async fn delete_revocation(
+        &self,
+        context: CallContext,
+        request: DeleteRevocationRequest,
+    ) -> Result<AccessChangeResponse, Status> {
+        let entry = access::Revocation::try_from(request.revocation.unwrap_or_default())?;
+        submit(self, &context, PolicyChange::DeleteRevocation(entry)).await
+    }
+
+    async fn list_revocations(
+        &self,
+        context: CallContext,
+        _: ListRevocationsRequest,
+    ) -> Result<ListRevocationsResponse, Status> {
+        let (policy, stale) = read(self, &context).await;
+        let revocations = policy.revocations.entries().map(Revocation::from).collect();
+        Ok(ListRevocationsResponse { revocations, policy_version: policy.version, stale })
     }
 }
 

@@ -22,7 +22,11 @@ pub(super) fn pages(state: &AdminState) -> Pages {
     let map = state.map.clone();
     Pages::new(move |path, viewer| match path {
         "/metrics" => {
-            let (text, map) = (metrics.text(process_metrics(wan.as_deref())), map.borrow().clone());
+            let (mut registry, map) = (process_metrics(wan.as_deref()), map.borrow().clone());
+            let help = "Revoked credentials and principals in this process's copy of the access policy";
+            let revocations = ConstGauge::new(map.policy.revocations.count() as u64);
+            registry.register("trunkline_auth_revocations", help, revocations);
+            let text = metrics.text(registry);
             Some(page(200, METRICS, visible_series(text, viewer, &map.policy)))
         }
         "/health" if healthy() => Some(page(200, TEXT, "serving\n")),

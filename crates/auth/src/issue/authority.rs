@@ -14,7 +14,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::pem::parse_x509_pem;
 use x509_parser::x509::AttributeTypeAndValue;
 
-use super::{IssueError, Result, TTL_MAX, Validity, generate_key};
+use super::{CA_NAME_PREFIX, IssueError, Result, TTL_MAX, Validity, generate_key};
 
 /// The names that every server certificate has, so that tools on the same machine can connect.
 const LOOPBACK_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -79,7 +79,7 @@ impl Authority {
         let mut params = CertificateParams::default();
         // Verifiers find an issuer by its subject, so the two CAs of a rotation need different subjects.
         let id: String = params.key_identifier(&key)[..4].iter().map(|byte| format!("{byte:02x}")).collect();
-        describe(&mut params, &format!("Trunkline CA {id}"), Validity::starting_now(TTL_MAX));
+        describe(&mut params, &format!("{CA_NAME_PREFIX}{id}"), Validity::starting_now(TTL_MAX));
         params.distinguished_name.push(DnType::OrganizationalUnitName, cluster);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -2,12 +2,14 @@
 
 use std::fmt;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse, ThumbprintHash};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use rcgen::KeyPair;
 use serde_json::{Value, json};
 
-use super::{Result, Validity, generate_key};
+use super::{IssueError, Result, Validity, generate_key};
 use crate::clock::{self, unix_seconds};
 use crate::{key_file, own_issuer};
 
@@ -62,7 +64,7 @@ impl TokenKey {
     /// # Errors
     /// Fails if the system provides no random numbers.
     pub fn token(&self, cluster: &str, subject: &str, validity: Validity) -> Result<String> {
-        self.sign(&claims(cluster, subject, validity))
+        self.sign(&claims(cluster, subject, validity)?)
     }
 
     /// Returns a key file for `subject`, in the JSON format of a Google service account. `project` is only the default
@@ -81,7 +83,7 @@ impl TokenKey {
         let private_key = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256)?.serialize_pem();
         let public_key =
             Jwk::from_encoding_key(&EncodingKey::from_rsa_pem(private_key.as_bytes())?, Algorithm::RS256)?;
-        let mut claims = claims(cluster, subject, validity);
+        let mut claims = claims(cluster, subject, validity)?;
         claims["aud"] = key_file::audience(&own_issuer(cluster)).into();
         claims["cnf"] = json!({ "jwk": public_key });
         let key_id = key_file::key_id(&self.sign(&claims)?);
@@ -111,15 +113,20 @@ impl TokenKey {
     }
 }
 
-fn claims(cluster: &str, subject: &str, validity: Validity) -> Value {
-    json!({
+fn claims(cluster: &str, subject: &str, validity: Validity) -> Result<Value> {
+    // Two tokens of the same second would otherwise have the same ID, and could only be revoked together.
+    let mut unique = [0_u8; 16];
+    let filled = trunkline_tls::provider().secure_random.fill(&mut unique);
+    filled.map_err(|_| IssueError::Invalid("the system provides no random numbers".to_owned()))?;
+    Ok(json!({
+        "jti": URL_SAFE_NO_PAD.encode(unique),
         "iss": own_issuer(cluster),
         "aud": own_issuer(cluster),
         "sub": subject,
         "iat": unix_seconds(clock::now().min(validity.not_after)),
         "nbf": unix_seconds(validity.not_before),
         "exp": unix_seconds(validity.not_after),
-    })
+    }))
 }
 
 pub(crate) fn format_jwks(keys: Vec<Jwk>) -> String {

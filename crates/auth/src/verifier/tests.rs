@@ -304,6 +304,7 @@ fn assertion_carries_its_key_in_the_header_or_in_the_audience() {
         let verified = verified.unwrap();
         assert_eq!(identity(&verified.principal), ("alice", false));
         assert!(verified.time_left() < Duration::from_mins(11), "a token cannot outlast its key file");
+        assert_eq!(crate::token_id(&file.to_string()), Ok(verified.issued.id));
     }
     assert_eq!(verify(&none, &admin["token_uri"]).unwrap_err(), TokenError::BadSignature);
     assert!(matches!(verify(&file["private_key_id"], &none), Err(TokenError::Malformed(_))));

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use trunkline_tls::{NodeSignature, NodeTls};
 use trunkline_types::Role;
-use trunkline_types::access::{PrincipalName, TicketScope};
+use trunkline_types::access::{IssuedCredential, PrincipalName, TicketScope};
 use trunkline_types::limits::TICKET_TTL_MAX;
 
 use super::{NOT_BEFORE_LEEWAY, TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
@@ -36,6 +36,8 @@ struct Claims {
     expires_at: u64,
     /// The fingerprint of the key that has signed the principal's token.
     token_key: u64,
+    /// Identifies that token, so that its revocation ends the ticket.
+    issued: IssuedCredential,
 }
 
 /// The result of verifying a ticket.
@@ -87,7 +89,8 @@ impl VerifiedToken {
         let wanted = clock::now() + ttl.min(TICKET_TTL_MAX) + Duration::from_secs(1);
         let expires_at = unix_seconds(wanted.min(self.expires_at));
         let principal = self.principal.name().clone();
-        let claims = Claims { principal, scope, expires_at, token_key: self.key.fingerprint() };
+        let claims =
+            Claims { principal, scope, expires_at, token_key: self.key.fingerprint(), issued: self.issued };
         let claims = serde_json::to_vec(&claims).expect("the claims are plain data");
         let NodeSignature { bytes, chain } = signer.sign(&claims)?;
         let mut parts = vec![URL_SAFE_NO_PAD.encode(claims), URL_SAFE_NO_PAD.encode(bytes)];
@@ -109,7 +112,7 @@ impl TokenVerifier {
         if !tls.is_signed_by(Role::Pop, &claims, &signature) {
             return Err(TokenError::Ticket("is not signed by a pop server of this cluster"));
         }
-        let Claims { principal, scope, expires_at, token_key } =
+        let Claims { principal, scope, expires_at, token_key, issued } =
             serde_json::from_slice(&claims).map_err(|_| malformed())?;
         if expires_at > unix_seconds(clock::now() + TICKET_TTL_MAX + NOT_BEFORE_LEEWAY) {
             return Err(TokenError::Ticket("lasts longer than an hour by this server's clock"));
@@ -119,7 +122,7 @@ impl TokenVerifier {
             return Err(EXPIRED);
         }
         let key = self.token_key_of(ticket, token_key)?;
-        let token = VerifiedToken { principal: self.principal(principal), expires_at, key };
+        let token = VerifiedToken { principal: self.principal(principal), expires_at, issued, key };
         let verified = VerifiedTicket { token, scope, signer: signature.chain, tls: tls.clone(), changes };
         verified.check().map(|()| verified)
     }

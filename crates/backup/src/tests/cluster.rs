@@ -304,7 +304,9 @@ impl Cluster for FakeCluster {
 
     async fn add_policy(&self, policy: &AccessPolicy) -> Result<(), Status> {
         self.call("add_policy")?;
-        self.policy.replace(policy.clone());
+        let revocations =
+            self.policy.take().revocations.entries().chain(policy.revocations.entries()).collect();
+        self.policy.replace(AccessPolicy { revocations, ..policy.clone() });
         Ok(())
     }
 

@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use trunkline_types::access::Revocation;
+
 use super::*;
 
 fn only(topic: &str) -> RestoreOptions {
@@ -260,6 +262,20 @@ async fn restore_undoes_no_known_revocation() {
         .await
         .unwrap();
     assert_eq!(cluster.policy.borrow().grants, saved.grants);
+}
+
+#[tokio::test]
+async fn restore_of_an_older_backup_has_the_newest_revocations() {
+    let (cluster, _, location) = backed_up().await;
+    let revocation = Revocation::Principal("shop".parse().unwrap(), 7);
+    cluster.policy.borrow_mut().revocations.add(&revocation);
+    back_up(&cluster, &location).await.unwrap();
+    for (skip_policy, force_policy) in [(false, false), (true, false), (false, true)] {
+        let options = RestoreOptions { backup: Some(1), skip_policy, force_policy, ..Default::default() };
+        let target = FakeCluster::new(2);
+        restore(&target, &location, &options, QUIET).await.unwrap();
+        assert!(target.policy.borrow().revocations.includes(&revocation), "{options:?}");
+    }
 }
 
 #[tokio::test]

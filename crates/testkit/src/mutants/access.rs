@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use trunkline_ports::NodeContext;
 use trunkline_rpc::{CallContext, Caller, Handler, Router};
+use trunkline_types::access::Revocation;
 
 use super::with_edited_map;
 
@@ -17,6 +18,25 @@ pub(super) fn ignoring_revocations(ctx: NodeContext) -> NodeContext {
             grants.entry(principal).or_default().extend(current);
         }
         map.policy.grants = grants.clone();
+        map
+    })
+}
+
+/// Makes a server keep the revocations with which it has started.
+pub(super) fn reading_revoked_credentials_once(ctx: NodeContext) -> NodeContext {
+    let first = ctx.map().policy.revocations.clone();
+    with_edited_map(ctx, move |map| {
+        let mut map = map.clone();
+        map.policy.revocations = first.clone();
+        map
+    })
+}
+
+/// Hides the entry that replaces the revocations of expired credentials.
+pub(super) fn accepting_pruned_credentials(ctx: NodeContext) -> NodeContext {
+    with_edited_map(ctx, |map| {
+        let mut map = map.clone();
+        map.policy.revocations.remove(&Revocation::Expired(0));
         map
     })
 }

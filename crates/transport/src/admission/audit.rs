@@ -18,6 +18,8 @@ use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{AuditRecord, Authentication, Caller};
 use trunkline_types::access::{PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
+use super::credential::REVOKED_CREDENTIAL;
+
 /// The rate of denial records of one [`Source`].
 const SOURCE_QUOTA: Quota =
     Quota::per_second(NonZeroU32::new(5).unwrap()).allow_burst(NonZeroU32::new(50).unwrap());
@@ -45,6 +47,7 @@ const PROBE_ACTIONS: [&str; 5] = [
 const HANDSHAKE: &str = "TLS handshake";
 const UNAUTHENTICATED: [(&str, &str); 1] = [("reason", "unauthenticated")];
 const PERMISSION_DENIED: [(&str, &str); 1] = [("reason", "permission-denied")];
+const REVOKED: [(&str, &str); 1] = [("reason", "revoked")];
 
 /// The origin of rate-limited records.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -105,11 +108,10 @@ impl AuditLog {
 
     /// Adds the counters of denied calls and failed handshakes to `registry`.
     pub fn register(&self, registry: &mut Registry) {
-        for labels in [UNAUTHENTICATED, PERMISSION_DENIED] {
+        for labels in [UNAUTHENTICATED, PERMISSION_DENIED, REVOKED] {
             self.0.calls.get_or_create(&labels).inc_by(0);
         }
-        let help =
-            "Calls and page requests that were denied. `reason` is `unauthenticated` or `permission-denied`";
+        let help = "Calls and page requests that were denied. `reason` is `unauthenticated`, `revoked` or `permission-denied`";
         registry.register("auth_denials", help, self.0.calls.clone());
         let help = "Incoming connections whose TLS handshake failed or timed out";
         registry.register("tls_handshake_failures", help, self.0.handshakes.clone());
@@ -134,7 +136,11 @@ impl AuditLog {
     }
 
     fn count_denial(&self, error: &Status) {
-        let labels = if error.code() == Code::PermissionDenied { PERMISSION_DENIED } else { UNAUTHENTICATED };
+        let labels = match error.code() {
+            Code::PermissionDenied => PERMISSION_DENIED,
+            _ if status::metadata_of(error, REVOKED_CREDENTIAL).is_some() => REVOKED,
+            _ => UNAUTHENTICATED,
+        };
         self.0.calls.get_or_create(&labels).inc();
     }
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
-use trunkline_auth::{VerifiedTicket, VerifiedToken};
+use trunkline_auth::{VerifiedTicket, VerifiedToken, issued_certificate};
 use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
-use trunkline_types::access::TicketScope;
+use trunkline_types::access::{CredentialId, IssuedCredential, Principal, TicketScope};
 
 use super::protection::Security;
 
@@ -21,10 +21,16 @@ const CALL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const VERIFY_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The time between two verifications of a chain that is valid although it contains an expired, unused certificate.
 const VERIFY_INTERVAL_AFTER_EXPIRY: Duration = Duration::from_secs(5);
+/// The key in the `ErrorInfo` metadata of the error for a revoked credential. Its value is the credential's ID.
+pub(super) const REVOKED_CREDENTIAL: &str = "revoked_credential";
 
 /// The proof of identity with which a caller makes its calls.
 #[derive(Clone, Debug)]
-pub struct Credential(pub(super) Proof);
+pub struct Credential(
+    pub(super) Proof,
+    /// The settings of the listener, which include its revocations. `None` if the caller has presented nothing.
+    pub(super) Option<Arc<Security>>,
+);
 
 #[derive(Clone, Debug)]
 pub(super) enum Proof {
@@ -79,7 +85,26 @@ impl Credential {
         }
     }
 
-    /// Fails with `UNAUTHENTICATED` if the credential has expired, or its key or CA has been withdrawn.
+    /// Returns the ID by which the credential is revoked, if it is a principal's.
+    pub(super) fn id(&self) -> Option<CredentialId> {
+        self.issued().map(|(_, issued)| issued.id)
+    }
+
+    /// Returns `None` for a node. All nodes of a role can share a certificate, so revoking it could stop the cluster.
+    fn issued(&self) -> Option<(&Principal, &IssuedCredential)> {
+        let (principal, issued) = match &self.0 {
+            Proof::NotRequired | Proof::Anonymous => return None,
+            Proof::Token(token) => (&token.principal, &token.issued),
+            Proof::Ticket(ticket) => (&ticket.token.principal, &ticket.token.issued),
+            Proof::Certificate(certificate) => match &certificate.authentication {
+                Authentication::Principal(principal) => (principal, &certificate.issued),
+                _ => return None,
+            },
+        };
+        Some((&**principal, issued))
+    }
+
+    /// Fails with `UNAUTHENTICATED` if the credential has expired or is revoked, or its key or CA has been withdrawn.
     pub(super) fn check(&self) -> Result<(), Status> {
         let problem = match &self.0 {
             Proof::NotRequired | Proof::Anonymous => None,
@@ -87,7 +112,18 @@ impl Credential {
             Proof::Ticket(ticket) => ticket.check().err().map(|error| error.to_string()),
             Proof::Certificate(certificate) => certificate.problem.get().cloned(),
         };
-        problem.map_or(Ok(()), |problem| Err(status::unauthenticated(problem)))
+        problem.map_or_else(|| self.check_revocation(), |problem| Err(status::unauthenticated(problem)))
+    }
+
+    fn check_revocation(&self) -> Result<(), Status> {
+        let (Some((principal, issued)), Some(security)) = (self.issued(), &self.1) else { return Ok(()) };
+        let (name, id) = (principal.name(), issued.id);
+        if !security.audience.is_revoked(name, issued) {
+            return Ok(());
+        }
+        let error =
+            status::unauthenticated(format!("the credential {id} of {name} has been revoked; get a new one"));
+        Err(status::with_metadata(&error, REVOKED_CREDENTIAL, id.to_string()))
     }
 
     /// Waits until the credential is invalid, and returns the error for a call in flight, which may have had an effect.
@@ -124,6 +160,7 @@ pub(super) struct Certificate {
     not_after: Duration,
     authentication: Authentication,
     roles: Vec<NodeRole>,
+    issued: IssuedCredential,
     /// Set when the certificate has become invalid.
     problem: OnceLock<String>,
 }
@@ -152,7 +189,9 @@ impl Certificate {
             }
         };
         let not_after = Duration::from_secs(parsed.not_after);
-        Ok(Self { chain: chain.to_vec(), not_after, authentication, roles, problem: OnceLock::new() })
+        let issued =
+            chain.first().and_then(|leaf| issued_certificate(leaf)).ok_or("the certificate is malformed")?;
+        Ok(Self { chain: chain.to_vec(), not_after, authentication, roles, issued, problem: OnceLock::new() })
     }
 
     /// Verifies the certificate now, at its expiry and after each change of the CAs. Returns when it is invalid.

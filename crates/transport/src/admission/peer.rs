@@ -202,12 +202,13 @@ impl Peer {
             security.trusts_forwarded_for && matches!(security.audience, Audience::Principals(_))
         });
         let forwarded_for = forwarded_for.filter(|_| is_behind_proxy);
-        Caller { address: self.address, forwarded_for, ..Caller::new(authentication) }
+        let credential = credential.and_then(Credential::id);
+        Caller { credential, address: self.address, forwarded_for, ..Caller::new(authentication) }
     }
 
     /// Returns the credential of a health check, which needs no token or certificate.
     pub(crate) fn health_credential(&self) -> Credential {
-        Credential(if self.is_checked() { Proof::Anonymous } else { Proof::NotRequired })
+        Credential(if self.is_checked() { Proof::Anonymous } else { Proof::NotRequired }, None)
     }
 
     /// Verifies the `presented` token or, if there is none, checks the connection's certificate. Always succeeds for a
@@ -220,7 +221,7 @@ impl Peer {
             if let Some(security) = &self.protection.security {
                 self.is_counted.get_or_init(|| _ = security.plaintext_connections.inc());
             }
-            return Ok(Credential(Proof::NotRequired));
+            return Ok(Credential(Proof::NotRequired, None));
         };
         let token = match (presented, &self.certificate) {
             _ if !self.is_tls => return Err(status::unauthenticated(TLS_REQUIRED)),
@@ -228,18 +229,22 @@ impl Peer {
             (Presented::Header(header), _) => security.tokens.verify_header(header),
             (Presented::Ticket(ticket), _) => {
                 let ticket = security.tokens.verify_ticket(ticket, &security.tls);
-                return ticket
-                    .map(|ticket| Credential(Proof::Ticket(Arc::new(ticket))))
-                    .map_err(|error| token_status(&error));
+                let ticket = ticket.map_err(|error| token_status(&error))?;
+                return self.checked(Proof::Ticket(Arc::new(ticket)));
             }
             (Presented::Nothing, Some(Ok(certificate))) => {
-                let credential = Credential(Proof::Certificate(certificate.clone()));
-                return credential.check().map(|()| credential);
+                return self.checked(Proof::Certificate(certificate.clone()));
             }
             (Presented::Nothing, Some(Err(problem))) => return Err(status::unauthenticated(problem)),
             (Presented::Nothing, None) => Err(TokenError::Missing),
         };
-        token.map(|token| Credential(Proof::Token(token))).map_err(|error| token_status(&error))
+        self.checked(Proof::Token(token.map_err(|error| token_status(&error))?))
+    }
+
+    /// Returns the credential with a verified `proof`, unless it is revoked or no longer valid.
+    fn checked(&self, proof: Proof) -> Result<Credential, Status> {
+        let credential = Credential(proof, self.protection.security.clone());
+        credential.check().map(|()| credential)
     }
 
     /// See [`HttpBackend::issue_ticket`](trunkline_rpc::http_api::HttpBackend::issue_ticket).
@@ -284,14 +289,13 @@ impl Peer {
             ));
         };
         let token = security.tokens.verify_assertion(assertion).map_err(|error| token_status(&error));
-        let token = token.inspect_err(|error| {
+        let credential = token.and_then(|token| self.checked(Proof::Token(token))).inspect_err(|error| {
             self.record_denial(&self.caller(None, forwarded_for), TOKEN_REQUEST, error)
         })?;
-        let time_left = token.time_left();
         if let Some(log) = &self.protection.audit {
-            log.allowed(&self.caller(Some(&Credential(Proof::Token(token))), forwarded_for), TOKEN_REQUEST);
+            log.allowed(&self.caller(Some(&credential), forwarded_for), TOKEN_REQUEST);
         }
-        Ok(time_left)
+        Ok(credential.expires_in().unwrap_or_default())
     }
 
     /// Checks that the holder of `credential` may use the method or page at `path` on this listener. See

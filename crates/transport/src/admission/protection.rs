@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use trunkline_auth::TokenVerifier;
 use trunkline_rpc::Traces;
 use trunkline_tls::NodeTls;
+use trunkline_types::access::{IssuedCredential, PrincipalName};
 use trunkline_types::{ClusterMap, Role};
 
 use super::audit::AuditLog;
@@ -61,6 +62,19 @@ pub enum Audience {
     Principals(Policies),
     /// The principals that the policy in this cluster map makes administrators.
     Administrators(watch::Receiver<Arc<ClusterMap>>),
+}
+
+impl Audience {
+    /// Returns whether the listener's access policy revokes a credential of `principal`.
+    pub(super) fn is_revoked(&self, principal: &PrincipalName, credential: &IssuedCredential) -> bool {
+        let rejects = |map: &ClusterMap| map.policy.revocations.rejects(principal, credential);
+        match self {
+            // No principal may call these listeners.
+            Self::Nodes(_) => false,
+            Self::Principals(policies) => policies.newest().is_some_and(|map| rejects(&map)),
+            Self::Administrators(map) => rejects(&map.borrow()),
+        }
+    }
 }
 
 /// The cluster maps of the nodes behind a listener for clients, whose newest access policy the listener applies. Clones

@@ -7,10 +7,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{AccessPolicy, Grant, Permission, PrefixQuota, PrincipalName, PrincipalQuota, TopicPrefix};
+use super::{
+    AccessPolicy, Grant, Permission, PrefixQuota, PrincipalName, PrincipalQuota, Revocation, TopicPrefix,
+    UNIX_SECONDS_MAX,
+};
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
-    RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN,
+    RETENTION_AGE_MAX, RETENTION_AGE_MIN, RETENTION_BYTES_MAX, RETENTION_BYTES_MIN, REVOCATIONS_MAX,
 };
 
 /// The change of one limit of a quota.
@@ -78,6 +81,10 @@ pub enum PolicyChange {
     },
     /// Deletes the quota of a prefix.
     DeletePrefixQuota(TopicPrefix),
+    /// Revokes credentials.
+    AddRevocation(Revocation),
+    /// Deletes a revocation, whatever its time. Its credentials are valid again.
+    DeleteRevocation(Revocation),
 }
 
 /// The reason why a policy, or a change of it, is invalid.
@@ -89,6 +96,11 @@ pub enum InvalidPolicy {
     /// The policy exceeds a maximum number (first) of these items (second).
     #[error("the access policy may have at most {0} {1}; remove grants or quotas that are no longer needed")]
     Full(usize, &'static str),
+    /// The policy has more than [`REVOCATIONS_MAX`] revocations.
+    #[error(
+        "the access policy may have at most {REVOCATIONS_MAX} revocations; see `trunkline revocations delete`"
+    )]
+    TooManyRevocations,
 }
 
 impl PolicyChange {
@@ -166,6 +178,8 @@ impl AccessPolicy {
                 new != old
             }
             PolicyChange::DeletePrefixQuota(prefix) => self.prefix_quotas.remove(prefix).is_some(),
+            PolicyChange::AddRevocation(revocation) => self.revocations.add(revocation),
+            PolicyChange::DeleteRevocation(revocation) => self.revocations.remove(revocation),
         };
         self.version += u64::from(is_changed);
         is_changed
@@ -198,7 +212,7 @@ impl AccessPolicy {
         held.filter(move |held| revoked.iter().any(|revoked| overlaps(held, revoked)))
     }
 
-    /// Checks the size of the policy and the values of its grants and quotas.
+    /// Checks the size of the policy and the values of its entries.
     ///
     /// # Errors
     /// Returns an [`InvalidPolicy`] for the first problem found.
@@ -226,6 +240,11 @@ impl AccessPolicy {
                     "must be from 1 MiB to 1 PiB",
                 )?;
             }
+        }
+        let is_valid = self.revocations.entries().all(|entry| entry.until() <= Some(UNIX_SECONDS_MAX));
+        require(is_valid, "until_seconds", "must be before the year 10000")?;
+        if self.revocations.count() > REVOCATIONS_MAX {
+            return Err(InvalidPolicy::TooManyRevocations);
         }
         let sizes = [
             (self.grants.values().map(BTreeSet::len).sum(), GRANTS_MAX, "grants"),
@@ -307,6 +326,8 @@ mod tests {
             retention(Keep, Unlimited),
             retention(Set(Duration::from_secs(60)), Keep),
             PolicyChange::DeletePrefixQuota("a.".parse().unwrap()),
+            PolicyChange::AddRevocation(Revocation::Principal(alice(), 7)),
+            PolicyChange::DeleteRevocation(Revocation::Principal(alice(), 0)),
         ];
         let mut policy = AccessPolicy::default();
         for change in &changes {
@@ -351,6 +372,7 @@ mod tests {
             (traffic(Some(alice()), rate(1_023), Keep), "bytes_per_second"),
             (retention(Set(Duration::from_millis(999)), Keep), "retention_age"),
             (retention(Keep, Set(RETENTION_BYTES_MAX + 1)), "retention_bytes"),
+            (PolicyChange::AddRevocation(Revocation::Expired(u64::MAX)), "until_seconds"),
         ] {
             assert!(
                 matches!(change.validate(), Err(InvalidPolicy::Value(found, _)) if found == field),
@@ -379,5 +401,11 @@ mod tests {
             ..AccessPolicy::default()
         };
         assert_eq!(policy.validate(), Err(InvalidPolicy::Full(QUOTAS_MAX, "quotas")));
+        let entry = |number: usize| Revocation::Principal(number.to_string().parse().unwrap(), 1);
+        let policy = AccessPolicy {
+            revocations: (0..=REVOCATIONS_MAX).map(entry).collect(),
+            ..AccessPolicy::default()
+        };
+        assert_eq!(policy.validate(), Err(InvalidPolicy::TooManyRevocations));
     }
 }

@@ -1,13 +1,15 @@
-//! The grants and quotas. The page is not live, because the audit log records each listing.
+//! The grants, quotas and revocations. The page is not live, because the audit log records each listing.
 
 use axum::Extension;
 use axum::extract::Query;
 use maud::{Markup, html};
 use serde::Deserialize;
+use trunkline_client::prost_types::Timestamp;
+use trunkline_types::access::CredentialId;
 use trunkline_types::limits::PRODUCERS_PER_PRINCIPAL_DEFAULT;
 use trunkline_wire::internal::{
-    AccessGrant, ListGrantsRequest, ListQuotasRequest, Permission, PrefixQuota, PrincipalQuota,
-    access_service,
+    AccessGrant, ListGrantsRequest, ListQuotasRequest, ListRevocationsRequest, Permission, PrefixQuota,
+    PrincipalQuota, Revocation, access_service,
 };
 
 use crate::layout::{Page, Section, Tone, empty, heading, meter, notice, paged, table};
@@ -23,10 +25,11 @@ const USED_PERCENT_HIGH: u64 = 90;
 pub(super) struct Search {
     /// A part of a principal's name or of a prefix.
     q: String,
-    /// The offset in each of the three tables.
+    /// The offset in each table.
     grants: usize,
     principals: usize,
     prefixes: usize,
+    revocations: usize,
 }
 
 pub(super) async fn show(
@@ -35,11 +38,13 @@ pub(super) async fn show(
 ) -> Result<Page, Page> {
     let mut listed = session.admin(access_service::LIST_GRANTS, ListGrantsRequest::default()).await?;
     let mut quotas = session.admin(access_service::LIST_QUOTAS, ListQuotasRequest {}).await?;
+    let mut revoked = session.admin(access_service::LIST_REVOCATIONS, ListRevocationsRequest {}).await?;
     let part = search.q.trim().to_lowercase();
     let matches = |name: &str| name.to_lowercase().contains(&part);
     listed.grants.retain(|grant| matches(&grant.principal) || matches(&grant.prefix));
     quotas.principals.retain(|quota| quota.principal.is_empty() || matches(&quota.principal));
     quotas.prefixes.retain(|quota| matches(&quota.prefix));
+    revoked.revocations.retain(|entry| matches(&entry.principal) || matches(&entry.credential_id));
     let url = |table: &str, offset: usize| {
         urls::with_query("/access", &[("q", &search.q), (table, &offset.to_string())])
     };
@@ -47,6 +52,8 @@ pub(super) async fn show(
     let principals =
         paged(&quotas.principals, search.principals, ROWS_PER_PAGE, |offset| url("principals", offset));
     let prefixes = paged(&quotas.prefixes, search.prefixes, ROWS_PER_PAGE, |offset| url("prefixes", offset));
+    let revocations =
+        paged(&revoked.revocations, search.revocations, ROWS_PER_PAGE, |offset| url("revocations", offset));
     let principal_headings = ["Principal", ">Throughput", ">Messages/s", ">Streams", ">Producers"];
     let prefix_headings = [
         "Topics",
@@ -68,12 +75,13 @@ pub(super) async fn show(
         @if session.principal().is_none() {
             (notice(Tone::Neutral, "Notice", "Grants do not restrict callers that need no credentials", "This connection has none.", None))
         }
-        @if listed.stale || quotas.stale {
+        @if listed.stale || quotas.stale || revoked.stale {
             (notice(Tone::Warning, "Warning", "This list may be out of date", "No quorum has confirmed it.", None))
         }
         (card("Grants", &["Principal", "Permission", "Applies to"], grants, grant_cells))
         (card("Quotas of principals, on each server", &principal_headings, principals, principal_cells))
         (card("Quotas of topic prefixes", &prefix_headings, prefixes, prefix_cells))
+        (card("Revoked credentials", &["Credential", "Principal", "Time (UTC)"], revocations, revocation_cells))
     };
     Ok(Page::new(Section::Access, "Grants and quotas", body))
 }
@@ -133,4 +141,14 @@ fn prefix_cells(quota: &PrefixQuota) -> Markup {
             @if let Some(percent) = percent { (meter(percent, tone)) }
         }
     }
+}
+
+fn revocation_cells(entry: &Revocation) -> Markup {
+    let (credential, principal, label, seconds) = match entry.credential_id.parse::<CredentialId>() {
+        Ok(id) => (entry.credential_id.as_str(), format::NONE, "expires", id.expires_at()),
+        Err(_) if entry.expired => ("all", "all", "expired until", entry.until_seconds()),
+        Err(_) => ("all", entry.principal.as_str(), "issued until", entry.until_seconds()),
+    };
+    let time = format::time(Some(Timestamp { seconds: seconds.cast_signed(), nanos: 0 }));
+    html! { td.name { (credential) } td.name { (principal) } td { (label) " " (time) } }
 }

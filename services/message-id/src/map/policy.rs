@@ -1,24 +1,34 @@
 //! Reads and changes the access policy.
 
 use tokio::time::Instant;
-use trunkline_types::access::{InvalidPolicy, PolicyChange};
+use trunkline_types::GroupId;
+use trunkline_types::access::{InvalidPolicy, PolicyChange, Revocation, Revocations};
+use trunkline_types::clock::TimeRange;
 use trunkline_wire::internal::{
     AccessGrant, ChangePolicyRequest, ChangePolicyResponse, GetPolicyRequest, GetPolicyResponse,
 };
 
 use super::group::{MapGroup, check_cluster};
+use crate::clocks::Clocks;
 use crate::error::{InvalidField, MapError};
 
 /// Handles `ChangePolicy`.
 pub(crate) async fn change(
     group: &MapGroup,
+    clocks: &Clocks,
     request: &ChangePolicyRequest,
     deadline: Instant,
 ) -> Result<ChangePolicyResponse, MapError> {
-    let change: PolicyChange = serde_json::from_slice(&request.change)
+    let mut change: PolicyChange = serde_json::from_slice(&request.change)
         .map_err(|error| InvalidField::new("change", error.to_string()))?;
     change.validate()?;
-    check_cluster(&*group.wait_for_map(deadline).await?, request.cluster)?;
+    let map = group.wait_for_map(deadline).await?;
+    check_cluster(&map, request.cluster)?;
+    if let PolicyChange::AddRevocation(revocation) = &mut change
+        && let Some(pruning) = prepare_revocation(revocation, &map.policy.revocations, clocks)?
+    {
+        group.change_policy(&PolicyChange::AddRevocation(pruning), deadline).await?;
+    }
     let (policy, changed) = group.change_policy(&change, deadline).await?;
     if changed {
         tracing::info!(version = policy.version, "changed the access policy");
@@ -31,6 +41,25 @@ pub(crate) async fn change(
         _ => Vec::new(),
     };
     Ok(ChangePolicyResponse { policy_version: policy.version, changed, overlapping })
+}
+
+/// Limits the time of `revocation` to the present. Returns the entry that makes room for it, if `current` is full.
+fn prepare_revocation(
+    revocation: &mut Revocation,
+    current: &Revocations,
+    clocks: &Clocks,
+) -> Result<Option<Revocation>, MapError> {
+    let own_ms = clocks.own_ms();
+    // A voter that shares no ordering group with the others never learns their clocks.
+    let now = clocks.range(GroupId::MAP).unwrap_or(TimeRange::exactly(own_ms));
+    // An early time would miss the stolen credential, and a late one would reject its replacement.
+    if revocation.until().is_some() && !now.is_precise() {
+        let problem =
+            "the clocks of the message-id nodes disagree; correct them, or revoke the credential by its ID";
+        return Err(MapError::NotReady(problem.to_owned()));
+    }
+    revocation.limit_to(now.estimate_ms(own_ms) / 1_000);
+    Ok(current.pruning(now.earliest_ms / 1_000))
 }
 
 /// Handles `GetPolicy`.
@@ -50,7 +79,9 @@ impl From<InvalidPolicy> for MapError {
     fn from(invalid: InvalidPolicy) -> Self {
         match invalid {
             InvalidPolicy::Value(field, rule) => InvalidField::new(field, rule).into(),
-            InvalidPolicy::Full(..) => Self::NotAllowed(invalid.to_string()),
+            InvalidPolicy::Full(..) | InvalidPolicy::TooManyRevocations => {
+                Self::NotAllowed(invalid.to_string())
+            }
         }
     }
 }

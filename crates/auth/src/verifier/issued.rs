@@ -1,0 +1,82 @@
+//! Reads the ID and the time of issue of a token or certificate. Servers and the commands that revoke use the same code.
+
+use serde_json::Value;
+use trunkline_types::access::{CredentialId, IssuedCredential};
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::{Claims, expiry_of, parse, time_of};
+use crate::clock::unix_seconds;
+use crate::error::TokenError;
+use crate::issue::{BACKDATING, CA_NAME_PREFIX};
+use crate::key_file;
+
+/// Returns the ID of a token, or of the JSON of a key file. A token that was signed with a key file has the ID of that
+/// file. Verifies nothing.
+///
+/// # Errors
+/// [`TokenError::Malformed`] or [`TokenError::Algorithm`] if no server would accept `text`.
+pub fn token_id(text: &str) -> Result<CredentialId, TokenError> {
+    let file: Value = serde_json::from_str(text).unwrap_or_default();
+    let token = key_file::inner_token_of_file(&file).unwrap_or(text.trim());
+    let (header, claims) = parse(token)?;
+    match key_file::inner_token(&header, &claims) {
+        Some(inner) => token_id(inner),
+        None => Ok(issued_token(token, &claims)?.id),
+    }
+}
+
+/// Describes a `token` that an issuer has signed, and whose claims are `claims`.
+pub(super) fn issued_token(token: &str, claims: &Claims) -> Result<IssuedCredential, TokenError> {
+    let (signed, _signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
+    let id = CredentialId::new(signed.as_bytes(), unix_seconds(expiry_of(claims)?));
+    let issued_at = claims.get("iat").and_then(|claim| time_of(claim).ok()).map_or(0, unix_seconds);
+    Ok(IssuedCredential { id, issued_at })
+}
+
+/// Describes a certificate in DER format. Returns `None` if it is malformed. Verifies nothing.
+pub fn issued_certificate(der: &[u8]) -> Option<IssuedCredential> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    let validity = certificate.validity();
+    let [not_before, not_after] =
+        [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
+    // A certificate states only when it becomes valid. For our own CAs, the time of issue follows from that.
+    let issuer = certificate.issuer().iter_common_name().next().and_then(|name| name.as_str().ok());
+    let is_own = issuer.is_some_and(|name| name.starts_with(CA_NAME_PREFIX));
+    let issued_at = if is_own { not_before + BACKDATING.as_secs() } else { not_before };
+    let signed: &[u8] = certificate.tbs_certificate.as_ref();
+    Some(IssuedCredential { id: CredentialId::new(signed, not_after), issued_at })
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::pki_types::CertificateDer;
+    use rustls::pki_types::pem::PemObject as _;
+
+    use super::*;
+    use crate::issue::{Authority, LEAF_TTL, Leaf, TokenKey, Validity};
+
+    #[test]
+    fn token_id_depends_on_everything_but_the_signature() {
+        let (key, validity) = (TokenKey::generate().unwrap(), Validity::starting_now(LEAF_TTL));
+        let [token, twin] = [(); 2].map(|()| key.token("test", "alice", validity).unwrap());
+        let id = token_id(&token).unwrap();
+        assert_eq!(id.expires_at(), unix_seconds(validity.not_after));
+        assert_eq!(token_id(&format!("{}.AAAA\n", token.rsplit_once('.').unwrap().0)), Ok(id));
+        assert_ne!(token_id(&twin), Ok(id));
+        assert!(token_id(&format!("Bearer {token}")).is_err() && token_id("{}").is_err());
+    }
+
+    #[test]
+    fn certificate_id_does_not_depend_on_the_signature() {
+        let (authority, validity) = (Authority::generate("test").unwrap(), Validity::starting_now(LEAF_TTL));
+        let [mut der, twin] = [(); 2].map(|()| {
+            let issued = authority.issue(&Leaf::Client { subject: "alice" }, validity).unwrap();
+            CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap().to_vec()
+        });
+        let issued = issued_certificate(&der).unwrap();
+        assert_eq!(issued.issued_at, unix_seconds(validity.not_before + BACKDATING));
+        assert_ne!(issued_certificate(&twin), Some(issued));
+        *der.last_mut().unwrap() ^= 1;
+        assert_eq!(issued_certificate(&der), Some(issued));
+    }
+}
