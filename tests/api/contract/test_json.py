@@ -82,6 +82,10 @@ topics delete NAME --yes
 acl grant NAME push --prefix NAME.
 acl list
 acl revoke NAME push --prefix NAME.
+certs revoke NAME-client/tls.crt
+token revoke --principal NAME
+revocations list
+revocations delete --principal NAME
 quota set --prefix NAME. --topics 5
 quota list
 quota delete --prefix NAME.

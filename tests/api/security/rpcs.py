@@ -265,6 +265,7 @@ class Target:
             "AccessService/Revoke": {"principal": "marker", "all": True},
             "AccessService/SetPrincipalQuota": {"principal": self.topic, "streams": {"value": 1}},
             "AccessService/SetPrefixQuota": {"prefix": self.topic, "topics": {"value": 1}},
+            **dict.fromkeys(["AccessService/AddRevocation", "AccessService/DeleteRevocation"], {"revocation": {"principal": self.topic}}),
             "MapService/ChangePolicy": {"change": json.dumps({"grant": [self.topic, [{"permission": "admin", "prefix": ""}]]}).encode()},
             "MapService/ChangeCluster": {"request": change},
             "MapService/GetFence": {"group": ORDERING_GROUP},

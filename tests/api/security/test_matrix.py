@@ -70,6 +70,7 @@ ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
     *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
+    *(f"AccessService/{name}" for name in "AddRevocation DeleteRevocation ListRevocations".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}
 # No listener serves this RPC.
@@ -297,7 +298,7 @@ CHANGES = {
     "TopicService": "CreateTopic UpdateTopic DeleteTopic",
     "ConsumerGroupService": "CommitOffsets ResetOffsets DeleteOffsets DeleteConsumerGroup",
     "OffsetService": "ChangeConsumerGroup",
-    "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota",
+    "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota AddRevocation",
     "MapService": "ChangePolicy",
     "PositionService": "CreateSubscription CommitAll SeekSubscription UpdateSubscription DeleteSubscription",
     "PopPeerService": "ForwardPop ForwardAck",

@@ -94,6 +94,19 @@ def test_calls_end_when_the_permission_is_revoked(secured, tenant, address):
         secured.cli("acl", "revoke", name, "push,consume", "--prefix", tenant.prefix)
 
 
+def test_calls_end_when_the_token_is_revoked(secured, tenant, tmp_path):
+    credential = secured.principal(tenant.principal("push,consume"))
+    (tmp_path / "token").write_text(credential.token)
+    with open_calls(tenant, credential, "UNAUTHENTICATED", secured.edge):
+        secured.cli("token", "revoke", "--token-file", tmp_path / "token")
+
+
+def test_calls_end_when_the_certificate_is_revoked(secured, tenant, tmp_path):
+    secured.certs.authority().issue(tmp_path, tenant.principal("push,consume"))
+    with open_calls(tenant, Credential(secured.ca, certificate=tmp_path), "UNAUTHENTICATED"):
+        secured.cli("certs", "revoke", tmp_path / "tls.crt")
+
+
 def test_calls_end_when_the_certificate_expires(secured, tenant, tmp_path):
     secured.certs.authority().issue(tmp_path, tenant.principal("push,consume"), valid=(-DAY, LIFETIME))
     expiry = time.time() + LIFETIME

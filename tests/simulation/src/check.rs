@@ -132,6 +132,12 @@ pub(crate) const COMMITS_ARE_FINAL: Invariant = Invariant {
     name: "commits are final",
     description: "An applied Raft entry is durable on a quorum, keeps its index, and is covered by every later linearizable read. A proposal gets its own result.",
 };
+/// Checked by [`crate::revoked_credentials`].
+pub(crate) const REVOCATIONS_HOLD: Invariant = Invariant {
+    id: "G22",
+    name: "revocations hold",
+    description: "Connected servers reject a revoked credential within 5 s, and others when they return. It stays revoked, and no other is rejected.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -197,6 +203,7 @@ pub fn is_violation(finding: &str) -> bool {
         &KAFKA_RECORDS_HOLD,
         &KEYS_ARE_CURRENT,
         &COMMITS_ARE_FINAL,
+        &REVOCATIONS_HOLD,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

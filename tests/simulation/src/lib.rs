@@ -24,6 +24,7 @@
 //!   sim`).
 //!
 //! Some scenarios are separate: [`slow_clients`] needs the real transport, [`replaced_dispatcher`] needs a large backlog,
+//! [`revoked_credentials`] needs a full list of revocations,
 //! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
 //! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
 //! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
@@ -54,6 +55,7 @@ pub mod raft;
 pub mod rare;
 pub mod replaced_dispatcher;
 pub mod report;
+pub mod revoked_credentials;
 pub mod revoked_owner;
 mod roles;
 pub mod run;

@@ -17,8 +17,8 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_owner, run,
-    slow_clients, webhooks, wrong_clocks,
+    Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_credentials,
+    revoked_owner, run, slow_clients, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -59,6 +59,7 @@ enum Scenario {
     BufferingClients,
     CutOff,
     EarlyCommits(Script),
+    RevokedCredentials,
     RevokedOwner,
     StrandedWrites(Stranded),
     Webhooks,
@@ -108,6 +109,9 @@ impl Scenario {
             | Mutant::KeyIndexStale
             | Mutant::WaitingMessagesTrimmed => Self::Faults(Profile::Mixed),
             Mutant::LocalVoterHidesPartition | Mutant::ElectionTakenForPartition => Self::CutOff,
+            Mutant::RevokedCredentialsReadOnce | Mutant::PrunedCredentialsAccepted => {
+                Self::RevokedCredentials
+            }
             Mutant::DeadLettersAuthorizedOnce => Self::RevokedOwner,
             Mutant::WebhookAuthorizedOnce => Self::Webhooks,
             Mutant::VoterTrustsOwnClock
@@ -161,6 +165,7 @@ impl Scenario {
             Self::ReplacedDispatcher => Box::pin(replaced_dispatcher::explore_with(world, hooks)).await,
             Self::CutOff => Box::pin(cut_off::explore_with(world, hooks)).await,
             Self::EarlyCommits(script) => Box::pin(early_commits::explore_with(world, script, hooks)).await,
+            Self::RevokedCredentials => Box::pin(revoked_credentials::explore_with(world, hooks)).await,
             Self::RevokedOwner => Box::pin(revoked_owner::explore_with(world, hooks)).await,
             Self::Webhooks => Box::pin(webhooks::explore_with(world, hooks)).await,
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,

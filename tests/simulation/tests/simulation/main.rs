@@ -18,6 +18,7 @@ mod over_http2;
 mod recovery;
 mod replaced_dispatcher;
 mod resizing;
+mod revoked_credentials;
 mod revoked_owner;
 mod round_trips;
 mod runner;
