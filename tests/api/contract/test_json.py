@@ -83,6 +83,10 @@ acl grant NAME push --prefix NAME.
 acl list
 whoami
 acl revoke NAME push --prefix NAME.
+certs revoke NAME-client/tls.crt
+token revoke --principal NAME
+revocations list
+revocations delete --principal NAME
 quota set --prefix NAME. --topics 5
 quota list
 quota delete --prefix NAME.

@@ -70,6 +70,7 @@ ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
     *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas DescribeCaller".split()),
+    *(f"AccessService/{name}" for name in "AddRevocation DeleteRevocation ListRevocations".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}
 # No listener serves this RPC.
@@ -236,7 +237,7 @@ MONITOR = {
 # All that each permission allows, beyond the calls of every principal.
 CLUSTER_WIDE = {
     "monitor": MONITOR,
-    "backup": {*MONITOR, *BACKUP_CALLS[:5], "PopService/Fetch", "AccessService/ListGrants", "AccessService/ListQuotas"},
+    "backup": {*MONITOR, *BACKUP_CALLS[:5], "PopService/Fetch", *(f"AccessService/List{name}" for name in ("Grants", "Quotas", "Revocations"))},
     "operate": {*MONITOR, *(name for name in ADMIN if name.startswith("AdminService/"))},
 }
 
@@ -327,7 +328,7 @@ CHANGES = {
     "TopicService": "CreateTopic UpdateTopic DeleteTopic",
     "ConsumerGroupService": "CommitOffsets ResetOffsets DeleteOffsets DeleteConsumerGroup",
     "OffsetService": "ChangeConsumerGroup",
-    "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota",
+    "AccessService": "Grant Revoke SetPrincipalQuota SetPrefixQuota AddRevocation",
     "MapService": "ChangePolicy",
     "PositionService": "CreateSubscription CommitAll SeekSubscription UpdateSubscription DeleteSubscription",
     "PopPeerService": "ForwardPop ForwardAck",
