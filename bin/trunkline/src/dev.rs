@@ -17,6 +17,7 @@ use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
 use trunkline_auth::{IssuerOptions, WebhookKeys};
 use trunkline_cli::Printer;
+use trunkline_rpc::DataAccessLog;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::{Guard, LogFormat, RELOAD_TARGET, Tracer};
@@ -235,6 +236,7 @@ struct Cluster {
     embedded: Arc<EmbeddedNodes>,
     client_listeners: Vec<ClientListener>,
     admins: Vec<AdminListener>,
+    data_access: DataAccessLog,
 }
 
 impl Cluster {
@@ -261,6 +263,8 @@ impl Cluster {
             tracer,
             newest_map: None,
             audit: certs.is_some().then(AuditLog::default),
+            data_access: DataAccessLog::new(false),
+            audit_interval: trunkline_telemetry::Options::default().audit_interval,
             security: certs.as_ref().map(DevCerts::load).transpose()?.map(Arc::new),
             // Containers of Docker Desktop reach the loopback interface by this name.
             hosts: Arc::from(["host.docker.internal".to_owned()]),
@@ -273,7 +277,7 @@ impl Cluster {
             let admin = open_admin(&layout, datacenter, &env, &embedded).await?;
             admins.push(admin);
         }
-        Ok(Self { layout, certs, embedded, client_listeners, admins })
+        Ok(Self { layout, certs, embedded, client_listeners, admins, data_access: env.data_access })
     }
 
     /// Initializes the cluster if necessary, and prints the welcome text once it is ready. Returns only on
@@ -311,6 +315,7 @@ impl Cluster {
 
     async fn stop(self, deadline: Instant) {
         self.embedded.stop(self.client_listeners, deadline).await;
+        self.data_access.flush();
         join_all(self.admins.into_iter().map(|admin| admin.close(Instant::now()))).await;
     }
 }

@@ -1,10 +1,11 @@
 //! The settings from which a node is started: its own, and those that it shares with its process.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use prometheus_client::registry::Registry;
 use tokio::sync::Notify;
-use trunkline_rpc::{Network, Process, Traces};
+use trunkline_rpc::{DataAccessLog, Network, Process, Traces};
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::Tracer;
@@ -58,6 +59,10 @@ pub(crate) struct Environment {
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
     pub(crate) audit: Option<AuditLog>,
+    /// Its owner must flush it after the nodes have stopped.
+    pub(crate) data_access: DataAccessLog,
+    /// The setting `telemetry.audit-interval`.
+    pub(crate) audit_interval: Duration,
     /// `None` if the process has no certificate.
     pub(crate) security: Option<Arc<ProcessSecurity>>,
     /// `None` if the process sends no webhooks.
@@ -75,6 +80,7 @@ impl Environment {
         let Some(audit) = &self.audit else { return };
         let process = OsProcess::new(|_| ()).process();
         process.spawn("audit", audit.clone().run());
+        process.spawn("audit-data-access", self.data_access.clone().run(self.audit_interval));
         let Some(security) = &self.security else { return };
         security.spawn_reloading(&process);
         let mut registry = Registry::with_prefix("trunkline");

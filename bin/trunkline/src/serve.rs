@@ -11,6 +11,7 @@ use clap::Args;
 use futures::future::{join_all, select_all};
 use tokio::sync::Notify;
 use tokio::time::Instant;
+use trunkline_rpc::DataAccessLog;
 use trunkline_runtime::OsProcess;
 use trunkline_storage::SharedMemory;
 use trunkline_telemetry::Tracer;
@@ -130,6 +131,7 @@ struct Server {
     admin: AdminListener,
     retirements: Arc<Notify>,
     security: Option<Arc<ProcessSecurity>>,
+    data_access: DataAccessLog,
 }
 
 impl Server {
@@ -155,7 +157,9 @@ impl Server {
             round_trips: None,
             tracer,
             newest_map: None,
-            audit: Some(AuditLog::default()),
+            audit: Some(AuditLog::new(config.telemetry.audit_sign_ins)),
+            data_access: DataAccessLog::new(config.telemetry.audit_data_access),
+            audit_interval: config.telemetry.audit_interval,
             security: config.load_security(roles, Some(&key_cache))?.map(Arc::new),
             webhooks: config.load_webhooks(roles)?,
             hosts: config.console.hosts.as_slice().into(),
@@ -172,7 +176,8 @@ impl Server {
         let nodes = skip_retired(join_all(starts).await)?;
         let admin = open_admin(config, &env, &nodes).await?;
         log_start(config, roles);
-        Ok(Self { nodes, client_listener, admin, retirements: env.retirements, security: env.security })
+        let Environment { retirements, security, data_access, .. } = env;
+        Ok(Self { nodes, client_listener, admin, retirements, security, data_access })
     }
 
     fn reload_certificates(&self) {
@@ -204,6 +209,7 @@ impl Server {
     async fn stop(mut self, deadline: Instant) {
         self.release_retired().await;
         stop_all(self.client_listener.into_iter().collect(), self.nodes, deadline).await;
+        self.data_access.flush();
         self.admin.close(Instant::now()).await;
         tracing::info!("stopped");
     }

@@ -13,6 +13,7 @@ use lru::LruCache;
 use serde_json::{Map, Value};
 use trunkline_tls::NodeTls;
 use trunkline_types::access::{Principal, PrincipalName};
+use trunkline_types::hash64;
 
 use crate::error::{Quoted, TokenError};
 use crate::key_set::{Key, KeySet};
@@ -38,6 +39,8 @@ pub struct VerifiedToken {
     pub principal: Arc<Principal>,
     /// The time of the `exp` claim.
     pub expires_at: SystemTime,
+    /// A hash that distinguishes the tokens of one principal. All tokens that are signed with one key file share it.
+    pub fingerprint: u64,
     key: Arc<Key>,
 }
 
@@ -233,8 +236,13 @@ impl TokenVerifier {
             Err(_) if expiry.is_ok() => issuer.new_signing_key(token, header)?,
             found => found?,
         };
-        let expires_at = expiry?;
-        Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, key })
+        let (expires_at, fingerprint) = (expiry?, hash64(token.as_bytes()));
+        Ok(VerifiedToken {
+            principal: self.principal_of(&issuer.options, claims)?,
+            expires_at,
+            fingerprint,
+            key,
+        })
     }
 
     /// Verifies a token that a client has signed with a [key file](key_file). Only `inner` determines the principal.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
-use trunkline_rpc::{Network, Process, Traces};
+use trunkline_rpc::{DataAccessLog, Network, Process, Traces};
 use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
 use trunkline_wire::internal::Envelope;
 
@@ -40,6 +40,8 @@ pub struct NodeContext {
     pub network: Network,
     /// Creates trace spans.
     pub traces: Traces,
+    /// Records pushes and reads in the audit log.
+    pub data_access: DataAccessLog,
     /// Decides whether this node sends and writes at once or in batches.
     pub batching: Batching,
     /// The newest cluster map known to this node. Its version is 0 until the node has joined a cluster;

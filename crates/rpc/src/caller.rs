@@ -100,6 +100,11 @@ impl Caller {
         self.principal().map(|principal| principal.tag())
     }
 
+    /// Returns the IP address of the client. Behind a trusted proxy, it is the one that the proxy reports.
+    pub fn client_ip(&self) -> Option<IpAddr> {
+        self.forwarded_for.or(self.address.map(|address| address.ip()))
+    }
+
     /// Returns whether the caller is a node whose certificate does not name `role`.
     pub fn is_node_without(&self, role: Role) -> bool {
         matches!(&self.authentication, Authentication::Node(roles) if roles.split(',').all(|name| name != role.as_str()))

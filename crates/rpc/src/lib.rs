@@ -6,6 +6,7 @@
 //! - [`declaration`]: the limits, the permission and the audit record of a method.
 //! - [`http_api`]: the interface between a listener and an HTTP API.
 //! - [`caller`]: the identity of the party that makes an incoming call.
+//! - [`data_access`]: the audit records of pushes and reads.
 //! - [`trace`]: the trace context of the call that is being handled.
 //! - [`spans`]: the spans of calls and messages.
 //! - [`budget`]: limits on the memory that callers can make a server hold.
@@ -15,18 +16,21 @@
 pub mod backoff;
 pub mod budget;
 pub mod caller;
+pub mod data_access;
 pub mod declaration;
 pub mod http_api;
 pub mod network;
 pub mod process;
 mod responder;
 pub mod router;
+mod seen_set;
 pub mod spans;
 pub mod trace;
 
 pub use backoff::Backoff;
 pub use budget::{Budget, Reservation, ResponseMeter};
 pub use caller::{AuditRecord, Authentication, Caller, ConnectionState};
+pub use data_access::DataAccessLog;
 pub use declaration::{Audit, Backpressure, CallClass, Cost, Declaration, Guard, Limits, Needs};
 pub use network::{
     CallOptions, Network, Peer, RawStream, Receiver, Sender, StreamClosed, TrafficClass, Transport,
@@ -34,4 +38,5 @@ pub use network::{
 pub use process::{Process, ProcessPort, Task};
 pub use responder::{Prepared, Responder};
 pub use router::{CallContext, Handler, Route, Router};
+pub use seen_set::SeenSet;
 pub use spans::{CallTrace, Span, Traces};

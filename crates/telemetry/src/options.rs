@@ -1,6 +1,7 @@
 //! The `[telemetry]` section of the configuration file.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::EnvFilter;
@@ -47,6 +48,15 @@ pub struct Options {
     /// The file to which audit records are appended, as one JSON object per line. It is created again after log
     /// rotation has renamed it. If this is not set, audit records go to the log, regardless of the log filter.
     pub audit_file: Option<PathBuf>,
+    /// Whether the audit log records the first use of each token, ticket and client certificate from each address, and
+    /// repeats that record every hour. Default: false.
+    pub audit_sign_ins: bool,
+    /// Whether the audit log counts the messages and bytes that each principal pushes to and reads from each topic. The
+    /// reads of administrators are always recorded. Default: false.
+    pub audit_data_access: bool,
+    /// How often the counts of pushes and reads are written to the audit log. From 1 s to 1 h. Default: 1 min.
+    #[serde(with = "humantime_serde")]
+    pub audit_interval: Duration,
     /// The OTLP/gRPC collector that receives traces, as `http://HOST:4317`. Tracing is off if this is not
     /// set.
     pub otlp_endpoint: Option<String>,
@@ -64,6 +74,9 @@ impl Default for Options {
             log_format: LogFormat::default(),
             log_filter: DEFAULT_FILTER.into(),
             audit_file: None,
+            audit_sign_ins: false,
+            audit_data_access: false,
+            audit_interval: Duration::from_secs(60),
             otlp_endpoint: None,
             trace_sample_ratio: 1.0,
             trace_spans_per_second: 1_000,
@@ -78,6 +91,9 @@ impl Options {
     /// Returns a message that names the invalid configuration key.
     pub fn validate(&self) -> Result<(), String> {
         filter(&self.log_filter)?;
+        if !(Duration::from_secs(1)..=Duration::from_secs(3_600)).contains(&self.audit_interval) {
+            return Err("telemetry.audit-interval must be between 1s and 1h".into());
+        }
         if !(0.0..=1.0).contains(&self.trace_sample_ratio) {
             return Err("telemetry.trace-sample-ratio must be between 0 and 1".into());
         }
@@ -114,6 +130,7 @@ mod tests {
     fn errors_name_the_config_key() {
         let cases = [
             (Options { log_filter: "info,=".into(), ..Options::default() }, "telemetry.log-filter"),
+            (Options { audit_interval: Duration::ZERO, ..Options::default() }, "telemetry.audit-interval"),
             (Options { trace_sample_ratio: 1.5, ..Options::default() }, "telemetry.trace-sample-ratio"),
             (Options { trace_sample_ratio: f64::NAN, ..Options::default() }, "telemetry.trace-sample-ratio"),
             (Options { trace_spans_per_second: 0, ..Options::default() }, "telemetry.trace-spans-per-second"),

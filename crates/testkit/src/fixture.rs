@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use trunkline_ports::{Batching, Identity, NodeContext, Traces};
-use trunkline_rpc::{Authentication, Router};
+use trunkline_rpc::{Authentication, DataAccessLog, Router};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
     ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,
@@ -206,6 +206,7 @@ impl SimulatedNode {
             process: handle,
             network: network.network(&process),
             traces: Traces::default(),
+            data_access: DataAccessLog::default(),
             batching: Batching::default(),
             map: receiver,
         };

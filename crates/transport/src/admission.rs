@@ -31,6 +31,6 @@ pub use connections::Connection;
 pub(crate) use connections::Connections;
 pub use credential::Credential;
 pub use limits::{ClientLimits, ClientOptions};
-pub(crate) use peer::{CONSOLE_SIGN_IN, METRICS_PAGE, TLS_REQUIRED};
+pub(crate) use peer::{CONSOLE_SIGN_IN, METRICS_PAGE, SIGN_IN, TLS_REQUIRED};
 pub use peer::{Peer, Presented};
 pub use protection::{Audience, Policies, Protection, Security};

@@ -165,7 +165,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::ReadSavedMessagesRequest,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
-        self.saver.messages(request, validate::deadline(&context)).await
+        self.saver.messages(&context.caller, request, validate::deadline(&context)).await
     }
 
     async fn begin_restore(
@@ -205,7 +205,7 @@ impl BackupService for BackupServer {
         context: CallContext,
         request: v1::RestoreMessagesRequest,
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
-        self.restorer.messages(request, validate::deadline(&context)).await
+        self.restorer.messages(&context.caller, request, validate::deadline(&context)).await
     }
 
     async fn finish_restore(

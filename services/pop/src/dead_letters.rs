@@ -42,7 +42,7 @@ pub(crate) use self::redrive::RedriveHandler;
 
 use self::dedup_keys::{DedupKeyAllocator, with_origin};
 use self::spans::CopySpans;
-use crate::calls::access::{AccessControl, copied_bytes};
+use crate::calls::access::{AccessControl, copied_amount, copied_bytes};
 use crate::error::PopError;
 use crate::reading::keys::reject_compacted;
 use crate::stores::append::{Push, PushOutcome, compression_of};
@@ -222,6 +222,7 @@ impl DeadLetterPublisher {
             deadline,
         };
         let admitted = self.admit(batch, topic, outcome);
+        self.record_copies(batch, &admitted);
         let at_producer_limit = push.run(admitted, outcome).await;
         Push { deduplicate: false, ..push }.run(at_producer_limit, outcome).await;
         if !outcome.failed.is_empty() {
@@ -229,6 +230,13 @@ impl DeadLetterPublisher {
             self.topics.evict(&batch.to);
         }
         Ok(())
+    }
+
+    /// Reports the messages `ids` of `batch` to the audit log, as a read and a push of its owner.
+    fn record_copies(&self, batch: &DeadLetterBatch, ids: &BTreeSet<MessageId>) {
+        let amounts = ids.iter().map(|id| copied_amount(&batch.messages[id].received()));
+        self.access.record_read(&batch.owner, &batch.subscription.topic, amounts.clone());
+        self.peers.ctx().data_access.push(&batch.owner, &batch.to, amounts);
     }
 
     /// Returns the first messages of `batch` for which the storage quotas have room. The others stay in their subscription.

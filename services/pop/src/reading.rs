@@ -18,7 +18,7 @@ use trunkline_runtime::respond_by;
 use trunkline_types::limits::{ENCODED_BATCH_RECORDS_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::{MessageId, Partition, TopicId, TopicName};
 
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, received_amount};
 use crate::calls::validate::{self, ReadStart};
 use crate::calls::waiting::unless_cut_off;
 use crate::error::PopError;
@@ -77,6 +77,7 @@ impl ReadHandler {
         let sizes = response.messages.iter().flat_map(message_sizes);
         access.charge(caller, sizes.inspect(|size| rest = rest.saturating_sub(*size)));
         access.charge_bytes(caller, rest);
+        access.record_read(caller, &topic, response.messages.iter().map(received_amount));
         Ok(response)
     }
 

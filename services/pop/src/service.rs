@@ -28,7 +28,7 @@ use trunkline_wire::internal::{
     forward_ack_response, forward_pop_response,
 };
 
-use crate::calls::access::{AccessControl, delivered_bytes};
+use crate::calls::access::{AccessControl, delivered_bytes, received_amount};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
 use crate::consuming::spans::record_reads;
@@ -195,6 +195,8 @@ impl PopService for PopServer {
         };
         let response = self.access.while_consuming(caller, &subscriber.topic, pop).await?;
         self.access.charge(caller, delivered_bytes(&response.deliveries));
+        let messages = response.deliveries.iter().filter_map(|delivery| delivery.message.as_ref());
+        self.access.record_read(caller, &subscriber.topic, messages.map(received_amount));
         Ok(response)
     }
 
@@ -433,7 +435,13 @@ impl PopService for PopServer {
         context: CallContext,
         request: v1::ListDelayedMessagesRequest,
     ) -> Result<v1::ListDelayedMessagesResponse, PopError> {
-        self.delayed.list(&context.caller, &request, validate::deadline(&context)).await
+        let topic = validate::topic(&request.topic)?;
+        let response = self.delayed.list(&context.caller, &request, validate::deadline(&context)).await?;
+        if !response.content_hidden {
+            let messages = response.messages.iter().filter_map(|delayed| delayed.message.as_ref());
+            self.access.record_read(&context.caller, &topic, messages.map(received_amount));
+        }
+        Ok(response)
     }
 
     async fn cancel_delayed_messages(

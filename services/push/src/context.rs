@@ -9,6 +9,8 @@ use trunkline_cluster::access::{Authorizer, QuotaTracker};
 use trunkline_cluster::storage_quotas::StorageQuotas;
 use trunkline_cluster::topics::{TopicInfo, TopicResolver};
 use trunkline_ports::NodeContext;
+use trunkline_rpc::Caller;
+use trunkline_rpc::data_access::Amount;
 use trunkline_types::{NodeId, TopicId, TopicName};
 
 use crate::admission::Admission;
@@ -68,6 +70,17 @@ impl Recovery {
 }
 
 impl PushContext {
+    /// Counts admitted messages in the metrics and the audit log. This precedes the append, because a push that is
+    /// cancelled or fails may still be stored.
+    pub(crate) fn record_push(&self, caller: &Caller, topic: &TopicName, messages: usize, bytes: usize) {
+        self.metrics.record_bytes(bytes);
+        self.node.data_access.push(
+            caller,
+            topic,
+            [Amount { messages: messages as u64, bytes: bytes as u64 }],
+        );
+    }
+
     /// Updates the topic cache and the choice of the coordinator after an append or upload to `store` has failed with
     /// `error`. Returns how to retry.
     pub(crate) fn recover(

@@ -163,7 +163,7 @@ async fn push_request(
                 topic.id,
                 messages.iter().map(|message| validate::to_store(message, 0)),
             )?;
-            ctx.metrics.record_bytes(bytes);
+            ctx.record_push(caller, &target.name, messages.len(), bytes);
             let summary = ContentSummary::of_messages(&messages);
             (permit, summary, partitions::split(encoder, (0..).zip(messages), &chosen))
         }
@@ -172,7 +172,7 @@ async fn push_request(
                 Part::of_one_batch(chooser.of_batch(batch.fields()[0].partition)?, batch.members(0));
             let permit = ctx.admission.try_acquire(owner, level, batch.count(), batch.encoded_bytes(), 0)?;
             ctx.storage.admit(&target.name, topic.id, [batch.to_store()])?;
-            ctx.metrics.record_bytes(batch.uncompressed_bytes());
+            ctx.record_push(caller, &target.name, batch.count(), batch.uncompressed_bytes());
             let summary = batch.summary();
             part.batches.push(encoder.wrap(*batch));
             (permit, summary, vec![part])

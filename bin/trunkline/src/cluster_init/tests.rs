@@ -64,6 +64,7 @@ impl Fixture {
             process: process.process(),
             network: self.network.network(&process),
             traces: Traces::default(),
+            data_access: trunkline_rpc::DataAccessLog::default(),
             batching: Batching::default(),
             map: cache.watch(),
         };

@@ -104,7 +104,16 @@ pub(super) fn node_context(
     let traces = env.tracer.traces(&spec.name);
     let batching = env.options.batching.policy();
     env.cpu_load.register(&spec.name, batching.clone());
-    NodeContext { identity: Arc::new(identity), process, network, traces, batching, map: cache.watch() }
+    let data_access = env.data_access.clone();
+    NodeContext {
+        identity: Arc::new(identity),
+        process,
+        network,
+        traces,
+        data_access,
+        batching,
+        map: cache.watch(),
+    }
 }
 
 pub(super) fn status_getter(

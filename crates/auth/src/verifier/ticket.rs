@@ -14,9 +14,9 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use trunkline_tls::{NodeSignature, NodeTls};
-use trunkline_types::Role;
 use trunkline_types::access::{PrincipalName, TicketScope};
 use trunkline_types::limits::TICKET_TTL_MAX;
+use trunkline_types::{Role, hash64};
 
 use super::{NOT_BEFORE_LEEWAY, TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 use crate::clock::{self, unix_seconds};
@@ -119,7 +119,8 @@ impl TokenVerifier {
             return Err(EXPIRED);
         }
         let key = self.token_key_of(ticket, token_key)?;
-        let token = VerifiedToken { principal: self.principal(principal), expires_at, key };
+        let fingerprint = hash64(ticket.as_bytes());
+        let token = VerifiedToken { principal: self.principal(principal), expires_at, fingerprint, key };
         let verified = VerifiedTicket { token, scope, signer: signature.chain, tls: tls.clone(), changes };
         verified.check().map(|()| verified)
     }

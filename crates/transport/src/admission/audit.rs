@@ -1,9 +1,9 @@
-//! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials and for
-//! calls that were rejected without a permission check.
+//! Writes the audit records of listeners: one for each administrative call and each sign-in, and rate-limited ones for
+//! denials and for calls that were rejected without a permission check.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,12 +11,14 @@ use governor::{DefaultDirectRateLimiter, DefaultKeyedRateLimiter, Quota, RateLim
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
-use trunkline_rpc::{AuditRecord, Authentication, Caller};
+use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
 use trunkline_types::access::{PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
+
+use super::credential::Fingerprint;
 
 /// The rate of denial records of one [`Source`].
 const SOURCE_QUOTA: Quota =
@@ -28,6 +30,8 @@ const SOURCES_MAX: usize = 4_096;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 /// Callers that get a summary of their own in one interval.
 const SUMMARIES_MAX: usize = 64;
+/// How often a credential that stays in use gets another sign-in record.
+const SIGN_IN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum length of a field that a caller can influence. Longer text is truncated.
 const ACTION_BYTES_MAX: usize = 128;
 const ERROR_BYTES_MAX: usize = 1_024;
@@ -57,12 +61,24 @@ enum Source {
     Other(Option<IpAddr>, Option<String>),
 }
 
-/// The audit log of all listeners of a process. Clones share the rate limits and the metrics.
+/// The use of one credential from one address.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SignIn {
+    principal: NonZeroU64,
+    credential: Fingerprint,
+    address: Option<IpAddr>,
+    action: &'static str,
+}
+
+/// The audit log of all listeners of a process. Clones share the rate limits and the metrics. The default records no
+/// sign-ins.
 #[derive(Clone, Debug, Default)]
-pub struct AuditLog(Arc<Denials>);
+pub struct AuditLog(Arc<Shared>);
 
 #[derive(Debug, Default)]
-struct Denials {
+struct Shared {
+    /// `None` if sign-ins are not recorded.
+    sign_ins: Option<SeenSet<SignIn>>,
     /// Principals have their own limits, so that anonymous callers cannot suppress their records.
     principals: Limiter,
     others: Limiter,
@@ -85,11 +101,23 @@ impl Default for Limiter {
 }
 
 impl AuditLog {
-    /// Reports the number of suppressed records of each caller once per second, and forgets inactive sources. Never
-    /// returns.
+    /// Creates an audit log.
+    pub fn new(records_sign_ins: bool) -> Self {
+        Self(Arc::new(Shared { sign_ins: records_sign_ins.then(SeenSet::default), ..Shared::default() }))
+    }
+
+    /// Reports the number of suppressed records of each caller once per second, and forgets inactive sources and old
+    /// sign-ins. Never returns.
     pub async fn run(self) {
+        let mut sign_ins_since = Instant::now();
         loop {
             sleep(SUMMARY_INTERVAL).await;
+            if let Some(sign_ins) = &self.0.sign_ins
+                && sign_ins_since.elapsed() >= SIGN_IN_INTERVAL
+            {
+                sign_ins.clear();
+                sign_ins_since = Instant::now();
+            }
             self.0.principals.by_source.retain_recent();
             self.0.others.by_source.retain_recent();
             let summaries = std::mem::take(&mut *self.suppressed());
@@ -130,6 +158,23 @@ impl AuditLog {
     pub(super) fn allowed(&self, caller: &Caller, action: &str) {
         if self.admits(source(caller, false), caller) {
             write(caller, action, "", Ok(()));
+        }
+    }
+
+    /// Records `action` if `caller` is a principal that has not recently used this credential for it, from this address.
+    /// No rate limit applies, because a principal could use it to hide a sign-in.
+    pub(super) fn signed_in(
+        &self,
+        caller: &Caller,
+        action: &'static str,
+        fingerprint: impl FnOnce() -> Option<Fingerprint>,
+    ) {
+        if let Some(sign_ins) = &self.0.sign_ins
+            && let Some(principal) = caller.principal_tag()
+            && let Some(credential) = fingerprint()
+            && sign_ins.insert(SignIn { principal, credential, address: caller.client_ip(), action })
+        {
+            write(caller, action, &format!("kind={}", credential.kind), Ok(()));
         }
     }
 
@@ -180,10 +225,7 @@ fn is_denial(caller: &Caller, error: &Status) -> bool {
 fn source(caller: &Caller, is_administrative: bool) -> Source {
     match caller.principal() {
         Some(principal) => Source::Principal { tag: principal.tag().get(), is_administrative },
-        None => {
-            let address = caller.forwarded_for.or(caller.address.map(|address| address.ip()));
-            Source::Other(address, Some(caller.authentication.to_string()))
-        }
+        None => Source::Other(caller.client_ip(), Some(caller.authentication.to_string())),
     }
 }
 
@@ -376,6 +418,28 @@ mod tests {
         assert_eq!(call(true, Some(Err(&invalid))), [action, "InvalidArgument", ""]);
         assert_eq!(call(true, None)[..2], [action, "Cancelled"]);
         assert!(call(false, Some(Ok(()))).is_empty());
+    }
+
+    #[test]
+    fn sign_in_is_recorded_once_per_credential_address_and_action() {
+        let (log, alice) = (AuditLog::new(true), from_address(1, principal("alice")));
+        let is_recorded = |log: &AuditLog, caller: &Caller, action, value| {
+            let fingerprint = Fingerprint { kind: "token", value };
+            written(&["resource"], || log.signed_in(caller, action, || Some(fingerprint))) == ["kind=token"]
+        };
+        for (caller, action, value) in [
+            (alice.clone(), "sign-in", 1),
+            (alice.clone(), "sign-in", 2),
+            (alice.clone(), "console sign-in", 1),
+            (from_address(2, alice.clone()), "sign-in", 1),
+            (from_address(1, principal("bob")), "sign-in", 1),
+        ] {
+            assert!(is_recorded(&log, &caller, action, value), "{caller:?} {action} {value}");
+            assert!(!is_recorded(&log, &caller, action, value), "{caller:?} {action} {value}");
+        }
+        assert!((3..1_000).all(|value| is_recorded(&log, &alice, "sign-in", value)));
+        assert!(!is_recorded(&log, &Caller::new(Authentication::Node("pop".into())), "sign-in", 1));
+        assert!(!is_recorded(&AuditLog::new(false), &alice, "sign-in", 1));
     }
 
     #[test]

@@ -17,6 +17,7 @@ use trunkline_types::limits::OVERLOAD_RETRY;
 use super::audit::CallRecord;
 use super::connections::{Activity, Connection};
 use super::credential::Credential;
+use super::peer::{KAFKA_SIGN_IN, SIGN_IN};
 use crate::bounds::too_large;
 
 /// How long a message of a stream waits for capacity in the request budget.
@@ -177,6 +178,8 @@ impl Call {
         }
         credential.check()?;
         connection.peer().authorize(credential, head.method, head.permissions)?;
+        let action = if head.method.starts_with("/kafka/") { KAFKA_SIGN_IN } else { SIGN_IN };
+        connection.peer().record_sign_in(caller, action, credential);
         connection.claim(caller)?;
         if self.limits.backpressure != Backpressure::None {
             self.check_headroom()?;

@@ -12,6 +12,7 @@ use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
 use trunkline_types::access::TicketScope;
+use trunkline_types::hash64;
 
 use super::protection::Security;
 
@@ -37,6 +38,14 @@ pub(super) enum Proof {
     Certificate(Arc<Certificate>),
 }
 
+/// Distinguishes the credentials of one principal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Fingerprint {
+    /// `token`, `ticket` or `certificate`.
+    pub(super) kind: &'static str,
+    pub(super) value: u64,
+}
+
 impl Credential {
     /// Returns the identity that the credential proves.
     pub fn authentication(&self) -> Authentication {
@@ -52,6 +61,17 @@ impl Credential {
     /// Returns the time until the credential expires, if it is a token.
     pub fn expires_in(&self) -> Option<Duration> {
         if let Proof::Token(token) = &self.0 { Some(token.time_left()) } else { None }
+    }
+
+    /// Returns `None` if the caller has presented no credential.
+    pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
+        let (kind, value) = match &self.0 {
+            Proof::NotRequired | Proof::Anonymous => return None,
+            Proof::Token(token) => ("token", token.fingerprint),
+            Proof::Ticket(ticket) => ("ticket", ticket.token.fingerprint),
+            Proof::Certificate(certificate) => ("certificate", hash64(certificate.chain.first()?)),
+        };
+        Some(Fingerprint { kind, value })
     }
 
     pub(super) fn is_anonymous(&self) -> bool {

@@ -28,6 +28,10 @@ const TLS_FIRST_BYTE: u8 = 0x16;
 pub(crate) const METRICS_PAGE: &str = "/metrics";
 /// The action of using the web site of an admin listener, which every principal with a grant may do.
 pub(crate) const CONSOLE_SIGN_IN: &str = "console sign-in";
+/// The action of using a credential for a call or for [`METRICS_PAGE`].
+pub(crate) const SIGN_IN: &str = "sign-in";
+/// Like [`SIGN_IN`], for Kafka's protocol.
+pub(super) const KAFKA_SIGN_IN: &str = "Kafka sign-in";
 /// The action of exchanging an assertion for an access token.
 const TOKEN_REQUEST: &str = "token request";
 
@@ -192,6 +196,13 @@ impl Peer {
     pub(crate) fn record_denial(&self, caller: &Caller, action: &str, error: &Status) {
         if let Some(log) = &self.protection.audit {
             log.denied(caller, action, error);
+        }
+    }
+
+    /// Records the first use of `credential` as `action`, if sign-ins are recorded. `caller` must have been authorized.
+    pub(crate) fn record_sign_in(&self, caller: &Caller, action: &'static str, credential: &Credential) {
+        if let Some(log) = &self.protection.audit {
+            log.signed_in(caller, action, || credential.fingerprint());
         }
     }
 

@@ -13,7 +13,7 @@ use trunkline_api::{Status, status};
 use trunkline_rpc::Authentication;
 
 use super::health::is_health_method;
-use crate::admission::{Connection, Credential, METRICS_PAGE, Peer, Presented};
+use crate::admission::{Connection, Credential, METRICS_PAGE, Peer, Presented, SIGN_IN};
 
 /// The page that needs no credential, and is served by any host name.
 pub(super) const HEALTH_PAGE: &str = "/health";
@@ -115,8 +115,9 @@ pub(super) fn check_page(connection: &Connection, head: &Parts) -> Result<Authen
     let credential =
         peer.authenticate(converted.as_deref().map_or_else(|| presented(head), Presented::Header));
     let caller = peer.caller(credential.as_ref().ok(), None);
-    match credential.and_then(|credential| peer.authorize(&credential, path, &[])) {
-        Ok(()) => {
+    match credential.and_then(|credential| peer.authorize(&credential, path, &[]).map(|()| credential)) {
+        Ok(credential) => {
+            peer.record_sign_in(&caller, SIGN_IN, &credential);
             if peer.has_grants(&caller) {
                 connection.claim(&caller)?;
             }

@@ -32,7 +32,7 @@ impl Visitor {
         self.connection.peer().is_checked()
     }
 
-    /// Verifies `token`, and returns the name of its principal.
+    /// Verifies `token`, and returns the name of its principal. The audit log can record its first use as a sign-in.
     ///
     /// # Errors
     /// - `UNAUTHENTICATED`, or `PERMISSION_DENIED` for a principal without grants. The audit log records both.
@@ -44,6 +44,7 @@ impl Visitor {
         let caller = peer.caller(Some(&credential), None);
         let authorized = peer.authorize(&credential, CONSOLE_SIGN_IN, &[]);
         authorized.inspect_err(|error| peer.record_denial(&caller, CONSOLE_SIGN_IN, error))?;
+        peer.record_sign_in(&caller, CONSOLE_SIGN_IN, &credential);
         self.connection.claim(&caller)?;
         Ok(caller.authentication.to_string())
     }

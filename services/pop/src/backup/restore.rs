@@ -19,6 +19,7 @@ use trunkline_cluster::append::Upload;
 use trunkline_cluster::peers::{Candidate, PeerSelector};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::position::History;
+use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{CallContext, Caller, Receiver};
 use trunkline_types::access::PrincipalName;
 use trunkline_types::limits::{
@@ -39,6 +40,7 @@ use crate::positions::{
     CommitData, CommitResult, NewSubscription, OwnerEpoch, Owners, PositionClient, SubscriptionKey,
 };
 use crate::stores::append::Push;
+use crate::stores::sizes::content_bytes;
 
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
@@ -185,6 +187,7 @@ impl Restorer {
 
     pub(super) async fn messages(
         &self,
+        caller: &Caller,
         request: v1::RestoreMessagesRequest,
         deadline: Instant,
     ) -> Result<v1::RestoreMessagesResponse, PopError> {
@@ -193,6 +196,7 @@ impl Restorer {
         let records = batch(request.messages, waiting, request.gap_position.is_some())?;
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
         let to = destination(&found, "messages", waiting, request.gap_position, &records)?;
+        self.record_push(caller, &found, &records, 0);
         let mut appended = Appended::Failed(PopError::NoReplicaReachable);
         for store in self.peers.stores(to.topic.bucket()).iter() {
             appended = self.append(store, &found, to, &records, None, deadline).await;
@@ -241,6 +245,7 @@ impl Restorer {
             return Err(invalid("message.received.large.checksum", "does not match the chunks"));
         }
         upload.finish().await?;
+        self.record_push(&context.caller, &found, &records, payload.bytes);
         // The upload may have taken longer than a call is allowed to.
         let deadline = validate::deadline(context);
         let uploaded = Some((upload.id(), payload));
@@ -257,6 +262,22 @@ impl Restorer {
         let found = FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
         let topic = self.topics.client().finish_restore(found.id, deadline).await?;
         Ok(v1::FinishRestoreResponse { topic: Some(topic) })
+    }
+
+    /// Reports `records` to the audit log. `large_bytes` is the size of the large payload of each.
+    fn record_push(
+        &self,
+        caller: &Caller,
+        found: &FoundTopic,
+        records: &BTreeMap<MessageId, StoredMessage>,
+        large_bytes: u64,
+    ) {
+        let sizes = records.values().map(|stored| content_bytes(&stored.content) + large_bytes);
+        self.peers.ctx().data_access.push(
+            caller,
+            &found.name,
+            sizes.map(|bytes| Amount { messages: 1, bytes }),
+        );
     }
 
     /// Opens an upload at the first store that accepts it.

@@ -11,6 +11,7 @@ use trunkline_api::subscription_options::StoredOptions;
 use trunkline_api::{Message as _, v1};
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::Caller;
 use trunkline_types::limits::{PAGE_BYTES_MAX, READ_MESSAGES_MAX, RESPONSE_CONTENT_BYTES_MAX};
 use trunkline_types::releases::{Cutoff, DueKey, Releases};
 use trunkline_types::{GroupId, MessageId, TopicId};
@@ -19,6 +20,7 @@ use trunkline_wire::internal::{PartitionProgress, StoredSubscription};
 
 use super::record;
 use super::topic::{FoundTopic, with_id};
+use crate::calls::access::received_amount;
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::positions::ownership::history;
@@ -199,6 +201,7 @@ impl Saver {
 
     pub(super) async fn messages(
         &self,
+        caller: &Caller,
         request: v1::ReadSavedMessagesRequest,
         deadline: Instant,
     ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
@@ -208,10 +211,27 @@ impl Saver {
         if last < from {
             return Err(invalid("last_id", format!("is {last}, must be at least {from}")));
         }
-        let topic = FoundTopic::nearby(self.topics.client(), reference, deadline).await?.partition_id;
-        if request.waiting {
-            return self.waiting_messages(topic, from, last, deadline).await;
-        }
+        let FoundTopic { name, partition_id, .. } =
+            FoundTopic::nearby(self.topics.client(), reference, deadline).await?;
+        let response = if request.waiting {
+            self.waiting_messages(partition_id, from, last, deadline).await?
+        } else {
+            self.ordered_messages(partition_id, from, last, deadline).await?
+        };
+        let messages = response.messages.iter().filter_map(|saved| saved.received.as_ref());
+        // Only a cluster-wide permission allows this call.
+        self.ctx.data_access.read(caller, &name, true, messages.map(received_amount));
+        Ok(response)
+    }
+
+    /// Returns the first messages from `from` to `last` of a partition.
+    async fn ordered_messages(
+        &self,
+        topic: TopicId,
+        from: MessageId,
+        last: MessageId,
+        deadline: Instant,
+    ) -> Result<v1::ReadSavedMessagesResponse, PopError> {
         let mut range = ReadRange {
             topic,
             principal: None,

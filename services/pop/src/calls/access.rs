@@ -1,13 +1,16 @@
-//! Applies the access policy to the calls of clients: their permissions, and the quotas of their principals.
+//! Applies the access policy to the calls of clients: their permissions, and the quotas of their principals. Reports
+//! their reads to the audit log.
 
 use std::pin::pin;
 use std::sync::Arc;
 
 use prometheus_client::metrics::counter::Counter;
+use trunkline_api::batch::RecordBatch;
 use trunkline_api::{Message as _, Status, v1};
 use trunkline_cluster::access::{Authorizer, QuotaExceeded, QuotaTracker, StreamPermit};
 use trunkline_cluster::storage_quotas::{NewMessage, StorageQuotas};
 use trunkline_ports::NodeContext;
+use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Authentication, Caller};
 use trunkline_types::access::{Permission, Principal, PrincipalName, PrincipalQuota};
 use trunkline_types::limits::POP_BYTES_MAX;
@@ -226,6 +229,20 @@ impl AccessControl {
         self.quotas.charge_bytes(caller, bytes);
     }
 
+    /// Reports to the audit log that `caller` is about to receive messages of `topic`, or that they are about to be sent
+    /// or copied on its behalf. Every such path must call this, on the server that has the caller.
+    pub(crate) fn record_read(
+        &self,
+        caller: &Caller,
+        topic: &TopicName,
+        amounts: impl IntoIterator<Item = Amount>,
+    ) {
+        // Without the consume permission, the caller can only have been admitted by a cluster-wide one.
+        let is_administrator = self.authorizer.allows_all_topics(caller, Permission::Admin)
+            || !self.authorizer.allows(caller, Permission::Consume, topic.as_str());
+        self.ctx.data_access.read(caller, topic, is_administrator, amounts);
+    }
+
     /// Checks that the storage quotas of the topic `name`, whose ID is `topic`, have room for copies of `messages`, and
     /// counts them. Each copy is `added_bytes` larger than its message.
     pub(crate) fn admit_copies<'a>(
@@ -264,6 +281,20 @@ pub(crate) fn received_bytes(received: &v1::ReceivedMessage) -> u64 {
 /// Returns the [`received_bytes`] of each delivered message, also of those in whole batches.
 pub(crate) fn delivered_bytes(deliveries: &[v1::Delivery]) -> impl Iterator<Item = u64> {
     deliveries.iter().filter_map(|delivery| delivery.message.as_ref()).flat_map(message_sizes)
+}
+
+/// Returns the amount that `received` counts in the audit log. A whole batch is not decompressed for this, and counts with
+/// its encoded size. A large payload counts when it is downloaded.
+pub(crate) fn received_amount(received: &v1::ReceivedMessage) -> Amount {
+    match RecordBatch::parse(received.records.clone()) {
+        Ok(batch) => Amount { messages: batch.count().into(), bytes: received.records.len() as u64 },
+        Err(_) => Amount { messages: 1, bytes: received_bytes(received) },
+    }
+}
+
+/// Returns the amount that a single message counts in the audit log, with its large payload.
+pub(crate) fn copied_amount(received: &v1::ReceivedMessage) -> Amount {
+    Amount { messages: 1, bytes: copied_bytes(received) }
 }
 
 /// Returns the bytes that a dead letter or a redriven copy of a message counts toward a rate.

@@ -21,6 +21,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::{Code, v1};
 use trunkline_cluster::datacenter::wait_for_service;
 use trunkline_ports::NodeContext;
+use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Backoff, CallContext, Caller, Receiver, Responder, ResponseMeter};
 use trunkline_runtime::Shutdown;
 use trunkline_types::limits::{DEADLINE_DEFAULT, POP_BYTES_MAX, POP_MESSAGES_MAX};
@@ -336,6 +337,8 @@ impl<'a> ConsumeStream<'a> {
                 let sizes: Vec<u64> = delivered_bytes(&deliveries).collect();
                 let bytes: u64 = sizes.iter().sum();
                 self.credit.spend(sizes.len() as u64, bytes);
+                let amount = Amount { messages: sizes.len() as u64, bytes };
+                self.handler.access.record_read(self.caller, self.source.topic(), [amount]);
                 self.handler.access.stream_quotas().charge(self.caller, sizes);
                 let is_empty = deliveries.is_empty() && expired.is_empty();
                 let response = v1::ConsumeResponse {

@@ -45,7 +45,7 @@ use trunkline_wire::internal::{MessageAddress, OrderFindTopicResponse, Partition
 use super::content::{Destination, FailedSubscription};
 use super::dedup_keys::{forced_redrive_key, redrive_key, repeated_redrive_key};
 use super::spans::CopySpans;
-use crate::calls::access::{AccessControl, copied_bytes};
+use crate::calls::access::{AccessControl, copied_amount, copied_bytes};
 use crate::calls::validate;
 use crate::error::{PopError, invalid};
 use crate::metrics::Metrics;
@@ -430,6 +430,11 @@ impl RedriveHandler {
             ));
         }
         self.access.admit_copies(&subscription.topic, subscription.key.topic, messages.iter().copied(), 0)?;
+        self.peers.ctx().data_access.push(
+            caller,
+            &subscription.topic,
+            messages.iter().copied().map(copied_amount),
+        );
         self.access.charge(caller, messages.into_iter().map(copied_bytes));
         join_all(pushes).await.into_iter().collect()
     }

@@ -74,6 +74,9 @@ impl BatchReader<'_> {
         });
 
         self.access.charge(caller, response.message_sizes());
+        for (topic, amounts) in response.amounts() {
+            self.access.record_read(caller, topic, amounts);
+        }
         let debt = self.access.stream_quotas().check(caller).err();
         let throttle = debt.and_then(|exceeded| exceeded.retry_after.try_into().ok());
         Ok(v1::ReadBatchesResponse { results: response.into_results(), throttle })

@@ -14,6 +14,7 @@ use trunkline_api::{Code, Status, v1};
 use trunkline_cluster::peers::PeerSelector;
 use trunkline_cluster::topics::TopicResolver;
 use trunkline_delivery::token::Token;
+use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::spans::MESSAGE_ID;
 use trunkline_rpc::{CallContext, Caller, Peer, Receiver, Responder, TrafficClass};
 use trunkline_types::limits::{DEADLINE_MAX, FETCH_CHUNKS_AHEAD, THROTTLE_NOTICE_INTERVAL};
@@ -55,6 +56,7 @@ impl From<Status> for FetchError {
 struct FetchProgress<'a> {
     access: &'a AccessControl,
     caller: &'a Caller,
+    topic: &'a TopicName,
     location: MessageAddress,
     /// The index of the next chunk to queue for the client.
     next_chunk: u32,
@@ -123,6 +125,7 @@ impl FetchHandler {
         let mut progress = FetchProgress {
             access: &self.access,
             caller,
+            topic: name,
             location,
             next_chunk: request.first_chunk,
             header_sent: false,
@@ -215,6 +218,11 @@ impl FetchHandler {
                 return Err(Status::data_loss("a chunk does not match its checksum").into());
             }
             let checksum = source.payload.chunks[progress.next_chunk as usize];
+            progress.access.record_read(
+                caller,
+                progress.topic,
+                [Amount { messages: 0, bytes: chunk.len() as u64 }],
+            );
             progress.outbox.push(v1::FetchResponse { data: chunk, checksum, ..v1::FetchResponse::default() });
             progress.next_chunk += 1;
         }

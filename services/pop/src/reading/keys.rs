@@ -13,7 +13,7 @@ use trunkline_types::{Partition, PartitionCount, TopicId, TopicName};
 use trunkline_wire::internal::{KeyPartition, OrderFindTopicResponse};
 
 use super::ReadHandler;
-use crate::calls::access::AccessControl;
+use crate::calls::access::{AccessControl, received_amount};
 use crate::calls::validate;
 use crate::error::PopError;
 use crate::stores::sizes::message_sizes;
@@ -55,6 +55,7 @@ impl ReadHandler {
         let message = access.while_consuming(caller, &name, get).await?;
         let bytes: u64 = message.iter().flat_map(message_sizes).sum();
         access.charge(caller, [bytes.max(request.key.len() as u64)]);
+        access.record_read(caller, &name, message.iter().map(received_amount));
         Ok(v1::GetKeyResponse { message })
     }
 

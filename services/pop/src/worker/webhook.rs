@@ -28,7 +28,7 @@ use trunkline_wire::internal::StoredSubscription;
 use super::commands::WorkerHandle;
 use super::context::{Dispatched, WorkerContext};
 use super::reply::Reply;
-use crate::calls::access::copied_bytes;
+use crate::calls::access::{copied_amount, copied_bytes};
 use crate::calls::decoded::{AckCall, AckOp, PopCall};
 use crate::calls::validate;
 use crate::error::PopError;
@@ -350,6 +350,7 @@ impl Sender {
 
     /// Sends one message, and settles its delivery.
     async fn send(&self, Job { received, attempt, token, timeout }: Job, _memory: Reservation) {
+        self.context.webhooks.access.record_read(&self.owner, &self.topic, [copied_amount(&received)]);
         let span = self.start_span(&received, attempt);
         let result = self.endpoint.post(&received, attempt, timeout.saturating_sub(NACK_MARGIN)).await;
         if let Some(span) = span {

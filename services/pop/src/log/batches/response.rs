@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use trunkline_api::{Status, status, v1};
+use trunkline_rpc::data_access::Amount;
 use trunkline_rpc::{Reservation, ResponseMeter};
 use trunkline_types::limits::{PEER_NUMBER_MAX, READ_AHEAD_MESSAGES_MAX};
 use trunkline_types::{MessageId, TopicId, TopicName};
@@ -333,6 +334,14 @@ impl Response {
     pub(super) fn message_sizes(&self) -> impl Iterator<Item = u64> + '_ {
         let batches = self.cursors.iter().flat_map(|cursor| &cursor.sizes);
         batches.flat_map(|&(count, bytes)| (0..count).map(move |_| bytes / count))
+    }
+
+    /// Returns the topic of each partition that has batches, and their amounts for the audit log.
+    pub(super) fn amounts(&self) -> impl Iterator<Item = (&TopicName, impl Iterator<Item = Amount>)> {
+        self.cursors.iter().filter(|cursor| !cursor.sizes.is_empty()).filter_map(|cursor| {
+            let amounts = cursor.sizes.iter().map(|&(messages, bytes)| Amount { messages, bytes });
+            Some((&cursor.target.as_ref().ok()?.name, amounts))
+        })
     }
 
     pub(super) fn into_results(self) -> Vec<v1::PartitionBatches> {
