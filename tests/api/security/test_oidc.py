@@ -209,6 +209,13 @@ def test_monitor_sees_no_message_and_backup_job_saves_all(cluster, member, tmp_p
     assert payloads(cluster.client(topic="copy").read(1)) == [b"secret"]
 
 
+def test_read_of_an_administrator_by_identity_group_is_recorded(cluster, member):
+    cluster.change_policy("acl grant group:corp:root admin")
+    cluster.client(topic="audited").push(b"secret")
+    cluster.client(topic="audited", credential=member("root", sub="erin")).read(1)
+    wait_until(lambda: any("administrator read" in line and "corp:erin" in line for line in cluster.log("nyc-front").splitlines()))
+
+
 def test_tokens_are_verified_locally(provider, attempt):
     before = provider.requests
     for number in range(30):

@@ -1,5 +1,5 @@
-//! Writes the audit records of listeners: one for each administrative call, and rate-limited ones for denials and for
-//! calls that were rejected without a permission check.
+//! Writes the audit records of listeners: one for each administrative call and each sign-in, and rate-limited ones for
+//! denials and for calls that were rejected without a permission check.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -11,12 +11,12 @@ use governor::{DefaultDirectRateLimiter, DefaultKeyedRateLimiter, Quota, RateLim
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
-use trunkline_rpc::{AuditRecord, Authentication, Caller};
-use trunkline_types::access::{PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
+use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
+use trunkline_types::access::{CredentialId, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
 use super::credential::REVOKED_CREDENTIAL;
 
@@ -30,6 +30,8 @@ const SOURCES_MAX: usize = 4_096;
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 /// Callers that get a summary of their own in one interval.
 const SUMMARIES_MAX: usize = 64;
+/// How often a credential that stays in use gets another sign-in record.
+const SIGN_IN_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Maximum length of a field that a caller can influence. Longer text is truncated.
 const ACTION_BYTES_MAX: usize = 128;
 const ERROR_BYTES_MAX: usize = 1_024;
@@ -60,12 +62,25 @@ enum Source {
     Other(Option<IpAddr>, Option<String>),
 }
 
-/// The audit log of all listeners of a process. Clones share the rate limits and the metrics.
+/// The use of one credential from one address.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SignIn {
+    credential: CredentialId,
+    /// Distinguishes tickets from their token, which has the same ID.
+    kind: &'static str,
+    address: Option<IpAddr>,
+    action: &'static str,
+}
+
+/// The audit log of all listeners of a process. Clones share the rate limits and the metrics. The default records no
+/// sign-ins.
 #[derive(Clone, Debug, Default)]
-pub struct AuditLog(Arc<Denials>);
+pub struct AuditLog(Arc<Shared>);
 
 #[derive(Debug, Default)]
-struct Denials {
+struct Shared {
+    /// `None` if sign-ins are not recorded.
+    sign_ins: Option<SeenSet<SignIn>>,
     /// Principals have their own limits, so that anonymous callers cannot suppress their records.
     principals: Limiter,
     others: Limiter,
@@ -88,11 +103,23 @@ impl Default for Limiter {
 }
 
 impl AuditLog {
-    /// Reports the number of suppressed records of each caller once per second, and forgets inactive sources. Never
-    /// returns.
+    /// Creates an audit log.
+    pub fn new(records_sign_ins: bool) -> Self {
+        Self(Arc::new(Shared { sign_ins: records_sign_ins.then(SeenSet::default), ..Shared::default() }))
+    }
+
+    /// Reports the number of suppressed records of each caller once per second, and forgets inactive sources and old
+    /// sign-ins. Never returns.
     pub async fn run(self) {
+        let mut sign_ins_since = Instant::now();
         loop {
             sleep(SUMMARY_INTERVAL).await;
+            if let Some(sign_ins) = &self.0.sign_ins
+                && sign_ins_since.elapsed() >= SIGN_IN_INTERVAL
+            {
+                sign_ins.clear();
+                sign_ins_since = Instant::now();
+            }
             self.0.principals.by_source.retain_recent();
             self.0.others.by_source.retain_recent();
             let summaries = std::mem::take(&mut *self.suppressed());
@@ -132,6 +159,17 @@ impl AuditLog {
     pub(super) fn allowed(&self, caller: &Caller, action: &str) {
         if self.admits(source(caller, false), caller) {
             write(caller, action, "", Ok(()));
+        }
+    }
+
+    /// Records `action` if `caller` is a principal that has not recently used its credential for it, from this address.
+    /// No rate limit applies, because a principal could use it to hide a sign-in.
+    pub(super) fn signed_in(&self, caller: &Caller, action: &'static str, kind: &'static str) {
+        if let Some(sign_ins) = &self.0.sign_ins
+            && let Some(credential) = caller.credential
+            && sign_ins.insert(SignIn { credential, kind, address: caller.client_ip(), action })
+        {
+            write(caller, action, &format!("kind={kind}"), Ok(()));
         }
     }
 
@@ -186,10 +224,7 @@ fn is_denial(caller: &Caller, error: &Status) -> bool {
 fn source(caller: &Caller, is_administrative: bool) -> Source {
     match caller.principal() {
         Some(principal) => Source::Principal { tag: principal.tag().get(), is_administrative },
-        None => {
-            let address = caller.forwarded_for.or(caller.address.map(|address| address.ip()));
-            Source::Other(address, Some(caller.authentication.to_string()))
-        }
+        None => Source::Other(caller.client_ip(), Some(caller.authentication.to_string())),
     }
 }
 
@@ -382,6 +417,32 @@ mod tests {
         assert_eq!(call(true, Some(Err(&invalid))), [action, "InvalidArgument", ""]);
         assert_eq!(call(true, None)[..2], [action, "Cancelled"]);
         assert!(call(false, Some(Ok(()))).is_empty());
+    }
+
+    #[test]
+    fn sign_in_is_recorded_once_per_credential_address_and_action() {
+        let log = AuditLog::new(true);
+        let alice = |address: u32, number: u32| Caller {
+            credential: Some(CredentialId::new(&number.to_be_bytes(), 1)),
+            ..from_address(address, principal("alice"))
+        };
+        let is_recorded = |log: &AuditLog, caller: &Caller, action: &'static str, kind: &'static str| {
+            written(&["resource"], || log.signed_in(caller, action, kind)) == [format!("kind={kind}")]
+        };
+        for (caller, action, kind) in [
+            (alice(1, 1), "sign-in", "token"),
+            (alice(1, 2), "sign-in", "token"),
+            (alice(2, 1), "sign-in", "token"),
+            (alice(1, 1), "console sign-in", "token"),
+            (alice(1, 1), "sign-in", "ticket"),
+        ] {
+            assert!(is_recorded(&log, &caller, action, kind), "{caller:?} {action} {kind}");
+            assert!(!is_recorded(&log, &caller, action, kind), "{caller:?} {action} {kind}");
+        }
+        assert!((3..1_000).all(|number| is_recorded(&log, &alice(1, number), "sign-in", "token")));
+        let node = Caller::new(Authentication::Node("pop".into()));
+        assert!(!is_recorded(&log, &node, "sign-in", "certificate"));
+        assert!(!is_recorded(&AuditLog::new(false), &alice(1, 1), "sign-in", "token"));
     }
 
     #[test]

@@ -60,6 +60,16 @@ impl Credential {
         if let Proof::Token(token) = &self.0 { Some(token.time_left()) } else { None }
     }
 
+    /// Returns the name of the kind of credential, or `None` if the caller has presented none.
+    pub(super) fn kind(&self) -> Option<&'static str> {
+        match self.0 {
+            Proof::NotRequired | Proof::Anonymous => None,
+            Proof::Token(_) => Some("token"),
+            Proof::Ticket(_) => Some("ticket"),
+            Proof::Certificate(_) => Some("certificate"),
+        }
+    }
+
     pub(super) fn is_anonymous(&self) -> bool {
         matches!(self.0, Proof::Anonymous)
     }
