@@ -100,6 +100,10 @@ pub struct Dev {
     /// `alice` is the principal `NAME:alice`. Can be repeated.
     #[arg(long, value_name = "NAME=URL", requires = "secure", value_parser = secure::parse_issuer)]
     issuer: Vec<IssuerOptions>,
+    /// Let users sign in to the web console at the first issuer. ID is a public client of that provider, with the redirect
+    /// URI `https://127.0.0.1:7120/session/callback`.
+    #[arg(long, value_name = "ID", requires = "issuer", conflicts_with = "no_console")]
+    console_client_id: Option<String>,
     /// Let webhooks connect to these addresses, as the setting `pop.webhook-allow` does. Without a value, to those of
     /// this machine's loopback interface. Writes the signing key `webhook.key` to the data directory.
     #[arg(long, value_name = "NETWORK", num_args = 0.., value_delimiter = ',', default_missing_value = "loopback")]
@@ -133,6 +137,7 @@ impl Dev {
             latency: self.wan,
             has_probes: self.probe,
             has_console: !self.no_console,
+            console_client_id: self.console_client_id,
         };
         if !layout.ports_fit() {
             return Err(StartupError::new(format!(
@@ -333,7 +338,8 @@ async fn open_admin(
             enabled: layout.has_console,
             endpoints: layout.endpoints(),
             ca: env.options.probe.ca.clone(),
-            hosts: Vec::new(),
+            sso_client_id: layout.console_client_id.clone(),
+            ..trunkline_console::Options::default()
         },
     };
     AdminListener::open(spec, env).await

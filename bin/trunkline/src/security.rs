@@ -7,7 +7,7 @@ use std::sync::Arc;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
-use trunkline_auth::TokenVerifier;
+use trunkline_auth::{IssuerOptions, TokenVerifier};
 use trunkline_rpc::Process;
 use trunkline_runtime::metrics::{computed_counter, computed_gauge};
 use trunkline_tls::{KeyPairFiles, NodeFiles, NodeRole, NodeTls};
@@ -98,12 +98,33 @@ impl Tls {
     }
 }
 
+/// Returns the issuer at which the console's users sign in, or `None` if single sign-on is off.
+pub(crate) fn sso_issuer<'a>(
+    console: &trunkline_console::Options,
+    issuers: &'a [IssuerOptions],
+) -> Result<Option<&'a IssuerOptions>, StartupError> {
+    if console.sso_client_id.is_none() {
+        return Ok(None);
+    }
+    let found = match &console.sso_issuer {
+        Some(name) => issuers
+            .iter()
+            .find(|issuer| issuer.name == *name)
+            .ok_or_else(|| format!("console.sso-issuer: auth.issuers has no entry with the name {name:?}")),
+        None => {
+            issuers.first().ok_or_else(|| "console.sso-client-id: needs an entry in auth.issuers".to_owned())
+        }
+    };
+    found.map(Some).map_err(StartupError::new)
+}
+
 /// The credentials that the nodes of a process present, and the keys with which its listeners verify tokens.
 #[derive(Debug)]
 pub(crate) struct ProcessSecurity {
     /// The certificates, each with the roles that use it. Only `trunkline dev` has several.
     certificates: Vec<(Vec<Role>, NodeTls)>,
     tokens: TokenVerifier,
+    issuers: Vec<IssuerOptions>,
     mode: TlsMode,
     anonymous_metrics: bool,
     trusts_forwarded_for: bool,
@@ -127,6 +148,7 @@ impl ProcessSecurity {
         Ok(Self {
             certificates,
             tokens,
+            issuers: auth.issuers.clone(),
             mode,
             anonymous_metrics: auth.anonymous_metrics,
             trusts_forwarded_for: auth.trust_forwarded_for,
@@ -162,6 +184,11 @@ impl ProcessSecurity {
     /// Returns the names in the setting `auth.superusers`.
     pub(crate) fn superusers(&self) -> &[String] {
         self.tokens.superusers()
+    }
+
+    /// Returns the setting `auth.issuers`.
+    pub(crate) fn issuers(&self) -> &[IssuerOptions] {
+        &self.issuers
     }
 
     /// Returns whether this process connects to other nodes with TLS.

@@ -1,29 +1,19 @@
 //! Keeps a [`KeySet`] current: from a file, from a JWKS URL, or through OpenID Connect discovery.
 
-use std::error::Error;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
-use std::{fs, iter};
 
-use bytes::Bytes;
-use http::header::{ACCEPT, USER_AGENT};
-use http::uri::Scheme;
-use http::{Request, StatusCode, Uri};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
 use jsonwebtoken::jwk::Jwk;
-use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use trunkline_tls::{ClientTls, RELOAD_INTERVAL, Reloading};
 
 use crate::atomic_file;
-use crate::error::Quoted;
 use crate::key_set::{KeySet, parse_jwks};
-use crate::options::{IssuerOptions, parse_url};
+use crate::options::IssuerOptions;
+use crate::provider_client::ProviderClient;
 
 /// The time between two fetches when nothing is wrong.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
@@ -31,7 +21,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_mins(5);
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The time limit for discovery and the fetch of the keys together.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The origin of one issuer's keys.
 #[derive(Debug)]
@@ -126,13 +115,6 @@ struct CachedKeys {
     keys: Vec<Jwk>,
 }
 
-/// The fields of a provider's metadata (OpenID Connect Discovery 1.0, section 3) that are needed here.
-#[derive(Deserialize)]
-struct Discovery {
-    issuer: String,
-    jwks_uri: String,
-}
-
 impl Provider {
     /// Fetches the keys once, and returns whether that succeeded.
     async fn refresh(&self, keys: &KeySet) -> bool {
@@ -158,64 +140,12 @@ impl Provider {
     }
 
     async fn fetch(&self) -> Result<Vec<Jwk>, String> {
+        let client = ProviderClient::new(&self.options);
         let url = match &self.options.jwks_url {
-            Some(url) => parse_url(url)?,
-            None => self.discover().await?,
+            Some(url) => url.clone(),
+            None => client.discover("jwks_uri").await?.ok_or("the provider's metadata has no jwks_uri")?,
         };
-        parse_jwks(&self.get(&url).await?).map_err(|problem| format!("{url} {problem}"))
-    }
-
-    /// Returns the URL of the provider's keys.
-    async fn discover(&self) -> Result<Uri, String> {
-        let issuer = &self.options.issuer;
-        let url = parse_url(&format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/')))?;
-        let discovery: Discovery = serde_json::from_slice(&self.get(&url).await?)
-            .map_err(|_| format!("{url} is not a JSON object with the fields issuer and jwks_uri"))?;
-        if discovery.issuer != *issuer {
-            return Err(format!("{url} names the issuer {}, not {issuer:?}", Quoted::new(&discovery.issuer)));
-        }
-        // A remote provider must not direct requests to plaintext ports of this machine.
-        let keys_url =
-            parse_url(&discovery.jwks_uri).ok().filter(|keys_url| is_https(keys_url) || !is_https(&url));
-        keys_url.ok_or_else(|| {
-            format!("{url} names the jwks_uri {}, which is not HTTPS", Quoted::new(&discovery.jwks_uri))
-        })
-    }
-
-    /// Returns the body of a response with status 200. Redirects are not followed.
-    async fn get(&self, url: &Uri) -> Result<Bytes, String> {
-        let get = async {
-            let connector = HttpsConnectorBuilder::new().with_tls_config(self.tls_config(url)?);
-            let client =
-                Client::builder(TokioExecutor::new()).build(connector.https_or_http().enable_http1().build());
-            let request =
-                Request::get(url).header(ACCEPT, "application/json").header(USER_AGENT, "trunkline");
-            let response = client.request(request.body(Empty::<Bytes>::new())?).await?;
-            if response.status() != StatusCode::OK {
-                return Err(format!("the response has status {}", response.status()).into());
-            }
-            Ok(Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await?.to_bytes())
-        };
-        get.await.map_err(|error: Box<dyn Error + Send + Sync>| {
-            let causes = iter::successors(Some(&*error as &dyn Error), |error| (*error).source());
-            causes.fold(format!("GET {url}"), |text, cause| format!("{text}: {cause}"))
-        })
-    }
-
-    fn tls_config(&self, url: &Uri) -> Result<ClientConfig, Box<dyn Error + Send + Sync>> {
-        if !is_https(url) {
-            // The connector requires a configuration, although it does not use it.
-            let builder = ClientConfig::builder_with_provider(trunkline_tls::provider());
-            let builder = builder.with_safe_default_protocol_versions()?;
-            return Ok(builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth());
-        }
-        let tls = ClientTls::load(self.options.ca.clone(), None).map_err(|error| match self.options.ca {
-            Some(_) => error.to_string(),
-            None => "the operating system has no CA certificates; set the issuer's `ca`".to_owned(),
-        })?;
-        let mut config = ClientConfig::clone(&tls.connector().config());
-        config.alpn_protocols.clear();
-        Ok(config)
+        parse_jwks(&client.get(&url).await?).map_err(|problem| format!("{url} {problem}"))
     }
 
     fn read_cache(&self) -> Option<Vec<Jwk>> {
@@ -236,10 +166,6 @@ impl Provider {
             tracing::warn!(path = %path.display(), %error, "cannot save token keys; a restart will need the provider");
         }
     }
-}
-
-fn is_https(url: &Uri) -> bool {
-    url.scheme() == Some(&Scheme::HTTPS)
 }
 
 #[cfg(test)]

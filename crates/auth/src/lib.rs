@@ -3,6 +3,7 @@
 //! - [`Options`]: the `[auth]` section of the configuration file.
 //! - [`TokenVerifier`]: turns a JSON Web Token (RFC 7519) into a principal, without a network call.
 //! - [`VerifiedTicket`]: the short-lived credential with which a browser reads one topic.
+//! - [`ProviderClient`]: makes the requests to an identity provider, for its keys and for the console's single sign-on.
 //! - [`WebhookKeys`]: signs the tokens of webhook requests.
 //! - [`issue`]: the CA, the token key and the directory behind `trunkline certs` and `trunkline token`.
 
@@ -14,12 +15,14 @@ mod key_file;
 mod key_set;
 mod key_source;
 mod options;
+mod provider_client;
 mod verifier;
 mod webhook_keys;
 
 pub use error::{Quoted, TokenError};
 pub use key_file::TOKEN_PATH;
 pub use options::{IssuerOptions, Options};
+pub use provider_client::ProviderClient;
 pub use verifier::ticket::VerifiedTicket;
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 pub use webhook_keys::WebhookKeys;

@@ -138,7 +138,7 @@ impl IssuerOptions {
     }
 }
 
-/// Parses a URL from which keys may be fetched. The error has no subject.
+/// Parses a URL of an identity provider. The error has no subject.
 pub(crate) fn parse_url(url: &str) -> Result<Uri, &'static str> {
     let is_loopback = |host: &str| {
         host == "localhost"

@@ -1,4 +1,6 @@
-//! The console's access to the cluster.
+//! The console's access to the cluster and to the identity provider.
+
+use std::fmt::Debug;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -32,4 +34,16 @@ pub trait Backend: Send + Sync + 'static {
     /// # Errors
     /// `UNAUTHENTICATED` if the token cannot be sent.
     fn network(&self, token: Option<&str>) -> Result<Network, Status>;
+}
+
+/// The OpenID Connect provider at which users sign in. Its errors are shown to the user.
+pub trait IdentityProvider: Debug + Send + Sync + 'static {
+    /// Returns the provider's name in `auth.issuers`.
+    fn name(&self) -> &str;
+
+    /// Returns the URL in `field` of the provider's metadata, such as `token_endpoint`, if it has that field.
+    fn discover(&self, field: &'static str) -> BoxFuture<'_, Result<Option<String>, String>>;
+
+    /// Sends a URL-encoded `form`, and returns the status code and the body of the response.
+    fn post<'a>(&'a self, url: &'a str, form: String) -> BoxFuture<'a, Result<(u16, Bytes), String>>;
 }

@@ -9,7 +9,7 @@ use axum::extract::DefaultBodyLimit;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderValue, Method, Request};
 use axum::response::{IntoResponse as _, Response};
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, get};
 use axum::{BoxError, Router};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -20,10 +20,12 @@ use trunkline_client::Endpoints;
 use trunkline_rpc::budget::counted;
 use trunkline_rpc::{Budget, Process, Reservation};
 
-use crate::backend::Backend;
+use crate::backend::{Backend, IdentityProvider};
 use crate::layout::{self, Page};
 use crate::options::Options;
-use crate::session::{self, Session, Shared};
+use crate::session::Shared;
+use crate::sign_in::{self, Browser};
+use crate::sso::SingleSignOn;
 use crate::{guard, pages};
 
 /// Requests of signed-in users that are in flight, or whose responses are not sent yet. One principal may have three
@@ -47,11 +49,18 @@ pub struct Console {
 }
 
 impl Console {
-    /// Creates the console of a process in `datacenter`. It does no work between requests.
+    /// Creates the console of a process in `datacenter`. It does no work between requests. It offers single sign-on if
+    /// there is a `provider` and `options` has a client ID.
     ///
     /// # Errors
     /// Fails like [`Options::validate`].
-    pub fn new(options: &Options, datacenter: &str, process: Process) -> Result<Self, String> {
+    pub fn new(
+        options: &Options,
+        datacenter: &str,
+        process: Process,
+        provider: Option<Arc<dyn IdentityProvider>>,
+    ) -> Result<Self, String> {
+        options.validate()?;
         let endpoints = options.parse_endpoints()?.and_then(|endpoints| {
             let mut own_first: Vec<_> = endpoints.iter().cloned().collect();
             own_first.sort_by_key(|endpoint| endpoint.datacenter != datacenter);
@@ -61,10 +70,16 @@ impl Console {
             .route("/assets/console.css", asset("text/css", include_str!("../assets/console.css")))
             .route("/assets/console.js", asset("text/javascript", include_str!("../assets/console.js")))
             .route("/assets/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
-            .route("/session/sign-in", post(session::sign_in))
-            .route("/session/sign-out", post(session::sign_out));
+            .merge(sign_in::router());
+        let sso = provider.zip(options.sso_client_id.clone()).map(|(provider, client_id)| SingleSignOn {
+            provider,
+            client_id,
+            scope: options.sso_scopes.join(" "),
+        });
+        let (downloads, session_lifetime_ms) =
+            (Budget::new(DOWNLOAD_BYTES_MAX), options.session_lifetime.as_secs() * 1_000);
         Ok(Self {
-            shared: Arc::new(Shared { endpoints, process, downloads: Budget::new(DOWNLOAD_BYTES_MAX) }),
+            shared: Arc::new(Shared { endpoints, process, downloads, session_lifetime_ms, sso }),
             public: public.layer(DefaultBodyLimit::max(SIGN_IN_FORM_BYTES_MAX)),
             pages: pages::router().layer(DefaultBodyLimit::max(FORM_BYTES_MAX)),
             requests: Budget::new(REQUESTS_MAX),
@@ -87,14 +102,16 @@ impl Console {
         if let Err(error) = guard::check(&head, backend.needs_token()) {
             return finish(Page::from(error).into_response(), None, None).await;
         }
+        let browser = Browser { backend, shared: self.shared };
         let path = head.uri.path();
         if path.starts_with("/assets/") || path.starts_with("/session/") {
-            head.extensions.insert(backend);
+            head.extensions.insert(browser);
             return finish(route(self.public, Request::from_parts(head, body)).await, None, None).await;
         }
-        let session = match Session::resume(&head, backend, self.shared) {
+        let (cookies, session) = browser.resume(&head).await;
+        let session = match session {
             Ok(session) => session,
-            Err(sign_in) => return finish(*sign_in, None, None).await,
+            Err(page) => return finish((cookies, page).into_response(), None, None).await,
         };
         let principal = session.principal().map(str::to_owned);
         let permit = self.requests.try_reserve(session.budget_owner(), 1);
@@ -105,7 +122,7 @@ impl Console {
             let message = "the console is serving too many other requests; try again";
             Page::from(Status::resource_exhausted(message)).into_response()
         };
-        finish(response, principal.as_deref(), permit).await
+        finish((cookies, response).into_response(), principal.as_deref(), permit).await
     }
 }
 

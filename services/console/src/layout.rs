@@ -41,11 +41,19 @@ pub(crate) struct Page {
     section: Section,
     title: String,
     body: Markup,
+    /// The address that the browser opens next, by itself.
+    forward: Option<String>,
 }
 
 impl Page {
     pub(crate) fn new(section: Section, title: impl Into<String>, body: Markup) -> Self {
-        Self { status: StatusCode::OK, section, title: title.into(), body }
+        Self { status: StatusCode::OK, section, title: title.into(), body, forward: None }
+    }
+
+    /// Returns a step of a sign-in that sends the browser on to `url`. Unlike a redirect, it starts a new navigation.
+    pub(crate) fn forward(url: &str) -> Self {
+        let body = html! { div.narrow { a href=(url) { "Continue" } } };
+        Self { forward: Some(url.to_owned()), ..Self::new(Section::SignIn, "Signing in", body) }
     }
 
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
@@ -105,6 +113,7 @@ pub(crate) fn frame(page: &Page, principal: Option<&str>) -> Markup {
             head {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
+                @if let Some(url) = &page.forward { meta http-equiv="refresh" content={ "0; url=" (url) }; }
                 title { (page.title) " · Trunkline" }
                 link rel="icon" href="/assets/icon.svg";
                 link rel="stylesheet" href="/assets/console.css";

@@ -3,7 +3,9 @@
 //! The console is a client of the public and admin APIs. It has no identity of its own, and makes each call with the
 //! token of its user. It stores nothing between requests.
 //!
-//! - [`Console`] answers a request. `guard` has its checks against other web sites, and `session` the sign-in.
+//! - [`Console`] answers a request. `guard` has its checks against other web sites.
+//! - `sign_in` starts, renews and ends sessions, which `cookies` keeps in the browser. `sso` is the identity provider's
+//!   client, and `session` makes the calls of a signed-in user.
 //! - `pages` has one module per page. Pages are rendered on the server with maud, which escapes all text.
 //! - `layout` has the frame and the shared parts of the pages, and `format` the display of numbers and times.
 //! - `chart` draws the last hour, and `option_form` shows and edits the options of topics and subscriptions.
@@ -12,6 +14,7 @@
 mod backend;
 mod chart;
 mod console;
+mod cookies;
 mod format;
 mod guard;
 mod layout;
@@ -20,10 +23,12 @@ mod options;
 mod pages;
 mod payload;
 mod session;
+mod sign_in;
+mod sso;
 #[cfg(test)]
 mod tests;
 mod urls;
 
-pub use backend::Backend;
+pub use backend::{Backend, IdentityProvider};
 pub use console::Console;
 pub use options::Options;

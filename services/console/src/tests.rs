@@ -1,6 +1,7 @@
 //! Sends requests to a console whose admin API is a fake. tests/api/operability has the tests with a real cluster.
 
 use std::future::ready;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::request::Builder;
@@ -63,11 +64,16 @@ impl Backend for Fake {
 }
 
 fn console() -> Console {
-    Console::new(&Options::default(), "nyc", SimulatedProcess::standalone(1).process()).unwrap()
+    Console::new(&Options::default(), "nyc", SimulatedProcess::standalone(1).process(), None).unwrap()
 }
 
 fn get(path: &str) -> Builder {
     Request::get(path).header("host", "localhost:7120")
+}
+
+/// Returns the cookie of a session that never ends.
+fn session_cookie(token: &str) -> String {
+    format!("__Host-trunkline-session=ends={}&access={token}", u64::MAX)
 }
 
 fn post(path: &str) -> Builder {
@@ -117,13 +123,29 @@ async fn sign_in_returns_only_to_a_page_of_the_console() {
 #[tokio::test]
 async fn cookie_is_verified_for_each_request() {
     let backend = Fake { is_secured: true, ..Fake::default() };
-    let with =
-        |token: &str| get("/slos").header("cookie", format!("other=1; __Host-trunkline-token={token}"));
+    let with = |token: &str| get("/slos").header("cookie", format!("other=1; {}", session_cookie(token)));
     assert!(send(&backend, with(TOKEN), "").await.body().contains("&lt;alice&gt;"));
     let rejected = send(&backend, with("ey.old.token"), "").await;
     assert_eq!(rejected.status(), 401);
     assert!(rejected.body().contains("the token has expired"));
     assert!(rejected.headers()["set-cookie"].to_str().unwrap().ends_with("Max-Age=0"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn session_expires_although_its_token_is_valid() {
+    let (console, backend) = (console(), Fake { is_secured: true, ..Fake::default() });
+    let request = post("/session/sign-in").header("sec-fetch-site", "same-origin");
+    let signed_in =
+        console.handle(backend.clone(), request.body(Body::from(format!("token={TOKEN}"))).unwrap()).await;
+    let (cookie, attributes) = signed_in.headers()["set-cookie"].to_str().unwrap().split_once(';').unwrap();
+    assert!(attributes.ends_with("Max-Age=28800"), "{attributes}");
+    for (minutes, status, text) in [(8 * 60 - 1, 200, "alice"), (1, 401, "the session has expired")] {
+        tokio::time::advance(Duration::from_mins(minutes)).await;
+        let request = get("/slos").header("cookie", cookie).body(Body::empty()).unwrap();
+        let response = console.handle(backend.clone(), request).await;
+        assert_eq!(response.status(), status);
+        assert!(String::from_utf8_lossy(response.body()).contains(text));
+    }
 }
 
 #[tokio::test]
@@ -154,7 +176,7 @@ async fn bad_requests_get_an_error_page() {
 async fn unsent_responses_count_toward_the_share_of_their_principal() {
     let console = console();
     let request = |is_secured| {
-        let request = get("/slos").header("cookie", format!("__Host-trunkline-token={TOKEN}"));
+        let request = get("/slos").header("cookie", session_cookie(TOKEN));
         console.handle(Fake { is_secured, ..Fake::default() }, request.body(Body::empty()).unwrap())
     };
     let mut unsent = Vec::new();
@@ -223,4 +245,8 @@ fn invalid_settings_name_their_key() {
     assert!(hosts.validate().unwrap_err().starts_with("hosts: "));
     let endpoints = Options { endpoints: "nyc".to_owned(), ..Options::default() };
     assert!(endpoints.validate().unwrap_err().starts_with("endpoints: "));
+    let lifetime = Options { session_lifetime: Duration::ZERO, ..Options::default() };
+    assert!(lifetime.validate().unwrap_err().starts_with("session-lifetime: "));
+    let issuer = Options { sso_issuer: Some("corp".to_owned()), ..Options::default() };
+    assert!(issuer.validate().unwrap_err().starts_with("sso-client-id: "));
 }

@@ -2,10 +2,15 @@
 
 use trunkline_types::{Partition, PartitionedId};
 
+/// Returns `parameters` URL-encoded. Those with an empty value are left out.
+pub(crate) fn encode_form(parameters: &[(&str, &str)]) -> String {
+    let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish()
+}
+
 /// Returns `path` with a query string. Parameters with an empty value are left out.
 pub(crate) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
-    let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());
-    let query = form_urlencoded::Serializer::new(String::new()).extend_pairs(parameters).finish();
+    let query = encode_form(parameters);
     if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
 }
 

@@ -1,14 +1,18 @@
 //! Mounts the web console on an admin listener.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use trunkline_api::{Status, status};
-use trunkline_console::{Backend, Console, Options};
+use trunkline_auth::ProviderClient;
+use trunkline_console::{Backend, Console, IdentityProvider, Options};
 use trunkline_rpc::{Network, Process};
 use trunkline_transport::{Credentials, GrpcTransport, Pages, Visitor};
 use trunkline_types::DatacenterName;
 
 use crate::environment::Environment;
+use crate::security::sso_issuer;
 use crate::startup_error::StartupError;
 
 /// Adds the console to `pages`, unless it is turned off. `options.ca` must be set if the process has a certificate.
@@ -22,7 +26,13 @@ pub(super) fn mount(
     if !options.enabled {
         return Ok(pages);
     }
-    let console = Console::new(options, &datacenter.0, process.clone()).map_err(StartupError::new)?;
+    let issuers = env.security.as_ref().map(|security| security.issuers()).unwrap_or_default();
+    let provider = sso_issuer(options, issuers)?.map(|issuer| {
+        Arc::new(Provider { name: issuer.name.clone(), client: ProviderClient::new(issuer) })
+            as Arc<dyn IdentityProvider>
+    });
+    let console =
+        Console::new(options, &datacenter.0, process.clone(), provider).map_err(StartupError::new)?;
     // Neither transport has the node's certificate, so a user can never act as the node.
     let plaintext = env.grpc_transport(process, datacenter);
     let tls =
@@ -31,6 +41,26 @@ pub(super) fn mount(
     Ok(pages.with_site(move |visitor, request| {
         console.handle(Connection { visitor, plaintext: plaintext.clone(), tls: tls.clone() }, request)
     }))
+}
+
+#[derive(Debug)]
+struct Provider {
+    name: String,
+    client: ProviderClient,
+}
+
+impl IdentityProvider for Provider {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn discover(&self, field: &'static str) -> BoxFuture<'_, Result<Option<String>, String>> {
+        Box::pin(self.client.discover(field))
+    }
+
+    fn post<'a>(&'a self, url: &'a str, form: String) -> BoxFuture<'a, Result<(u16, Bytes), String>> {
+        Box::pin(self.client.post(url, form))
+    }
 }
 
 /// A browser's connection, and the transports to the client listeners.

@@ -98,6 +98,8 @@ pub(super) struct Layout {
     /// Whether the probes start with the cluster.
     pub(super) has_probes: bool,
     pub(super) has_console: bool,
+    /// The setting `console.sso-client-id`.
+    pub(super) console_client_id: Option<String>,
 }
 
 impl Layout {
@@ -284,6 +286,7 @@ mod tests {
             latency,
             has_probes: false,
             has_console: true,
+            console_client_id: None,
         }
     }
 

@@ -20,7 +20,7 @@ pub use self::settings::{Setting, Sources};
 use crate::environment::NodeSpec;
 use crate::kafka_listener::KafkaPorts;
 use crate::options::{Clients, Options};
-use crate::security::{ProcessSecurity, Tls, TlsMode};
+use crate::security::{ProcessSecurity, Tls, TlsMode, sso_issuer};
 use crate::startup_error::StartupError;
 use crate::webhooks::WebhookFiles;
 
@@ -339,6 +339,7 @@ impl Config {
         self.telemetry.validate().map_err(StartupError::new)?;
         self.console.validate().map_err(|why| StartupError::new(format!("[console] {why}")))?;
         self.validate_security()?;
+        sso_issuer(&self.console, &self.auth.issuers)?;
         self.validate_kafka(roles)?;
         self.validate_listeners(roles)
     }

@@ -13,6 +13,7 @@ use trunkline_tls::tokio_rustls::TlsAcceptor;
 
 use super::*;
 use crate::issue::{Authority, LEAF_TTL, Leaf, TokenKey, Validity};
+use crate::provider_client::RESPONSE_BYTES_MAX;
 use crate::{Options, TokenError, TokenVerifier};
 
 const DISCOVERY: &str = "/.well-known/openid-configuration";
@@ -139,7 +140,8 @@ async fn failed_fetch_keeps_the_keys() {
     for (path, body, expected) in [
         ("/keys", "<html>", "is not a JWK set"),
         ("/keys", &" ".repeat(RESPONSE_BYTES_MAX + 1), "length limit"),
-        (DISCOVERY, "{}", "fields issuer and jwks_uri"),
+        (DISCOVERY, "{}", "the field issuer"),
+        (DISCOVERY, r#"{"issuer": "URL"}"#, "has no jwks_uri"),
         (DISCOVERY, r#"{"issuer": "https://other", "jwks_uri": "URL/keys"}"#, "names the issuer"),
         (DISCOVERY, r#"{"issuer": "URL", "jwks_uri": "http://example.com/keys"}"#, "not HTTPS"),
         (DISCOVERY, r#"{"issuer": "URL", "jwks_uri": "URL/missing"}"#, "status 404"),

@@ -129,6 +129,22 @@ fn validation_errors_name_the_key() {
 }
 
 #[test]
+fn single_sign_on_needs_a_configured_issuer() {
+    let issuers = "[tls]\nca = \"ca.pem\"\ncert = \"tls.crt\"\nkey = \"tls.key\"\n\
+                   [[auth.issuers]]\nname = \"corp\"\nissuer = \"https://a\"\naudience = \"a\"";
+    for (rest, expected) in [
+        (issuers.to_owned(), None),
+        (format!("sso-issuer = \"corp\"\n{issuers}"), None),
+        (format!("sso-issuer = \"other\"\n{issuers}"), Some("console.sso-issuer")),
+        (String::new(), Some("console.sso-client-id")),
+    ] {
+        let config = read(&format!("{NYC}[console]\nsso-client-id = \"console\"\n{rest}")).expect("readable");
+        let error = config.validate(&[Role::Push]).err().map(|error| error.to_string());
+        assert_eq!(error.as_deref().and_then(|error| error.split(':').next()), expected, "{rest}");
+    }
+}
+
+#[test]
 fn only_required_tls_permits_public_listeners() {
     let validate = |sections: &str| {
         let config = read(&format!("{NYC}[listen]\nadmin = \"0.0.0.0:7120\"\n{sections}")).expect("readable");
