@@ -47,6 +47,7 @@ roles:
   edge: { replicas: 2, cpu: 1, memory: 512Mi }
 
 # Settings for all nodes, by section (docs/reference/configuration.md). Example: { node: { drain-timeout: 5s } }
+# For an identity provider and the console's single sign-on, see docs/operations/single-sign-on.md.
 config: {}
 
 # The storage class of each medium. An empty name selects the default class.

@@ -206,7 +206,7 @@ def open_console():
     """The console runs on the message-id nodes. To list the topics, it must reach the client address of an edge proxy."""
     tls = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile="certs/ca.pem"))
     browser = urllib.request.build_opener(tls, urllib.request.ProxyHandler({}))
-    browser.addheaders = [("Cookie", f"__Host-trunkline-token={os.environ['TRUNKLINE_TOKEN']}")]
+    browser.addheaders = [("Cookie", f"__Host-trunkline-session=ends={2**63}&access={os.environ['TRUNKLINE_TOKEN']}")]
     for path, expected in (("/", "sea-message-store-2"), ("/topics", "deletions")):
         with browser.open(f"https://nyc-edge:7120{path}", timeout=60) as page:
             check(expected in page.read().decode(), f"the page {path} lists {expected}")

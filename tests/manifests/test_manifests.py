@@ -5,6 +5,7 @@ import copy
 import functools
 import json
 import os
+import re
 import subprocess
 import tempfile
 import tomllib
@@ -263,7 +264,9 @@ class Plan(unittest.TestCase):
     def test_nodes_accept_their_configuration(self):
         certs = self.directory / "certs"
         self.assertEqual(trunkline("certs", "init", "--dir", certs).returncode, 0)
-        nyc = render("nyc", self.plan())
+        single_sign_on = re.search(r"```yaml\n(.*?)```", (ROOT / "docs/operations/single-sign-on.md").read_text(), re.DOTALL)[1]
+        nyc = render("nyc", json.dumps(yaml.safe_load(self.plan()) | yaml.safe_load(single_sign_on)))
+        self.assertIn("sso-client-id", nyc.config(*workload(nyc, "message-id")[1:])["console"])
         for found, pod, container in nyc.workloads():
             if container["name"] == "node":
                 roles = container["args"][1]

@@ -50,10 +50,10 @@ class Page:
 
 
 class Console:
-    """Keeps the cookie, and sends the `Origin` header with forms. It does not follow redirects."""
+    """Keeps the cookies, and sends the `Origin` header with forms. It does not follow redirects."""
 
     def __init__(self, address, credential=PLAINTEXT):
-        self.address, self.credential, self.cookie = address, credential, None
+        self.address, self.credential, self.cookies = address, credential, {}
         self.origin = f"{'https' if credential.ca else 'http'}://{address}"
         if credential.token:
             assert self.post("/session/sign-in", token=credential.token).status == 303
@@ -64,10 +64,14 @@ class Console:
         else:
             connection = http.client.HTTPConnection(self.address, timeout=TIMEOUT)
         try:
-            connection.request(method, path, body, ({"Cookie": self.cookie} if self.cookie else {}) | (headers or {}))
+            cookies = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
+            connection.request(method, path, body, ({"Cookie": cookies} if cookies else {}) | (headers or {}))
             response = connection.getresponse()
-            if cookie := response.headers["Set-Cookie"]:
-                self.cookie = None if "Max-Age=0" in cookie else cookie.split(";")[0]
+            for cookie in response.headers.get_all("Set-Cookie", []):
+                name, value = cookie.split(";")[0].split("=", 1)
+                self.cookies[name] = value
+                if cookie.endswith("Max-Age=0"):
+                    del self.cookies[name]
             return Page(response.status, response.headers, response.read().decode())
         finally:
             connection.close()
@@ -385,7 +389,7 @@ def test_sign_in_and_out(secured):
     console, token = Console(secured.admins["nyc"], Credential(secured.ca)), secured.admin().token
     assert console.get("/topics").status == 401
     for wrong in ("", "not a token", token[:-4] + "AAAA", secured.certs.token("admin", ttl=-3_600)):
-        assert console.post("/session/sign-in", token=wrong).status == 401 and not console.cookie
+        assert console.post("/session/sign-in", token=wrong).status == 401 and not console.cookies
     signed_in = console.post("/session/sign-in", token=token, **console.get("/topics").hidden_fields())
     assert signed_in.headers["Location"] == "/topics"
     assert {"Secure", "HttpOnly", "SameSite=Strict"} <= set(signed_in.headers["Set-Cookie"].split("; "))

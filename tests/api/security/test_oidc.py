@@ -1,51 +1,16 @@
 """Tokens of an external identity provider, whose keys the nodes find by OpenID Connect discovery."""
 
-import http.server
-import json
-import threading
-
 import pytest
 from client import outcome, wait_until
 from cluster import Dev, Processes
 from credentials import HOUR, Credential, TokenKey
-
-
-class Provider(http.server.ThreadingHTTPServer):
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), Handler)
-        self.url, self.keys, self.is_down, self.requests = f"http://127.0.0.1:{self.server_port}", [TokenKey.rsa()], False, 0
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def token(self, key=None, **claims):
-        return (key or self.keys[0]).sign(**{"iss": self.url, "aud": "trunkline", "sub": "alice"} | claims)
-
-
-class Handler(http.server.BaseHTTPRequestHandler):
-    def do_GET(self):
-        provider = self.server
-        provider.requests += 1
-        documents = {
-            "/.well-known/openid-configuration": {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"},
-            "/keys": {"keys": [key.jwk for key in provider.keys]},
-        }
-        if provider.is_down:
-            return self.send_error(503)
-        body = json.dumps(documents[self.path]).encode()
-        self.send_response(200)
-        self.send_header("Content-Type", "application/json")
-        self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    def log_message(self, *_):
-        pass
+from identity_provider import Provider
 
 
 @pytest.fixture(scope="module")
 def provider():
     with Provider() as server:
         yield server
-        server.shutdown()
 
 
 @pytest.fixture(scope="module")

@@ -59,7 +59,7 @@ def test_push_is_denied_before_its_request_is_sent(secured, tenant, permissions)
 
 def test_console_is_closed_to_a_principal_without_grants(secured, tenant):
     with connect(secured, secured.admins["nyc"]) as connection:
-        cookie = f"__Host-trunkline-token={secured.certs.token(tenant.name)}"
+        cookie = f"__Host-trunkline-session=ends={2**63}&access={secured.certs.token(tenant.name)}"
         connection.request("POST", "/push", headers={"Cookie": cookie, "Sec-Fetch-Site": "same-origin", "Content-Length": "1000"})
         response = connection.getresponse()
         assert response.status == 401 and "does not have a permission on any topic" in response.read().decode()
