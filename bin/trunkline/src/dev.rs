@@ -97,7 +97,8 @@ pub struct Dev {
     #[arg(long)]
     secure: bool,
     /// Also accept the tokens of the OpenID Connect provider at URL, if they have the audience `trunkline`. Its subject
-    /// `alice` is the principal `NAME:alice`. Can be repeated.
+    /// `alice` is the principal `NAME:alice`, and the value `ops` in its claim `groups` or `realm_access.roles` is the
+    /// identity group `group:NAME:ops`. Can be repeated.
     #[arg(long, value_name = "NAME=URL", requires = "secure", value_parser = secure::parse_issuer)]
     issuer: Vec<IssuerOptions>,
     /// Let users sign in to the web console at the first issuer. ID is a public client of that provider, with the redirect

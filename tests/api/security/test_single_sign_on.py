@@ -25,7 +25,7 @@ def provider():
 def cluster(provider, tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("sso")) as cluster:
         cluster.launch("none", "--secure", "--issuer", f"corp={provider.url}", "--console-client-id", CLIENT_ID)
-        cluster.change_policy("acl grant corp:alice consume --prefix t")
+        cluster.change_policy("acl grant corp:alice consume --prefix t", "acl grant group:corp:ops consume --prefix t")
         cluster.client(topic="tickets").CreateTopic()
         alice = Credential(cluster.ca, provider.token())
         wait_until(lambda: outcome(cluster.client(topic="tickets", credential=alice).GetTopic) == "OK")
@@ -113,6 +113,11 @@ def test_failed_sign_in_is_explained(cluster, browser):
     assert "corp reports access_denied (Not now)" in browser.get(browser.leave() + "&error=access_denied&error_description=Not+now").text
     audit = cluster.directory / "data/audit.log"
     wait_until(lambda: any("console sign-in" in line and "corp:newcomer" in line for line in audit.read_text().splitlines()))
+
+
+def test_group_is_enough_to_sign_in(browser):
+    browser.sign_in(sub="bob", groups=["ops"])
+    assert "corp:bob" in browser.wait_for("tickets", "/topics").text
 
 
 def test_large_token_is_split_into_cookies(provider, browser):

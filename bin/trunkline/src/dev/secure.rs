@@ -12,11 +12,14 @@ use crate::startup_error::StartupError;
 
 /// The audience that the tokens of an identity provider must have.
 const AUDIENCE: &str = "trunkline";
+/// The usual claim for groups, and Keycloak's for realm roles.
+const GROUPS_CLAIMS: [&str; 2] = ["groups", "realm_access.roles"];
 
 /// Parses the value of `--issuer`.
 pub(super) fn parse_issuer(text: &str) -> Result<IssuerOptions, &'static str> {
     let (name, url) = text.split_once('=').ok_or("must have the form NAME=URL")?;
-    Ok(IssuerOptions::new(name, url, AUDIENCE))
+    let groups_claims = GROUPS_CLAIMS.map(str::to_owned).to_vec();
+    Ok(IssuerOptions { groups_claims, ..IssuerOptions::new(name, url, AUDIENCE) })
 }
 
 /// The credentials that the development cluster presents and trusts.
