@@ -45,3 +45,22 @@ tests:
             exp_annotations:
               summary: The disk of nyc-store-1 will be full within a day at the current growth rate
               runbook: docs/operations/alerts.md#trunklinediskfullinaday
+
+  - name: an upgrade that is not finalized for a week opens a ticket
+    interval: 5m
+    input_series:
+      - series: trunkline_feature_version_supported{node="nyc-store-1"}
+        values: 2x2200
+      # Finalized after 175 hours.
+      - series: trunkline_feature_version{node="nyc-store-1"}
+        values: 1x2100 2x99
+    alert_rule_test:
+      - { eval_time: 160h, alertname: TrunklineUpgradeNotFinalized }
+      - eval_time: 170h
+        alertname: TrunklineUpgradeNotFinalized
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: All nodes have supported feature version 2 for a week, but the upgrade is not finalized
+              runbook: docs/operations/alerts.md#trunklineupgradenotfinalized
+      - { eval_time: 180h, alertname: TrunklineUpgradeNotFinalized }

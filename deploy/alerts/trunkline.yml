@@ -250,6 +250,14 @@ groups:
         annotations:
           summary: "The cluster has been running {{ $value }} different builds for 4 hours"
           runbook: docs/operations/alerts.md#trunklinemixedversions
+      - alert: TrunklineUpgradeNotFinalized
+        expr: >-
+          min(trunkline_feature_version_supported) > min(trunkline_feature_version)
+        for: 7d
+        labels: { severity: ticket }
+        annotations:
+          summary: "All nodes have supported feature version {{ $value }} for a week, but the upgrade is not finalized"
+          runbook: docs/operations/alerts.md#trunklineupgradenotfinalized
       - alert: TrunklineSubscriptionStale
         expr: >-
           max(trunkline_probe_subscriptions{trend="stale"}) > 0

@@ -9,6 +9,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use trunkline_channel::GrpcTransport;
 use trunkline_client::{Client, Options, TraceContext};
 use trunkline_rpc::{Network, Process};
+use trunkline_types::SupportedVersions;
 
 use crate::args::{CompressionArg, Connection, CredentialArgs};
 use crate::failure::{CUT_OFF, Failure};
@@ -31,6 +32,8 @@ pub struct Context {
     pub interactive: bool,
     /// The git commit that the program was built from, or "unknown".
     pub commit: String,
+    /// The feature versions that the program supports.
+    pub supported: SupportedVersions,
     /// Installs a signal handler for a command that needs to clean up. After the call, the first Ctrl-C or
     /// SIGTERM resolves the returned future instead of ending the process.
     pub interrupted: Box<dyn Fn() -> BoxFuture<'static, ()> + Send>,
@@ -131,7 +134,7 @@ pub(crate) mod testing {
 
     use trunkline_testkit::{Random, SimulatedNetwork};
 
-    use super::{Context, Printer};
+    use super::{Context, Printer, SupportedVersions};
 
     #[derive(Clone, Debug, Default)]
     pub(crate) struct Buffer(Arc<Mutex<Vec<u8>>>);
@@ -168,6 +171,7 @@ pub(crate) mod testing {
             stdin_is_terminal: false,
             interactive: false,
             commit: "unknown".to_owned(),
+            supported: SupportedVersions::RELEASE,
             interrupted: Box::new(|| Box::pin(std::future::pending())),
         };
         (context, out, err)

@@ -55,6 +55,7 @@ mod tail;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod upgrade;
 
 use clap::{ArgMatches, Subcommand};
 
@@ -144,6 +145,9 @@ pub enum Command {
     /// Replace a node whose disk is lost
     #[command(subcommand, after_help = nodes::REPLACE_EXAMPLES)]
     Nodes(nodes::Command),
+    /// Show the cluster's feature version, and finalize an upgrade
+    #[command(subcommand, after_help = upgrade::EXAMPLES)]
+    Upgrade(upgrade::Command),
     /// Only in `trunkline dev`: cut a datacenter's links to the others
     #[command(after_help = admin::CUT_EXAMPLES)]
     Cut(admin::DatacenterArgs),
@@ -195,6 +199,7 @@ pub async fn run(command: Command, matches: &ArgMatches, mut context: Context) -
         Command::Scrub(args) => scrub::run(args, &mut context).await,
         Command::Stores(command) => stores::run(command, &mut context).await,
         Command::Nodes(command) => nodes::run(command, &mut context).await,
+        Command::Upgrade(command) => upgrade::run(command, &mut context).await,
         Command::Cut(args) => admin::cut(args, &mut context).await,
         Command::Heal(args) => admin::heal(args, &mut context).await,
         Command::Stop(args) => admin::stop(args, &mut context).await,

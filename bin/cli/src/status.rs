@@ -56,6 +56,7 @@ enum Line<'a> {
         healthy: bool,
         datacenter: &'a str,
         map_version: u64,
+        feature_version: Option<u32>,
         cut_off: &'a [String],
         change: Option<Value>,
     },
@@ -248,6 +249,7 @@ fn lines<'a>(response: &'a StatusResponse, problems: &'a [RankedProblem]) -> Vec
         healthy: is_healthy(response),
         datacenter: &response.datacenter,
         map_version: response.map_version,
+        feature_version: response.upgrade.as_ref().map(|upgrade| upgrade.active),
         cut_off: &response.cut_off,
         change: change.map(|change| json!({ "id": change.id, "phase": change.phase.as_str() })),
     };

@@ -7,6 +7,7 @@ mod fan_out;
 mod operator;
 mod pages;
 mod state;
+mod upgrade;
 
 use std::sync::Arc;
 
@@ -23,14 +24,15 @@ use trunkline_types::{DatacenterName, Role};
 use trunkline_wire::internal::{
     AdminConfirmCommitTimeRequest, AdminConfirmCommitTimeResponse, CancelChangeRequest, CancelChangeResponse,
     ChangeClusterRequest, ChangeClusterResponse, CutRequest, CutResponse, DeclareDatacenterRequest,
-    DeclareDatacenterResponse, GetChangeRequest, GetChangeResponse, GetSlosRequest, GetSlosResponse,
-    HealRequest, HealResponse, ScrubRequest, ScrubResponse, SetChangeRateRequest, SetChangeRateResponse,
-    StartNodeRequest, StartNodeResponse, StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse,
-    access_service, admin_service,
+    DeclareDatacenterResponse, FinalizeUpgradeRequest, FinalizeUpgradeResponse, GetChangeRequest,
+    GetChangeResponse, GetSlosRequest, GetSlosResponse, HealRequest, HealResponse, ScrubRequest,
+    ScrubResponse, SetChangeRateRequest, SetChangeRateResponse, StartNodeRequest, StartNodeResponse,
+    StatusRequest, StatusResponse, StopNodeRequest, StopNodeResponse, access_service, admin_service,
 };
 
 use self::state::{administrative, rejected};
 use crate::environment::Environment;
+use crate::features::SUPPORTED;
 use crate::map_cache::MapCache;
 use crate::node::NodeMap;
 use crate::node_query::NodeInfo;
@@ -79,6 +81,7 @@ impl AdminListener {
             own_address: None,
             seeds: env.seeds.clone(),
             caller: None,
+            supported: SUPPORTED,
         };
         let mirror = map.map(|NodeMap { map, retired }| (cache.mirror(map), retired));
         let (map, sink) = (cache.watch(), cache.sink());
@@ -131,12 +134,13 @@ pub(crate) fn router(state: AdminState) -> Router {
 /// Replaces the handler of a method that needs the certificate of the message-id role. The error is `UNAVAILABLE`, so that
 /// the CLI tries its next address.
 fn reject_cluster_change(path: &'static str, handler: Handler) -> Handler {
-    const CHANGES: [&str; 11] = [
+    const CHANGES: &[&str] = &[
         admin_service::CHANGE_CLUSTER.path(),
         admin_service::GET_CHANGE.path(),
         admin_service::CANCEL_CHANGE.path(),
         admin_service::SET_CHANGE_RATE.path(),
         admin_service::SCRUB.path(),
+        admin_service::FINALIZE_UPGRADE.path(),
         admin_service::DECLARE_DATACENTER.path(),
         admin_service::CONFIRM_COMMIT_TIME.path(),
         access_service::GRANT.path(),
@@ -173,6 +177,7 @@ impl AdminService for AdminState {
     const CANCEL_CHANGE: Declaration<CancelChangeRequest> = administrative(Audit::Target(all_fields));
     const SET_CHANGE_RATE: Declaration<SetChangeRateRequest> = administrative(Audit::Target(all_fields));
     const SCRUB: Declaration<ScrubRequest> = administrative(Audit::Target(all_fields));
+    const FINALIZE_UPGRADE: Declaration<FinalizeUpgradeRequest> = administrative(Audit::Target(all_fields));
 
     async fn status(&self, context: CallContext, _: StatusRequest) -> Result<StatusResponse, Status> {
         Ok(fan_out::status(self, context.deadline).await)
@@ -252,6 +257,14 @@ impl AdminService for AdminState {
 
     async fn scrub(&self, _: CallContext, request: ScrubRequest) -> Result<ScrubResponse, Status> {
         operator::scrub(self, &request).await
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        context: CallContext,
+        request: FinalizeUpgradeRequest,
+    ) -> Result<FinalizeUpgradeResponse, Status> {
+        upgrade::finalize(self, request, context.deadline).await
     }
 }
 

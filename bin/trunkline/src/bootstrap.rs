@@ -17,7 +17,7 @@ use crate::map_cache::MapCache;
 ///
 /// # Errors
 /// - `FAILED_PRECONDITION` if the map belongs to another cluster or does not list this node, or if it would be
-///   installed although it is not a first map.
+///   installed although it is not a first map or has a feature version that this binary lacks.
 /// - `UNAVAILABLE` if a peer is unreachable, because that peer might have a map.
 pub(crate) async fn bootstrap(
     ctx: &NodeContext,
@@ -41,7 +41,9 @@ pub(crate) async fn bootstrap(
         if peers.is_none() && (proposed.version != 1 || !proposed.policy.is_initial()) {
             return Err(rejected("the first map of a cluster must have version 1, and no grants or quotas"));
         }
-        cache.offer(peers.unwrap_or_else(|| proposed.without_policy())).await.map_err(rejected)?;
+        let map = peers.unwrap_or_else(|| proposed.without_policy());
+        ctx.identity.supported.check(map.features).map_err(rejected)?;
+        cache.offer(map).await.map_err(rejected)?;
     }
     let current = cache.get();
     if current.cluster != proposed.cluster {
@@ -91,6 +93,7 @@ mod tests {
     use trunkline_rpc::Caller;
     use trunkline_testkit::{MapBuilder, Random, SimulatedNetwork, SimulatedNode, fixture};
     use trunkline_types::access::Permission;
+    use trunkline_types::{FeatureState, FeatureVersion};
 
     use super::*;
 
@@ -103,7 +106,9 @@ mod tests {
         let policy = fixture::policy(&[("eve", Permission::Admin, "")]);
         let mut later_policy = first.clone();
         later_policy.policy.version = 1;
+        let features = FeatureState::finalized(FeatureVersion::LATEST.next());
         for (map, expected) in [
+            (ClusterMap { features, ..first.clone() }, Err(Code::FailedPrecondition)),
             (ClusterMap { version: 2, ..first.clone() }, Err(Code::FailedPrecondition)),
             (ClusterMap { policy: policy.clone(), ..first.clone() }, Err(Code::FailedPrecondition)),
             (later_policy, Err(Code::FailedPrecondition)),

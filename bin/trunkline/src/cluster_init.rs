@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use trunkline_api::{Code, Status};
 use trunkline_rpc::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
 use trunkline_runtime::map_sync::{decode, encode};
-use trunkline_types::{ClusterId, ClusterMap, Node, NodeId, Role};
+use trunkline_types::{ClusterId, ClusterMap, FeatureState, Node, NodeId, Role, SupportedVersions};
 use trunkline_wire::internal::{
     BootstrapRequest, GetMapRequest, GetStatusRequest, IdentifyRequest, IdentifyResponse, node_service,
 };
@@ -109,16 +109,26 @@ impl Bootstrapper {
         self.retry(&node.name, &node.address, call).await
     }
 
-    /// Collects the node IDs and builds version 1 of the map. Fails if a node belongs to a cluster.
+    /// Collects the node IDs and builds version 1 of the map, with the newest feature version that all nodes support.
+    /// Fails if a node belongs to a cluster.
     async fn first_map(&self, file: &MapFile) -> Result<ClusterMap, StartupError> {
         let identified = join_all(file.nodes.iter().map(|node| self.identify(node, &file.name))).await;
-        let ids: Result<Vec<NodeId>, StartupError> = identified.into_iter().collect();
-        let map = file.map(&ids?);
+        let identified = identified.into_iter().collect::<Result<Vec<_>, StartupError>>()?;
+        let (ids, binaries): (Vec<NodeId>, Vec<SupportedVersions>) = identified.into_iter().unzip();
+        let newest = binaries.iter().map(|binary| binary.max).min().unwrap_or_default();
+        let map = ClusterMap { features: FeatureState::finalized(newest), ..file.map(&ids) };
+        for (node, binary) in file.nodes.iter().zip(binaries) {
+            binary.check(map.features).map_err(|error| StartupError::new(error).with_prefix(&node.name))?;
+        }
         map.validate()?;
         Ok(map)
     }
 
-    async fn identify(&self, node: &NodeEntry, name: &str) -> Result<NodeId, StartupError> {
+    async fn identify(
+        &self,
+        node: &NodeEntry,
+        name: &str,
+    ) -> Result<(NodeId, SupportedVersions), StartupError> {
         let call = async |options| {
             let peer = Peer::new(node.address.as_str(), TrafficClass::Calls);
             self.network.call(&peer, node_service::IDENTIFY, &IdentifyRequest {}, options).await
@@ -132,7 +142,7 @@ impl Bootstrapper {
                 "{label}: empty its data directory to reuse it as a new node"
             )));
         }
-        Ok(NodeId(identity.node))
+        Ok((NodeId(identity.node), identity.feature_versions.unwrap_or_default().supported()))
     }
 
     async fn bootstrap(&self, node: &Node, map: &ClusterMap) -> Result<(), StartupError> {

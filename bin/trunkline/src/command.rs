@@ -19,6 +19,7 @@ use trunkline_wire::internal::DesiredCluster;
 use crate::certs::Certs;
 use crate::cluster_init::Bootstrapper;
 use crate::dev::Dev;
+use crate::features::SUPPORTED;
 use crate::health::Health;
 use crate::help::{group_commands, suggest_command, unwrap_notes};
 use crate::manual::{Completions, ManPages};
@@ -248,6 +249,7 @@ fn context(out: Printer) -> Context {
         stdin_is_terminal: io::stdin().is_terminal(),
         interactive: io::stderr().is_terminal(),
         commit: COMMIT.to_owned(),
+        supported: SUPPORTED,
         interrupted: Box::new(move || interrupted(&signal_process)),
     }
 }

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
     ("Local development", &["dev", "cut", "heal", "stop", "start"]),
     (
         "Running a cluster",
-        &["serve", "config", "cluster", "stores", "nodes", "datacenters", "commit-time", "scrub"],
+        &["serve", "config", "cluster", "stores", "nodes", "datacenters", "upgrade", "commit-time", "scrub"],
     ),
     ("Monitoring", &["status", "health", "slo", "probe", "bench"]),
     ("Security", &["certs", "token", "acl", "quota"]),

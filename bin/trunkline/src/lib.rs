@@ -8,6 +8,7 @@
 //! - [`cluster_init`] and [`map_file`]: forming a cluster from running nodes.
 //! - `node`: one running node of any role, with its identity, data directory, listener and service.
 //!   `environment` has the settings from which it starts.
+//! - `features`: the feature versions that this binary supports.
 //! - `cpu_load`: the load of the machine, which the batching of all nodes follows.
 //! - `events`: the log lines about lost peers, waits, leader changes and disks.
 //! - `map_cache`, `bootstrap`, `node_service`: how a node obtains the cluster map.
@@ -32,6 +33,7 @@ mod cpu_load;
 pub mod dev;
 mod environment;
 mod events;
+mod features;
 mod gateways;
 pub mod health;
 mod help;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::sync::{Mutex, watch};
 use trunkline_storage::{CachedDocument, Directory, DirectoryError};
-use trunkline_types::{ClusterId, ClusterMap, DatacenterName};
+use trunkline_types::{ClusterId, ClusterMap, DatacenterName, MapHeader};
 
+use crate::features::SUPPORTED;
 use crate::startup_error::StartupError;
 
 const DOCUMENT: &str = "cluster-map";
@@ -66,7 +67,10 @@ impl MapCache {
 
     /// Returns the map that an earlier run has saved in the fallback folder, without publishing it.
     pub(crate) fn load_fallback(&self) -> Option<ClusterMap> {
-        let parse = |bytes: Vec<u8>| serde_json::from_slice::<ClusterMap>(&bytes).map_err(StartupError::new);
+        let parse = |bytes: Vec<u8>| {
+            check_supported(&bytes)?;
+            serde_json::from_slice::<ClusterMap>(&bytes).map_err(StartupError::new)
+        };
         let loaded = self.fallback.as_ref()?.load().map_err(StartupError::from).transpose()?.and_then(parse);
         loaded
             .inspect_err(|error| tracing::warn!(node = self.owner, %error, "rejected the saved cluster map"))
@@ -169,6 +173,20 @@ impl MapCache {
     }
 }
 
+/// Fails if this binary cannot run with the map in the data directory `path`. Changes nothing on disk. Other problems of
+/// the directory are reported when it is opened.
+pub(crate) fn check_saved(path: &Path) -> Result<(), StartupError> {
+    let saved = Directory::peek(path, DOCUMENT).ok().flatten().unwrap_or_default();
+    check_supported(&saved).map_err(|error| error.with_prefix(&path.display().to_string()))
+}
+
+/// Reads only the header of the map in `json`, because a binary that is too old may be unable to decode the rest.
+fn check_supported(json: &[u8]) -> Result<(), StartupError> {
+    MapHeader::parse(json)
+        .map_or(Ok(()), |header| SUPPORTED.check(header.features))
+        .map_err(StartupError::new)
+}
+
 fn load(directory: &Directory) -> Result<Option<ClusterMap>, StartupError> {
     let loaded = directory.load(DOCUMENT).map_err(|error| match error {
         DirectoryError::Checksum { path } => StartupError::damaged(format!(
@@ -178,6 +196,8 @@ fn load(directory: &Directory) -> Result<Option<ClusterMap>, StartupError> {
         other => other.into(),
     });
     let Some(bytes) = loaded? else { return Ok(None) };
+    // The previous process may have saved another map between `check_saved` and its exit.
+    check_supported(&bytes)?;
     let unreadable =
         |error| StartupError::new(format!("the cluster map in {}: {error}", directory.path().display()));
     serde_json::from_slice(&bytes).map(Some).map_err(unreadable)

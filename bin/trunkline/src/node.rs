@@ -255,6 +255,7 @@ async fn launch(
         own_address: Some(spec.advertise.clone()),
         seeds: env.seeds.clone(),
         caller: Some(stateless_nodes::announcement(&ctx.identity)),
+        supported: ctx.identity.supported,
     };
     process.process().spawn("follow map", follow_map(poller, cache.clone()));
 

@@ -63,6 +63,7 @@ impl NodeService for NodeServer {
             name: identity.name.clone(),
             capacity_bytes: disk.capacity_bytes,
             used_bytes: disk.used_bytes,
+            feature_versions: Some(self.ctx.feature_versions()),
         })
     }
 

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use trunkline_api::{Status, v1};
+use trunkline_types::FeatureState;
 use trunkline_types::access::AccessPolicy;
 
 /// A client of one cluster, with the `admin` permission.
@@ -11,6 +12,9 @@ use trunkline_types::access::AccessPolicy;
 pub trait Cluster {
     /// Returns the ID of the cluster.
     async fn cluster_id(&self) -> Result<u64, Status>;
+
+    /// Returns the feature versions of the cluster.
+    async fn features(&self) -> Result<FeatureState, Status>;
 
     /// Returns all topics, including those whose restore is incomplete. No topic that was created before the call may
     /// be missing.

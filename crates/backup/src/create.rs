@@ -132,9 +132,13 @@ pub async fn create(
     skipped.retain(|name| missing.iter().all(|gap| gap.topic != *name));
     let contents = Contents { policy, topics };
     let object = location.put(number, "contents", contents.encode_to_vec().into()).await?;
+    // An upgrade may have been finalized during the copy. A node can use a version before the one that responds here knows
+    // that it is active, so the required version counts.
+    let feature_version = Some(cluster.features().await?.required);
     let summary = Backup {
         number,
         cluster_id,
+        feature_version,
         started,
         finished: (options.now)(),
         topics: contents.topics.len() as u64,

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 use trunkline_api::Status;
-use trunkline_types::PartitionedId;
+use trunkline_types::{FeatureVersion, PartitionedId};
 
 /// The reason why an operation failed. Every operation can safely be repeated.
 #[derive(Debug, thiserror::Error)]
@@ -79,6 +79,17 @@ pub enum Error {
         saved: u64,
         /// The cluster that was to be backed up.
         current: u64,
+    },
+    /// The backup may have data that the cluster's feature version cannot represent.
+    #[error(
+        "the backup has feature version {saved}, but the cluster uses version {active}; upgrade the cluster and run \
+         `trunkline upgrade finalize`, or use an earlier backup"
+    )]
+    OlderCluster {
+        /// The feature version of the backup.
+        saved: FeatureVersion,
+        /// The feature version of the cluster.
+        active: FeatureVersion,
     },
     /// A concurrent backup or prune committed this number first.
     #[error("another backup or prune committed number {0} first; run the command again")]

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
+use trunkline_types::FeatureVersion;
 
 use crate::error::Error;
 use crate::format::{Contents, FORMAT, IdRange, ObjectReference, as_text, sha256};
@@ -17,6 +18,9 @@ pub struct Backup {
     /// The cluster that was backed up.
     #[serde(with = "as_text")]
     pub cluster_id: u64,
+    /// The feature version that a cluster needs in order to restore the backup. `None` stands for version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_version: Option<FeatureVersion>,
     /// When the backup started, by the clock of the machine that took it.
     #[serde(with = "humantime_serde")]
     pub started: SystemTime,

@@ -69,7 +69,7 @@ pub struct RestoreReport {
 ///
 /// # Errors
 /// - [`Error::NoBackup`], [`Error::BackupNotFound`], [`Error::TopicNotSaved`], [`Error::AmbiguousTopic`],
-///   [`Error::Damaged`], [`Error::TopicExists`], [`Error::TopicsExist`] and [`Error::TopicChanged`]. These are checked
+///   [`Error::OlderCluster`], [`Error::Damaged`], [`Error::TopicExists`], [`Error::TopicsExist`] and [`Error::TopicChanged`]. These are checked
 ///   before the cluster is changed.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`]. Unfinished topics stay hidden from clients.
 pub async fn restore(
@@ -80,6 +80,11 @@ pub async fn restore(
 ) -> Result<RestoreReport, Error> {
     let mut selection =
         Selection::new(location, options.backup, options.topic.as_deref(), options.rename.as_deref()).await?;
+    let (saved, active) =
+        (selection.backup.feature_version.unwrap_or_default(), cluster.features().await?.active);
+    if saved > active {
+        return Err(Error::OlderCluster { saved, active });
+    }
     let mut skipped_topics = Vec::new();
     if options.skip_existing {
         skipped_topics = taken_names(&selection.topics, &existing_topics(cluster).await?);

@@ -13,6 +13,7 @@ mod subscriptions;
 mod summary;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 
 use trunkline_types::ClusterMap;
 use trunkline_wire::internal::{DiskStatus, PollStoreResponse, ProblemSeverity, StatusResponse};
@@ -23,12 +24,13 @@ pub use crate::problems::{DISK_TIME_LEFT_MIN, LAG_MS, disk_severity};
 pub use crate::resize::{copied_percent, stores_to_poll};
 pub use crate::stores::{SegmentSpace, is_damaged, scrub_state, segment_space};
 pub use crate::subscriptions::{RankedProblem, Subject, growth_warning, rank_problems};
+pub use crate::upgrade::upgrade_obstacles;
 
 /// Diagnoses a cluster from the reports of its nodes, and adds the result to `response`: the problems and summaries
 /// that `trunkline status` and the console show.
 ///
 /// It reads the fields `nodes`, `waiting_nodes`, `datacenter`, `cut_off` and `change`, and sets `problems`, `groups`,
-/// `replication`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
+/// `replication`, `upgrade`, and each node's `state` and `disk`. `map` has version 0 if the cluster is not initialized. `polls` has
 /// the bucket sizes of the [`stores_to_poll`] that have responded.
 pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStoreResponse]) {
     for node in &mut response.nodes {
@@ -37,6 +39,7 @@ pub fn assess(response: &mut StatusResponse, map: &ClusterMap, polls: &[PollStor
     }
     response.groups = summary::groups(&response.nodes, map);
     response.replication = summary::replication(&response.nodes);
+    response.upgrade = (map.version > 0).then(|| upgrade::status(&response.nodes, map.features));
     response.problems = problems::find(response, map, polls);
 }
 

@@ -16,6 +16,7 @@ use trunkline_wire::internal::{
 
 use crate::resize::{holds_moving_bucket, notable_imbalances};
 use crate::summary::{DAY_SECONDS, has_quorum, is_running, reports};
+use crate::upgrade::supported_version;
 use crate::{LastBackup, copied_percent, disk_left, used_percent};
 
 /// The replication lag in milliseconds from which there is a problem. A node that restarts is back sooner.
@@ -62,7 +63,11 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.change());
     problems.extend(cluster.waiting());
     problems.extend(imbalances(map, polls));
-    problems.extend([cluster.backup(), cluster.slos(), cluster.versions()].into_iter().flatten());
+    problems.extend(
+        [cluster.backup(), cluster.slos(), cluster.versions().or_else(|| cluster.upgrade())]
+            .into_iter()
+            .flatten(),
+    );
     problems.sort_by_key(|problem| Reverse(problem.severity));
     problems
 }
@@ -452,9 +457,23 @@ impl<'a> Cluster<'a> {
     }
 
     fn versions(&self) -> Option<Problem> {
-        let versions: BTreeSet<&str> = self.running().map(|status| status.version.as_str()).collect();
+        let versions: BTreeSet<_> =
+            self.running().map(|status| (status.version.as_str(), supported_version(status))).collect();
         let summary = format!("the nodes run {} different versions", versions.len());
         (versions.len() > 1).then(|| problem(Notice, "mixed_versions", summary, "Finish the upgrade."))
+    }
+
+    fn upgrade(&self) -> Option<Problem> {
+        let upgrade = self.response.upgrade.as_ref().filter(|upgrade| upgrade.target > upgrade.active)?;
+        let (active, target) = (upgrade.active, upgrade.target);
+        let summary =
+            format!("the nodes support feature version {target}, but the cluster uses version {active}");
+        let next_step = if upgrade.required > active {
+            "Finalizing has begun, so a rollback is no longer possible. Repeat `trunkline upgrade finalize`."
+        } else {
+            "Run `trunkline upgrade finalize` when you no longer need to roll back."
+        };
+        Some(problem(Notice, "upgrade_not_finalized", summary, next_step))
     }
 
     fn names_where(&self, condition: impl Fn(&GetStatusResponse) -> bool) -> Vec<&'a str> {

@@ -1,10 +1,10 @@
 //! Each test injects a fault into the reports of a healthy cluster, and checks all the problems that result.
 
 use trunkline_testkit::{MapBuilder, fixture};
-use trunkline_types::{Bucket, GroupId, Node, NodeId, Role};
+use trunkline_types::{Bucket, FeatureState, FeatureVersion, GroupId, Node, NodeId, Role};
 use trunkline_wire::internal::{
-    BucketSize, ChangeWait, GetChangeResponse, GetStatusResponse, GroupStatus, NodeStatus, ReplicationStatus,
-    StoreStatus,
+    BucketSize, ChangeWait, FeatureVersions, GetChangeResponse, GetStatusResponse, GroupStatus, NodeStatus,
+    ReplicationStatus, StoreStatus,
 };
 
 use super::*;
@@ -448,4 +448,27 @@ fn imbalance_is_reported_with_its_cause() {
     let held = (0..16).filter(|&bucket| trunkline_placement::is_replica(&map, store, Bucket(bucket)));
     let skewed = problems(&held.take(6).collect::<Vec<_>>(), 900);
     assert_eq!(skewed[0].next_step, "Run `trunkline stores rebalance`.");
+}
+
+#[test]
+fn upgrade_is_reported_until_it_is_finalized() {
+    let upgraded = |status: &mut GetStatusResponse| {
+        status.feature_versions = Some(FeatureVersions { supported_min: 1, supported_max: 2, required: 1 });
+    };
+    let obstacles = |fixture: &Fixture| fixture.assessed().upgrade.unwrap().obstacles;
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.map.features = FeatureState::default();
+    fixture.edit("", upgraded).edit("sea-pop", |status| status.feature_versions = None);
+    fixture.assert_problems(&["Notice: the nodes run 2 different versions"]);
+    assert_eq!(obstacles(&fixture), ["sea-pop-1 supports at most feature version 1"]);
+
+    fixture.edit("sea-pop", upgraded);
+    fixture.assert_problems(&["Notice: the nodes support feature version 2, but the cluster uses version 1"]);
+    assert!(obstacles(&fixture).is_empty());
+    fixture.down("mci-push-2");
+    assert_eq!(obstacles(&fixture), ["mci-push-2 does not respond"]);
+
+    fixture.map.features = FeatureState::finalized(FeatureVersion(2));
+    assert!(obstacles(&fixture).is_empty());
+    assert!(fixture.assessed().problems.iter().all(|problem| problem.reason != "upgrade_not_finalized"));
 }

@@ -6,8 +6,10 @@ use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_api::status::{self, reason};
 use trunkline_rpc::{Network, Process, Traces};
-use trunkline_types::{ClusterMap, DatacenterName, Incarnation, NodeId, NodeStatus, Role};
-use trunkline_wire::internal::Envelope;
+use trunkline_types::{
+    ClusterMap, DatacenterName, FeatureVersion, Incarnation, NodeId, NodeStatus, Role, SupportedVersions,
+};
+use trunkline_wire::internal::{Envelope, FeatureVersions};
 
 use crate::batching::Batching;
 
@@ -26,6 +28,8 @@ pub struct Identity {
     pub address: String,
     /// A human-readable name, such as `nyc-store-1`.
     pub name: String,
+    /// The feature versions that the node's binary supports.
+    pub supported: SupportedVersions,
 }
 
 /// Everything that a service needs from the node that it runs on: the node's identity, the cluster map, and access
@@ -56,8 +60,15 @@ impl NodeContext {
     /// Returns the header (*envelope*) to put in requests to other nodes. It identifies this node, its cluster and
     /// its map version.
     pub fn envelope(&self) -> Envelope {
-        let map = self.map.borrow();
-        Envelope::new(map.cluster, map.version, self.identity.node, self.identity.incarnation)
+        let (map, identity) = (self.map.borrow(), &self.identity);
+        Envelope::new(map.cluster, map.version, identity.node, identity.incarnation, identity.supported.max)
+    }
+
+    /// Returns the feature versions that this node reports to others.
+    pub fn feature_versions(&self) -> FeatureVersions {
+        let SupportedVersions { min, max } = self.identity.supported;
+        let required = self.map.borrow().features.required;
+        FeatureVersions { supported_min: min.0, supported_max: max.0, required: required.0 }
     }
 
     /// Checks that a request's header (`envelope`) names a sender of this cluster that has not been retired, and
@@ -67,7 +78,8 @@ impl NodeContext {
     ///
     /// # Errors
     /// - `INVALID_ARGUMENT` if the envelope is missing.
-    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster.
+    /// - `FAILED_PRECONDITION` with reason `STALE` if the sender belongs to another cluster, or if its binary lacks the
+    ///   required feature version.
     /// - `FAILED_PRECONDITION` with reason `NODE_REPLACED` if the sender has been replaced or removed.
     pub fn check_sender<'a>(&self, envelope: Option<&'a Envelope>) -> Result<&'a Envelope, Status> {
         let map = self.map.borrow();
@@ -76,7 +88,16 @@ impl NodeContext {
             return Err(stale(format!("this node belongs to cluster {}", map.cluster)));
         }
         reject_if_replaced(&map, NodeId(envelope.node))?;
-        Ok(envelope)
+        if is_too_old(&map, envelope) { Err(too_old()) } else { Ok(envelope) }
+    }
+
+    /// Waits until the cluster requires a feature version that the binary of `sender` lacks, and returns the error for
+    /// that sender. A stream that sends stored data to a push or pop node must end then, because an upgrade does not wait
+    /// for those nodes to receive the map.
+    pub async fn until_too_old(&self, sender: Envelope) -> Status {
+        let mut map = self.map.clone();
+        let is_found = map.wait_for(|map| is_too_old(map, &sender)).await.is_ok();
+        if is_found { too_old() } else { std::future::pending().await }
     }
 
     /// Checks that the cluster map does not list `node` as replaced by another node.
@@ -92,6 +113,17 @@ fn reject_if_replaced(map: &ClusterMap, node: NodeId) -> Result<(), Status> {
     let NodeStatus::Replaced(replacement) = map.node_status(node) else { return Ok(()) };
     let message = format!("node {node} was {}", replacement.cause());
     Err(status::not_stored(&status::failed_precondition(reason::NODE_REPLACED, message)))
+}
+
+fn is_too_old(map: &ClusterMap, sender: &Envelope) -> bool {
+    FeatureVersion::from_wire(sender.feature_version_max) < map.features.required
+}
+
+fn too_old() -> Status {
+    stale(
+        "the calling node's binary lacks the feature version that the cluster requires; upgrade it"
+            .to_owned(),
+    )
 }
 
 fn stale(message: String) -> Status {

@@ -16,7 +16,8 @@ use trunkline_api::Status;
 use trunkline_placement::voters_by_distance;
 use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Backoff, CallOptions, Network, Peer, Process, TrafficClass};
-use trunkline_types::{ClusterMap, DatacenterName, GroupId, Phase};
+use trunkline_types::features::UnsupportedVersion;
+use trunkline_types::{ClusterMap, DatacenterName, GroupId, MapHeader, Phase, SupportedVersions};
 use trunkline_wire::internal::{GetMapRequest, GetMapResponse, StatelessNode, node_service};
 
 use crate::deadline::respond_by;
@@ -47,6 +48,8 @@ pub struct MapPoller {
     pub seeds: Vec<String>,
     /// This node. If it is not in the map, the sources remember it for `trunkline status`.
     pub caller: Option<StatelessNode>,
+    /// The feature versions of this binary. The poller stops the process if the cluster needs another one.
+    pub supported: SupportedVersions,
 }
 
 /// The result of [`MapPoller::fetch`].
@@ -155,7 +158,22 @@ impl MapPoller {
         let peer = Peer::new(source, TrafficClass::Calls);
         let response =
             self.network.call(&peer, node_service::GET_MAP, request, CallOptions::until(until)).await?;
+        if let Err(error) = self.check_supported(&response.map) {
+            // With its old map, the node would miss every later change, including revocations.
+            self.process.refuse(&error.to_string());
+            return Err(Status::failed_precondition(error.to_string()));
+        }
         decode(&response.map)
+    }
+
+    /// Reads only the header of the map in `json`, because a binary that is too old may be unable to decode the rest.
+    /// Ignores an outdated map, and that of another cluster.
+    fn check_supported(&self, json: &[u8]) -> Result<(), UnsupportedVersion> {
+        let own = self.map.borrow().clone();
+        let applies = |header: &MapHeader| {
+            own.version == 0 || (header.cluster == own.cluster && header.version > own.version)
+        };
+        MapHeader::parse(json).filter(applies).map_or(Ok(()), |header| self.supported.check(header.features))
     }
 }
 

@@ -224,7 +224,15 @@ impl Directory {
     /// Returns [`DirectoryError::Checksum`] if the file is corrupt, or [`DirectoryError::Disk`] for an I/O
     /// error.
     pub fn load(&self, name: &str) -> Result<Option<Vec<u8>>, DirectoryError> {
-        document::load(&document::path(&self.0.path, name))
+        Self::peek(&self.0.path, name)
+    }
+
+    /// Like [`Directory::load`], for a directory that is not open and need not exist. Changes nothing on disk.
+    ///
+    /// # Errors
+    /// The same as for [`Directory::load`].
+    pub fn peek(path: &Path, name: &str) -> Result<Option<Vec<u8>>, DirectoryError> {
+        document::load(&document::path(path, name))
     }
 
     /// Saves a small JSON document, such as the cluster map, under `name`. It replaces the previous version

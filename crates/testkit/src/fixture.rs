@@ -8,7 +8,8 @@ use trunkline_ports::{Batching, Identity, NodeContext, Traces};
 use trunkline_rpc::{Authentication, Router};
 use trunkline_types::access::{AccessPolicy, Grant, Permission, Principal};
 use trunkline_types::{
-    ClusterId, ClusterMap, Datacenter, DatacenterName, Incarnation, Node, NodeId, Role, hash64,
+    ClusterId, ClusterMap, Datacenter, DatacenterName, FeatureState, FeatureVersion, Incarnation, Node,
+    NodeId, Role, SupportedVersions, hash64,
 };
 
 use crate::network::SimulatedNetwork;
@@ -52,6 +53,7 @@ impl MapBuilder {
             cluster: ClusterId(0x7e57),
             name: "test".to_owned(),
             version: 1,
+            features: FeatureState::finalized(FeatureVersion::LATEST),
             datacenters: datacenters.collect(),
             nodes: Vec::new(),
             replicas_per_datacenter: 2,
@@ -200,6 +202,7 @@ impl SimulatedNode {
             datacenter: node.datacenter.clone(),
             address: node.address.clone(),
             name: node.name.clone(),
+            supported: SupportedVersions::RELEASE,
         };
         let ctx = NodeContext {
             identity: Arc::new(identity),

@@ -19,6 +19,7 @@
 //! - `cut_off`: bugs in detecting that a datacenter is cut off.
 //! - `partitions`: bugs in topics with several partitions.
 //! - `kafka`: bugs in serving Kafka's clients and consumer groups.
+//! - `upgrade`: bugs in finalizing an upgrade.
 //! - `compaction`: bugs in compacted topics.
 //! - `early_commit`: bugs in the commits, reads and proposals of Raft followers.
 
@@ -44,6 +45,7 @@ mod skips;
 mod streams;
 mod tamper;
 mod time;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -232,6 +234,10 @@ crate::named_enum! {
         TimeNeedsThreeDatacenters = "stop commit time with fewer than three clocks",
         /// An EVERYWHERE push does not wait for a datacenter that was added.
         EverywhereOmitsAddedDatacenter = "leave an added datacenter out of EVERYWHERE",
+        /// A feature version becomes active when every binary supports it, although a node could still be rolled back.
+        VersionActiveBeforeSaved = "upgrades: activate a version before every node has saved it",
+        /// Stores serve a pop server whose binary lacks the required feature version.
+        OldPopServerServed = "upgrades: serve a pop server with an old binary",
         /// `Subscribe` succeeds although a subscription to another topic has the global name.
         TakenNameAccepted = "leases: accept a global name that another topic has",
         /// A stream that breaks releases its deliveries, although its client has asked to keep them.
@@ -392,6 +398,7 @@ impl MutantHooks {
             _ => leases::edits_requests(mutant)
                 .or_else(|| partitions::tamper(mutant))
                 .or_else(|| kafka::tamper(mutant))
+                .or_else(|| upgrade::tamper(mutant))
                 .or_else(|| compaction::tamper(mutant))
                 .or_else(|| early_commit::tamper(mutant)),
         };
@@ -413,6 +420,9 @@ impl PortHooks for MutantHooks {
             }
             Mutant::RevocationsIgnored if ctx.identity.role.serves_clients() => {
                 access::ignoring_revocations(ctx)
+            }
+            Mutant::OldPopServerServed if ctx.identity.role == Role::MessageStore => {
+                with_edited_map(ctx, upgrade::without_upgrades)
             }
             mutant => resize::ctx(mutant, ctx),
         };

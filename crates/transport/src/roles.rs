@@ -98,6 +98,7 @@ const RULES: &[Rule] = &[
     (map::GET_CHANGE.path(), &[ID], &[ID]),
     (map::CANCEL_CHANGE.path(), &[ID], &[ID]),
     (map::SET_CHANGE_RATE.path(), &[ID], &[ID]),
+    (map::FINALIZE_UPGRADE.path(), &[ID], &[ID]),
     (map::CONFIRM_MAP.path(), VOTERS, &[ID]),
     (map::GET_FENCE.path(), &[ID], &[ID]),
     (store_change::POLL_STORE.path(), &[ID], &[STORE]),

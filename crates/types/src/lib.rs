@@ -11,6 +11,7 @@
 //! - [`compaction`]: the result of a partition's latest compaction.
 //! - [`RateLimiter`]: a limit on an amount per second.
 //! - [`map`]: the cluster map.
+//! - [`features`]: the feature versions of a cluster and of a binary.
 //! - [`access`]: principals, grants and quotas.
 //! - [`invariants`]: the guarantees that must hold under any failure.
 //! - [`limits`]: all size limits, count limits and timeouts.
@@ -19,6 +20,7 @@ pub mod access;
 mod bucket_role;
 pub mod clock;
 pub mod compaction;
+pub mod features;
 pub mod ids;
 pub mod interval_set;
 pub mod invariants;
@@ -32,14 +34,15 @@ pub mod releases;
 
 pub use bucket_role::BucketRole;
 pub use bytesize::ByteSize;
+pub use features::{FeatureState, FeatureVersion, SupportedVersions};
 pub use ids::{
     Bucket, ClientId, ClusterId, FencingToken, Generation, GroupId, GroupKind, Incarnation, Lane, LogId,
     MessageId, NodeId, Ordinal, ProducerId, ProducerOwner, ProducerSeq, Sequence, TopicId,
 };
 pub use interval_set::IntervalSet;
 pub use map::{
-    BucketTable, Change, ChangeError, ClusterMap, Datacenter, DatacenterName, Node, NodeStatus, Phase,
-    Placement, PlacementRef, Replaced, Role,
+    BucketTable, Change, ChangeError, ClusterMap, Datacenter, DatacenterName, MapHeader, Node, NodeStatus,
+    Phase, Placement, PlacementRef, Replaced, Role,
 };
 pub use names::{ConsumerGroupName, ConsumerName, InvalidConsumerGroupName, InvalidName, TopicName};
 pub use partitions::{Partition, PartitionCount, PartitionLayout, PartitionedId, Partitioner};

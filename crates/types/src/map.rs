@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::access::{AccessPolicy, InvalidPolicy};
+use crate::features::{FeatureState, FeatureVersion};
 use crate::ids::{Bucket, ClusterId, GroupId, NodeId};
 use crate::limits::{BUCKETS_MAX, PEER_NUMBER_MAX};
 
@@ -163,6 +164,9 @@ pub struct ClusterMap {
     pub name: String,
     /// Increases with each change, except those of [`Self::policy`]. 0 means that the cluster has not been initialized.
     pub version: u64,
+    /// The feature versions that the cluster uses and requires.
+    #[serde(default, skip_serializing_if = "FeatureState::is_first")]
+    pub features: FeatureState,
     /// The datacenters that count for durability.
     pub datacenters: Vec<Datacenter>,
     /// The stateful nodes, except those that only [`Change::other`] lists.
@@ -197,6 +201,26 @@ pub struct ClusterMap {
     /// interrupt the streams between nodes.
     #[serde(default, skip_serializing_if = "AccessPolicy::is_initial")]
     pub policy: AccessPolicy,
+}
+
+/// The fields of a [`ClusterMap`] that every release can read, also in a map with fields that it does not know. Their
+/// encoding must never change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub struct MapHeader {
+    /// See [`ClusterMap::cluster`].
+    pub cluster: ClusterId,
+    /// See [`ClusterMap::version`].
+    pub version: u64,
+    /// See [`ClusterMap::features`].
+    #[serde(default)]
+    pub features: FeatureState,
+}
+
+impl MapHeader {
+    /// Returns the header of the map in `json`, or `None` if that is not a map.
+    pub fn parse(json: &[u8]) -> Option<Self> {
+        serde_json::from_slice(json).ok()
+    }
 }
 
 /// The reason why a cluster map is invalid. Each error message starts with the name of the offending setting in the
@@ -282,6 +306,9 @@ impl ClusterMap {
         check_number("ordering-groups", self.ordering_groups.into(), self.ordering_groups > 0, "at least 1")?;
         check_number("position-groups", self.position_groups.into(), self.position_groups > 0, "at least 1")?;
         check_number("fence", self.fence, self.fence <= self.version, "at most the version")?;
+        let FeatureState { active, required } = self.features;
+        let active_valid = (FeatureVersion::FIRST..=required).contains(&active);
+        check_number("features.active", active.0.into(), active_valid, "from 1 to the required version")?;
         self.policy.validate()?;
         self.placement().validate(self.buckets)?;
         self.validate_change()
@@ -475,6 +502,24 @@ mod tests {
         );
         assert_eq!(broken(|m| m.nodes[1].id = m.nodes[0].id), "nodes: \"nyc-message-id\" is named twice");
         assert_eq!(broken(|m| drop(m.nodes.remove(0))), "nodes: \"nyc\" has no message-id");
+        assert_eq!(
+            broken(|m| m.features.active = FeatureVersion(2)),
+            "features.active: 2 is not from 1 to the required version"
+        );
+    }
+
+    #[test]
+    fn header_is_readable_in_a_map_with_unknown_fields() {
+        let json = br#"{"cluster": "000000000000002a", "version": 7, "features": {"active": 8, "required": 9}, "new": 1}"#;
+        let features = FeatureState { active: FeatureVersion(8), required: FeatureVersion(9) };
+        assert_eq!(MapHeader::parse(json), Some(MapHeader { cluster: ClusterId(42), version: 7, features }));
+        for features in [FeatureState::default(), features] {
+            let json = serde_json::to_vec(&ClusterMap { features, ..three_datacenters() }).unwrap();
+            assert_eq!(
+                MapHeader::parse(&json),
+                Some(MapHeader { cluster: ClusterId(1), version: 1, features })
+            );
+        }
     }
 
     #[test]

@@ -8,6 +8,7 @@ pub mod chunked_payload;
 mod compaction;
 mod dead_letter_keys;
 mod envelope;
+mod feature_versions;
 mod log_id;
 mod malformed;
 mod metadata_change;

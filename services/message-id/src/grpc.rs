@@ -15,24 +15,24 @@ use trunkline_types::limits::DEADLINE_MARGIN;
 use trunkline_wire::internal::{
     CancelChangeResponse, CancelDelayedRequest, CancelDelayedResponse, ChangeClusterResponse,
     ChangePolicyRequest, ChangePolicyResponse, CompactRequest, CompactResponse, ConfirmCommitTimeRequest,
-    ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse, ForwardReportsRequest,
-    ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse, GetPolicyRequest,
-    GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
-    MapChangeClusterRequest, MapGetChangeRequest, MapSetChangeRateRequest, OrderBeginRestoreRequest,
-    OrderCreateTopicRequest, OrderCreateTopicResponse, OrderDeclareDatacenterRequest,
-    OrderDeclareDatacenterResponse, OrderDeleteTopicRequest, OrderDeleteTopicResponse, OrderFindTopicRequest,
-    OrderFindTopicResponse, OrderFinishRestoreRequest, OrderListProducersRequest, OrderListProducersResponse,
-    OrderListTopicsRequest, OrderListTopicsResponse, OrderRestoreProducersRequest,
-    OrderRestoreProducersResponse, OrderTrimPartitionRequest, OrderTrimPartitionResponse,
-    OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest, ReleaseResponse, SessionRequests,
-    SessionResponses, SetChangeRateResponse,
+    ConfirmCommitTimeResponse, ConfirmMapRequest, ConfirmMapResponse, FinalizeUpgradeResponse,
+    ForwardReportsRequest, ForwardReportsResponse, GetChangeResponse, GetFenceRequest, GetFenceResponse,
+    GetPolicyRequest, GetPolicyResponse, GetReleasesRequest, GetReleasesResponse, MapCancelChangeRequest,
+    MapChangeClusterRequest, MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetChangeRateRequest,
+    OrderBeginRestoreRequest, OrderCreateTopicRequest, OrderCreateTopicResponse,
+    OrderDeclareDatacenterRequest, OrderDeclareDatacenterResponse, OrderDeleteTopicRequest,
+    OrderDeleteTopicResponse, OrderFindTopicRequest, OrderFindTopicResponse, OrderFinishRestoreRequest,
+    OrderListProducersRequest, OrderListProducersResponse, OrderListTopicsRequest, OrderListTopicsResponse,
+    OrderRestoreProducersRequest, OrderRestoreProducersResponse, OrderTrimPartitionRequest,
+    OrderTrimPartitionResponse, OrderUpdateTopicRequest, OrderUpdateTopicResponse, ReleaseRequest,
+    ReleaseResponse, SessionRequests, SessionResponses, SetChangeRateResponse,
 };
 
 use crate::clocks::Clocks;
 use crate::compaction::CompactionServer;
 use crate::error::{MapError, PeerError};
 use crate::forward::ForwardServer;
-use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy};
+use crate::map::{MapGroup, Poller, changes, check_cluster, lost, policy, upgrade};
 use crate::member::Members;
 use crate::releases::ReleaseServer;
 use crate::session::SessionServer;
@@ -264,6 +264,14 @@ impl MapService for Server {
         request: MapSetChangeRateRequest,
     ) -> Result<SetChangeRateResponse, Status> {
         Ok(changes::set_rate(self.map_group()?, request, response_deadline(&context)).await?)
+    }
+
+    async fn finalize_upgrade(
+        &self,
+        context: CallContext,
+        request: MapFinalizeUpgradeRequest,
+    ) -> Result<FinalizeUpgradeResponse, Status> {
+        Ok(upgrade::finalize(self.map_group()?, &self.poller, request, response_deadline(&context)).await?)
     }
 
     async fn confirm_map(

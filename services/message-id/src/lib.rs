@@ -15,7 +15,7 @@
 //! # Other modules
 //! - `grpc` receives all requests. `topics` creates, updates, deletes, finds and lists topics.
 //! - `compaction` plans, begins and finishes the compactions that stores write.
-//! - `map` is group 0, with the changes that replace a node, add datacenters or declare one lost.
+//! - `map` is group 0, with the changes that replace a node, add datacenters, declare one lost or finalize an upgrade.
 //! - `gateways` lets Kafka gateways learn which datacenters serve.
 //! - `member` holds this node's ordering groups, and `clocks` the wall clock on which the voters agree.
 
@@ -40,6 +40,8 @@ mod start;
 mod status;
 mod topics;
 mod topology;
+#[cfg(feature = "trial-format")]
+mod trial_format;
 
 pub use error::StartError;
 pub use options::Options;

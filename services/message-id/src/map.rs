@@ -5,6 +5,8 @@
 //! - [`changes`] serves the operator's calls. `request` decodes a request, and `decision` validates and plans it.
 //! - [`reconciler`] runs on the leader of group 0, and commits the next phase when the current one is complete.
 //! - `poll` queries the nodes for both, and `progress` evaluates the conditions of each phase.
+//!
+//! [`upgrade`] raises the cluster's feature version.
 
 pub(crate) mod changes;
 mod decision;
@@ -15,6 +17,7 @@ mod poll;
 mod progress;
 pub(crate) mod reconciler;
 mod request;
+pub(crate) mod upgrade;
 
 pub(crate) use self::group::{MapGroup, MapMachine, check_cluster};
 pub(crate) use self::poll::Poller;

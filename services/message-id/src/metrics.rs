@@ -28,6 +28,8 @@ pub(crate) struct Metrics {
     pub(crate) clock_offset_seconds: Gauge,
     /// Number of (store, closed log) pairs for which the store lacks records, in the groups led here.
     pub(crate) incomplete_logs: Gauge,
+    #[cfg(feature = "trial-format")]
+    pub(crate) trial: crate::trial_format::Counters,
 }
 
 /// One group's contribution to a gauge that sums over all groups.
@@ -88,6 +90,8 @@ impl Metrics {
         let help =
             "Origin logs that have ended and of which a store still lacks records, counted once per store";
         registry.register("logs_incomplete", help, metrics.incomplete_logs.clone());
+        #[cfg(feature = "trial-format")]
+        metrics.trial.register(registry);
         metrics
     }
 }

@@ -22,7 +22,7 @@ use crate::grpc::Server;
 use crate::leader::LeaderDriver;
 use crate::machine::OrderingMachine;
 use crate::map::reconciler::{ChangeMetrics, Reconciler};
-use crate::map::{MapGroup, MapMachine, Poller};
+use crate::map::{MapGroup, MapMachine, Poller, upgrade};
 use crate::member::{Member, Members};
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -77,6 +77,7 @@ pub async fn start(
     let change_metrics = ChangeMetrics::register(registry, &committed_map);
     if let Some(group) = &map_group {
         ctx.process.spawn("seed", group.clone().seed(ctx.clone(), shutdown.clone()));
+        ctx.process.spawn("feature version", upgrade::stop_when_too_old(ctx.clone(), committed_map.clone()));
         let reconciler = Reconciler::new(group.clone(), poller.clone(), change_metrics);
         ctx.process.spawn("reconciler", reconciler.run(shutdown.clone()));
     }
@@ -140,6 +141,8 @@ async fn start_members(
     for number in (0..map.ordering_groups).filter(|&number| is_voter(ctx, map, GroupId::ordering(number))) {
         let (machine, view) =
             OrderingMachine::new(layout(map, number), ctx.clone(), metrics.clone(), feed.clone());
+        #[cfg(feature = "trial-format")]
+        let machine = crate::trial_format::Machine::new(machine, ctx.process.clone(), metrics.trial.clone());
         let raft = start_group(consensus, GroupId::ordering(number), Box::new(machine)).await?;
         feed.attach(&raft);
         members.push(Arc::new(Member::new(number, raft, view)));

@@ -91,6 +91,8 @@ quota delete --prefix NAME.
 !probe --dc NAME
 !bench --dc NAME
 scrub --status
+upgrade status
+upgrade finalize
 commit-time confirm
 datacenters declare-recovered DC
 !datacenters declare-lost DC

@@ -61,6 +61,7 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
         [second] = run(old, "backup", "create", "--to", location)
         assert push(client, numbered(b"not saved", 2)).message_id == 6
         assert (first["messages"], second["messages"]) == (4, 5)
+        assert second["feature_version"] == run(old, "upgrade", "status")[0]["feature_version"]
         assert second["new_bytes"] < MIB // 10 and second["bytes"] > large_bytes + MIB
         originals, topic_id = client.read(5), client.GetTopic().topic.topic_id
         old.assert_no_panic()

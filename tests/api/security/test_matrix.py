@@ -29,7 +29,7 @@ INTERNAL = {
     **rows("RaftService", VOTERS, ("Exchange InstallSnapshot", {PEER}), ("GetMembership", {PEER, ID})),
     **rows("MetadataService", VOTERS, ("WatchChanges AwaitVisible", {PUSH, POP})),
     **rows("MapService", {ID}, ("ChangeCluster GetChange CancelChange SetChangeRate GetFence ChangePolicy GetPolicy", {ID})),
-    **rows("MapService", {ID}, ("ConfirmMap", VOTERS)),
+    **rows("MapService", {ID}, ("ConfirmMap", VOTERS), ("FinalizeUpgrade", {ID})),
     **rows("StoreChangeService", {STORE}, ("PollStore", {ID})),
     **rows(
         "OrderService",
@@ -68,7 +68,7 @@ INTERNAL = {
 }
 ADMIN = {
     *(f"AdminService/{name}" for name in "Status GetSlos Cut Heal StopNode StartNode ConfirmCommitTime DeclareDatacenter Scrub".split()),
-    *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate".split()),
+    *(f"AdminService/{name}" for name in "ChangeCluster GetChange CancelChange SetChangeRate FinalizeUpgrade".split()),
     *(f"AccessService/{name}" for name in "Grant Revoke ListGrants SetPrincipalQuota SetPrefixQuota ListQuotas".split()),
 }
 HEALTH = {"Health/Check", "Health/Watch"}

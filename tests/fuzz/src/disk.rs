@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use trunkline_ports::storage::Row;
 use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage as _};
+use trunkline_rpc::Router;
 use trunkline_simulation::services::{self, NoHooks};
 use trunkline_testkit::{MemoryStorage, Random, SimulatedNetwork, SimulatedNode};
 use trunkline_types::{Node, Role};
@@ -72,7 +73,9 @@ pub(crate) fn run(input: &mut Input<'_>) {
         let (ctx, listener) = (node.ctx.clone(), node.listener());
         node.ctx.process.spawn("start", async move {
             let is_copy = watch::Sender::new(false);
-            if let Ok(started) = services::start(&NoHooks, session::options(), ctx, storage, is_copy).await {
+            if let Ok(started) =
+                services::start(&NoHooks, session::options(), ctx, storage, is_copy, Router::new()).await
+            {
                 listener.listen(started.router);
                 std::future::pending::<()>().await;
             }

@@ -397,6 +397,7 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
     let [voter, store] =
         [Role::MessageId, Role::MessageStore].map(|role| fixture::node(role, &"nyc".into(), 1));
     let (change_id, rate_limit, group) = (2, 1_000, GroupId::ordering(0).to_u32());
+    let feature_version = map.features.active.0;
     let declare = internal::OrderDeclareDatacenterRequest {
         envelope: Some(internal::Envelope { cluster, node: admin.id.0, ..Default::default() }),
         datacenter: "sea".into(),
@@ -416,6 +417,12 @@ pub(crate) fn change_calls(map: &ClusterMap) -> Vec<Call> {
             &voter,
             map_service::SET_CHANGE_RATE,
             &internal::MapSetChangeRateRequest { cluster, change_id, rate_limit },
+        ),
+        call(&admin, admin_service::FINALIZE_UPGRADE, &internal::FinalizeUpgradeRequest { feature_version }),
+        call(
+            &voter,
+            map_service::FINALIZE_UPGRADE,
+            &internal::MapFinalizeUpgradeRequest { cluster, feature_version },
         ),
         call(&voter, map_service::CONFIRM_MAP, &internal::ConfirmMapRequest { cluster }),
         call(&voter, map_service::GET_FENCE, &internal::GetFenceRequest { cluster, group }),
@@ -453,7 +460,8 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 13] {
     let change = Bytes::from_static(br#"{"grant":["shop",[{"permission":"consume","prefix":"a."}]]}"#);
     let store = map.nodes_of(Role::MessageStore).next().expect("the map is valid");
     let topic = internal::IndexTopicCursor { topic_id: 1, times_from: 1, sequences_from: 1 };
-    let envelope = Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, incarnation: None });
+    let envelope =
+        Some(internal::Envelope { cluster, map_version: 1, node: store.id.0, ..Default::default() });
     let copy = internal::CopyIndexRequest {
         envelope,
         group: GroupId::ordering(0).to_u32(),

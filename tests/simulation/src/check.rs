@@ -132,6 +132,12 @@ pub(crate) const COMMITS_ARE_FINAL: Invariant = Invariant {
     name: "commits are final",
     description: "An applied Raft entry is durable on a quorum, keeps its index, and is covered by every later linearizable read. A proposal gets its own result.",
 };
+/// Checked by [`crate::upgrade`].
+pub(crate) const UPGRADES_ARE_SAFE: Invariant = Invariant {
+    id: "G23",
+    name: "upgrades are safe",
+    description: "A node can be rolled back until finalizing begins. Once a feature version is active, no store or voter starts without it, and no pop server without it receives messages.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -197,6 +203,7 @@ pub fn is_violation(finding: &str) -> bool {
         &KAFKA_RECORDS_HOLD,
         &KEYS_ARE_CURRENT,
         &COMMITS_ARE_FINAL,
+        &UPGRADES_ARE_SAFE,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use trunkline_ports::DiskFill;
+use trunkline_ports::{DiskFill, Identity};
 use trunkline_runtime::Service;
 use trunkline_testkit::network::Side;
 use trunkline_testkit::{
     Client, MemoryStorage, Random, SimulatedNode, SimulatedProcess, eventually, fixture,
 };
-use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, hash64};
+use trunkline_types::{ClusterMap, DatacenterName, Node, NodeId, Role, SupportedVersions, hash64};
 use trunkline_wire::internal::GetStatusResponse;
 
 pub use self::admin::{Admin, desired_cluster, node_reference};
@@ -61,6 +61,8 @@ struct Disk {
     lost: u32,
     /// Stands in for the fingerprint file: set by a restore, and cleared when a voter leaves its quarantine.
     is_copy: watch::Sender<bool>,
+    /// The feature versions of the installed binary.
+    supported: SupportedVersions,
 }
 
 /// A copy of a node's data directory, including its incarnation counter.
@@ -80,6 +82,7 @@ impl Disk {
             map: StoredMap::new(map.clone()),
             lost: 0,
             is_copy: watch::Sender::new(false),
+            supported: SupportedVersions::RELEASE,
         }
     }
 }
@@ -263,7 +266,13 @@ impl Cluster {
         &self.disks[name].storage
     }
 
-    /// Starts a node from the data on its disk. If its service fails to start, the run fails.
+    /// Gives a node a binary with other feature versions, from its next start on.
+    pub(crate) fn install(&mut self, name: &str, supported: SupportedVersions) {
+        self.disks.get_mut(name).expect("every node has a disk").supported = supported;
+    }
+
+    /// Starts a node from the data on its disk. If its service fails to start, the run fails. If its binary does not
+    /// support the saved map, the node exits at once.
     ///
     /// # Panics
     /// Panics if the node is already running.
@@ -283,6 +292,10 @@ impl Cluster {
         // Start the service in a task of the node's process, as production does.
         let (mut ctx, hooks, options) = (started.ctx.clone(), self.hooks.clone(), self.options.clone());
         ctx.network = self.world.network.network_as(&started.process, roles::authentication(node.role));
+        ctx.identity = Arc::new(Identity { supported: disk.supported, ..(*ctx.identity).clone() });
+        if let Err(error) = disk.supported.check(ctx.map().features) {
+            ctx.process.refuse(&error.to_string());
+        }
         let (node, running) = (started.listener(), service.clone());
         let newest = self.map.borrow().clone();
         let voters = newest.members_of(Role::MessageId).map(|node| node.address.clone());
@@ -300,12 +313,11 @@ impl Cluster {
             }
             let map = ctx.map.clone();
             let process = ctx.process.clone();
-            let started = services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy).await;
+            let started =
+                services::start(hooks.as_ref(), options, ctx, Arc::new(storage), is_copy, identify).await;
             let services::Started { service, router, map_committed } =
                 started.unwrap_or_else(|error| panic!("{name}: {error}"));
-            node.listen(
-                router.merge(identify).merge(maps::router(map, &service)).merge(maps::status(&service)),
-            );
+            node.listen(router.merge(maps::router(map, &service)).merge(maps::status(&service)));
             if let Some(committed) = map_committed {
                 process.spawn("committed map", learner.apply_committed(committed));
             }

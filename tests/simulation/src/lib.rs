@@ -27,7 +27,7 @@
 //! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
 //! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
 //! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
-//! exact timing between Raft nodes.
+//! exact timing between Raft nodes. [`upgrade`] needs nodes with different binaries.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -61,6 +61,7 @@ pub mod services;
 pub mod simulation;
 pub mod slow_clients;
 pub mod stranded_writes;
+pub mod upgrade;
 pub mod webhooks;
 pub mod wrong_clocks;
 

@@ -43,7 +43,7 @@ pub struct Started {
     pub map_committed: Option<watch::Receiver<Option<Arc<ClusterMap>>>>,
 }
 
-/// Starts the production service of the node's role.
+/// Starts the production service of the node's role. The node serves `router` in addition to the service's handlers.
 ///
 /// # Errors
 /// The message of the service's start error.
@@ -53,6 +53,7 @@ pub async fn start(
     ctx: NodeContext,
     storage: Arc<dyn Storage>,
     is_copy: watch::Sender<bool>,
+    router: Router,
 ) -> Result<Started, String> {
     ctx.batching.set_load(options.load_percent);
     let ctx = hooks.ctx(ctx);
@@ -91,7 +92,7 @@ pub async fn start(
             started.service
         }
     };
-    let router = raft.merge(service.internal.clone()).merge(service.public.clone());
+    let router = router.merge(raft).merge(service.internal.clone()).merge(service.public.clone());
     let router = crate::roles::checked(router, identity.role);
     Ok(Started { service, router: hooks.router(&identity, router), map_committed })
 }

@@ -116,6 +116,7 @@ fn context() -> Context {
         stdin_is_terminal: false,
         interactive: io::stderr().is_terminal(),
         commit: String::new(),
+        supported: trunkline_types::SupportedVersions::RELEASE,
         interrupted: Box::new(|| Box::pin(pending())),
     }
 }

@@ -13,7 +13,7 @@ use trunkline_backup::Cluster;
 use trunkline_client::{Backup, Client, Status, api};
 use trunkline_rpc::Network;
 use trunkline_types::access::{AccessPolicy, Grant, PrefixQuota, PrincipalQuota};
-use trunkline_types::{ClusterMap, Partition};
+use trunkline_types::{FeatureState, MapHeader, Partition, SupportedVersions};
 use trunkline_wire::convert::permission;
 use trunkline_wire::internal::{
     AccessGrant, GrantRequest, LimitUpdate, ListGrantsRequest, ListGrantsResponse, ListQuotasRequest,
@@ -37,6 +37,7 @@ pub(super) struct RemoteCluster {
     network: Network,
     /// Starts with the address that gave the last response.
     admin_addresses: RefCell<Vec<String>>,
+    supported: SupportedVersions,
 }
 
 impl RemoteCluster {
@@ -44,7 +45,13 @@ impl RemoteCluster {
     pub(super) fn new(context: &Context, connection: &Connection) -> Result<Self, Failure> {
         let network = context.network_for(&connection.credentials)?;
         let client = context.client_over(network.clone(), connection)?.sticky();
-        Ok(Self { backup: client.backup(), client, network, admin_addresses: RefCell::default() })
+        Ok(Self {
+            backup: client.backup(),
+            client,
+            network,
+            admin_addresses: RefCell::default(),
+            supported: context.supported,
+        })
     }
 
     /// Connects for a backup or a restore. Fails if the admin addresses are unknown.
@@ -63,6 +70,21 @@ impl RemoteCluster {
 
     pub(super) fn client(&self) -> &Client {
         &self.client
+    }
+
+    /// Returns the header of the cluster map. Fails if this program lacks the cluster's feature version, because it would
+    /// silently drop the fields that it does not know.
+    async fn map_header(&self) -> Result<MapHeader, Status> {
+        let status = self
+            .read_admin(admin_service::STATUS, &StatusRequest {}, |status| status.map_version > 0)
+            .await?;
+        let header = MapHeader::parse(&status.map).ok_or_else(|| {
+            Status::failed_precondition("the node has no cluster map; see `trunkline status`")
+        })?;
+        self.supported
+            .check(header.features)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(header)
     }
 
     /// Makes an idempotent admin call, and retries it while it is unavailable.
@@ -109,13 +131,11 @@ impl RemoteCluster {
 
 impl Cluster for RemoteCluster {
     async fn cluster_id(&self) -> Result<u64, Status> {
-        let status = self
-            .read_admin(admin_service::STATUS, &StatusRequest {}, |status| status.map_version > 0)
-            .await?;
-        match serde_json::from_slice::<ClusterMap>(&status.map) {
-            Ok(map) if status.map_version > 0 => Ok(map.cluster.0),
-            _ => Err(Status::failed_precondition("the node has no cluster map; see `trunkline status`")),
-        }
+        Ok(self.map_header().await?.cluster.0)
+    }
+
+    async fn features(&self) -> Result<FeatureState, Status> {
+        Ok(self.map_header().await?.features)
     }
 
     async fn list_topics(&self) -> Result<Vec<api::Topic>, Status> {

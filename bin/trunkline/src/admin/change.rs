@@ -100,7 +100,7 @@ pub(super) async fn set_rate(
     forward(state, map_service::SET_CHANGE_RATE, &request, deadline).await
 }
 
-fn cluster_id(state: &AdminState) -> Result<u64, Status> {
+pub(super) fn cluster_id(state: &AdminState) -> Result<u64, Status> {
     let ClusterId(cluster) = state.map.borrow().cluster;
     if cluster == 0 {
         let message = "this process has no cluster map; run `trunkline cluster init` if the cluster is new";
@@ -110,7 +110,7 @@ fn cluster_id(state: &AdminState) -> Result<u64, Status> {
 }
 
 /// Sends the request to the voters of group 0, nearest first, until one can serve it.
-async fn forward<Q: Message, A: Message + Default>(
+pub(super) async fn forward<Q: Message, A: Message + Default>(
     state: &AdminState,
     method: Unary<Q, A>,
     request: &Q,

@@ -93,7 +93,7 @@ pub(super) async fn slos(state: &AdminState, deadline: Instant) -> GetSlosRespon
 
 /// Queries the nodes of the map and of this process whose role is `wanted`, and all stateless nodes that the message-id
 /// nodes know. Returns separately the running stores and voters that wait to be added. Both lists are sorted by name.
-async fn query_nodes(
+pub(super) async fn query_nodes(
     state: &AdminState,
     map: &ClusterMap,
     wanted: fn(Role) -> bool,

@@ -17,6 +17,7 @@ use trunkline_wire::internal::{
 };
 
 use super::state::{AdminState, rejected};
+use crate::features::SUPPORTED;
 use crate::map_voters;
 
 /// Timeout of the request to one node.
@@ -25,7 +26,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 fn envelope(state: &AdminState) -> Envelope {
     let map = state.map.borrow();
     // The sender is not a node, so its node ID is 0.
-    Envelope::new(map.cluster, map.version, NodeId(0), Incarnation::default())
+    Envelope::new(map.cluster, map.version, NodeId(0), Incarnation::default(), SUPPORTED.max)
 }
 
 /// Sends the confirmation to every message-id node. Leaders of groups with a stalled commit clock then resume

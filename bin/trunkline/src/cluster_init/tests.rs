@@ -15,6 +15,8 @@ struct Fixture {
     file: MapFile,
     nodes: Vec<(SimulatedProcess, Arc<MapCache>)>,
     operator: SimulatedProcess,
+    /// The binary with which the next node starts.
+    supported: SupportedVersions,
 }
 
 impl Fixture {
@@ -39,7 +41,8 @@ impl Fixture {
             nodes: nodes.collect(),
         };
         let operator = network.process("operator", &"nyc".into());
-        let mut fixture = Self { network, file, nodes: Vec::new(), operator };
+        let mut fixture =
+            Self { network, file, nodes: Vec::new(), operator, supported: SupportedVersions::RELEASE };
         for index in 0..fixture.file.nodes.len() {
             fixture.start_node(index, "test");
         }
@@ -58,6 +61,7 @@ impl Fixture {
             datacenter: node.datacenter.clone(),
             address: node.address.clone(),
             name: node.name.clone(),
+            supported: self.supported,
         };
         let ctx = NodeContext {
             identity: Arc::new(identity),
@@ -107,6 +111,25 @@ async fn init_is_idempotent() {
     assert_eq!((map.version, map.nodes.len()), (1, 12));
     assert_eq!(fixture.clusters(), [map.cluster; 3]);
     assert_eq!(fixture.init().await, Ok(map));
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_cluster_gets_the_newest_feature_version_that_all_nodes_support() {
+    let (old, new) = (SupportedVersions::RELEASE, SupportedVersions::TRIAL);
+    let only_new = SupportedVersions { min: new.max, ..new };
+    for (binary, upgraded, expected) in
+        [(new, 12, Some(new.max)), (new, 11, Some(old.max)), (only_new, 11, None)]
+    {
+        let mut fixture = Fixture::new();
+        fixture.supported = binary;
+        for index in 0..upgraded {
+            fixture.nodes[index].0.crash();
+            fixture.start_node(index, "test");
+        }
+        let result = fixture.init().await;
+        assert_eq!(result.as_ref().ok().map(|map| map.features), expected.map(FeatureState::finalized));
+        assert!(result.err().is_none_or(|error| error.contains("too new")));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use futures::future::BoxFuture;
-use trunkline_ports::Identity;
+use trunkline_ports::NodeContext;
 use trunkline_runtime::Shutdown;
 use trunkline_wire::internal::GetStatusResponse;
 
@@ -53,12 +53,8 @@ impl ServiceHooks {
         committed.map_or(0, |map| map.version)
     }
 
-    pub(super) fn status(
-        &self,
-        identity: &Identity,
-        map_version: u64,
-        shutdown: &Shutdown,
-    ) -> GetStatusResponse {
+    pub(super) fn status(&self, ctx: &NodeContext, shutdown: &Shutdown) -> GetStatusResponse {
+        let identity = &ctx.identity;
         let service_status = self.status.get().map(|status| status()).unwrap_or_default();
         GetStatusResponse {
             name: identity.name.clone(),
@@ -66,7 +62,8 @@ impl ServiceHooks {
             datacenter: identity.datacenter.0.clone(),
             node: identity.node.0,
             incarnation_counter: identity.incarnation.counter,
-            map_version,
+            map_version: ctx.map().version,
+            feature_versions: Some(ctx.feature_versions()),
             map_committed: self.map_committed(),
             ready: self.is_ready(shutdown),
             version: format!("{} ({:.8})", env!("CARGO_PKG_VERSION"), env!("TRUNKLINE_BUILT_COMMIT")),

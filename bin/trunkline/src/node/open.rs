@@ -8,6 +8,7 @@ use trunkline_storage::{Directory, RocksStorage};
 use trunkline_types::Role;
 
 use crate::environment::{Environment, NodeSpec};
+use crate::map_cache;
 use crate::startup_error::StartupError;
 
 /// A locked data directory and the database in it.
@@ -23,6 +24,7 @@ pub(super) async fn open(
     let Some(path) = spec.data.clone() else { return Ok(None) };
     let (role, options, memory) = (spec.role, env.options.clone(), env.memory.clone());
     run_blocking(move || {
+        map_cache::check_saved(&path)?;
         let directory = Directory::open(path, role)?;
         let store =
             RocksStorage::open_in(&directory, &column_families(role), &options.storage, &memory, process)?;

@@ -21,6 +21,7 @@ use super::services::{MapCommitted, ServiceDeps, StartedService};
 use crate::client_listener::{ClientRoutes, ReadyCheck};
 use crate::environment::{Environment, NodeSpec};
 use crate::events::log_retirement;
+use crate::features;
 use crate::map_cache::MapCache;
 use crate::metrics::Metrics;
 use crate::node_service::StatusGetter;
@@ -99,6 +100,7 @@ pub(super) fn node_context(
         datacenter: spec.datacenter.clone(),
         address: spec.advertise.clone(),
         name: spec.name.clone(),
+        supported: features::SUPPORTED,
     };
     let network = env.node_network(&process, &spec.datacenter, spec.role);
     let traces = env.tracer.traces(&spec.name);
@@ -116,7 +118,7 @@ pub(super) fn status_getter(
     let (ctx, hooks, shutdown, metrics) = (ctx.clone(), hooks.clone(), shutdown.clone(), metrics.clone());
     Arc::new(move |request: GetStatusRequest| GetStatusResponse {
         stats: if request.skip_stats { BTreeMap::new() } else { metrics.values(&ctx.identity.name) },
-        ..hooks.status(&ctx.identity, ctx.map().version, &shutdown)
+        ..hooks.status(&ctx, &shutdown)
     })
 }
 
@@ -156,7 +158,7 @@ impl ServiceStarter {
 
     fn start_event_logs(&self) {
         let (ctx, hooks, shutdown) = (self.ctx.clone(), self.hooks.clone(), self.shutdown.clone());
-        let status = move || hooks.status(&ctx.identity, ctx.map().version, &shutdown);
+        let status = move || hooks.status(&ctx, &shutdown);
         // `trunkline dev` initializes its cluster itself, and prints one text when all nodes are ready.
         let is_dev = self.env.wan.is_some();
         self.env.events.watch_node(&self.ctx, status, !is_dev);
@@ -177,6 +179,7 @@ impl ServiceStarter {
         let labels = NODE_LABELS.into_iter().zip(values).map(|(label, value)| (label.into(), value.into()));
         let mut registry = Registry::with_prefix_and_labels("trunkline", labels);
         self.env.events.peers(&identity.datacenter).register(&mut registry);
+        features::register(&self.ctx, &mut registry);
         if let Some(storage) = &self.storage {
             storage.register(&mut registry);
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use trunkline_api::convert::timestamp;
 use trunkline_api::{Status, entries, v1};
+use trunkline_types::FeatureState;
 use trunkline_types::access::AccessPolicy;
 
 use crate::Cluster;
@@ -200,6 +201,7 @@ pub(super) struct FakeCluster {
     last_topic_id: Cell<u64>,
     pub(super) topics: RefCell<BTreeMap<String, Topic>>,
     pub(super) policy: RefCell<AccessPolicy>,
+    pub(super) features: Cell<FeatureState>,
     /// The number of messages that `read_saved_messages` has returned.
     pub(super) messages_read: Cell<usize>,
     hook: RefCell<Option<Hook>>,
@@ -287,6 +289,10 @@ fn page<T: Clone>(items: &[T], token: &str) -> (Vec<T>, String) {
 impl Cluster for FakeCluster {
     async fn cluster_id(&self) -> Result<u64, Status> {
         Ok(self.id)
+    }
+
+    async fn features(&self) -> Result<FeatureState, Status> {
+        Ok(self.features.get())
     }
 
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status> {

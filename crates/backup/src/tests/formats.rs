@@ -4,6 +4,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde_json::{Value, json};
 use trunkline_types::limits::{PEER_NUMBER_MAX, RECORD_HEADERS_MAX, REQUEST_ENTRIES_MAX};
+use trunkline_types::{FeatureState, FeatureVersion};
 
 use super::*;
 use crate::format::{FORMAT, TopicEntry, TopicIndex, sha256};
@@ -118,4 +119,21 @@ async fn only_newer_exports_are_rejected() {
     let attributes = [("a".to_owned(), "b".to_owned())].into();
     let message = v1::Message { payload: "hi".into(), key: "k".to_owned(), attributes, ..Default::default() };
     assert_eq!(received.message, Some(message));
+}
+
+#[tokio::test]
+async fn restore_needs_the_feature_version_of_the_backup() {
+    let (cluster, target, location) = (FakeCluster::new(1), FakeCluster::new(2), Location::in_memory());
+    let finalizing = FeatureState { active: FeatureVersion(1), required: FeatureVersion(2) };
+    push(&cluster, "orders", 1);
+    cluster.features.set(finalizing);
+    assert_eq!(back_up(&cluster, &location).await.unwrap().feature_version, Some(FeatureVersion(2)));
+
+    target.features.set(finalizing);
+    let result = restore(&target, &location, &RestoreOptions::default(), QUIET).await;
+    assert!(matches!(result, Err(Error::OlderCluster { .. })), "{result:?}");
+    assert!(target.topics.borrow().is_empty());
+    target.features.set(FeatureState::finalized(FeatureVersion(3)));
+    restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+    assert_eq!(target.contents(), cluster.contents());
 }

@@ -13,7 +13,7 @@ use crate::error::REMEDY;
 
 const IDENTITY_FILE: &str = "identity.json";
 const INCARNATION_FILE: &str = "incarnation.json";
-/// The version of everything in the directory. Raise it with every incompatible change of stored data.
+/// The layout of the directory. A change of the stored data gets a new feature version instead (ADR 6).
 /// `deploy/earlier` looks for the last commit that changed this line.
 const FORMAT: u64 = 6;
 

@@ -1,12 +1,25 @@
-use trunkline_types::{ClusterId, Incarnation, NodeId};
+use trunkline_types::{ClusterId, FeatureVersion, Incarnation, NodeId};
 
 use crate::internal;
 
 impl internal::Envelope {
     /// Creates the envelope for requests from `node`: the header that identifies the sender and its cluster map
-    /// version. `incarnation` identifies the node's current run, and changes at each restart.
-    pub fn new(cluster: ClusterId, map_version: u64, node: NodeId, incarnation: Incarnation) -> Self {
-        Self { cluster: cluster.0, map_version, node: node.0, incarnation: Some(incarnation.into()) }
+    /// version. `incarnation` identifies the node's current run, and changes at each restart. `supported` is the newest
+    /// feature version of its binary.
+    pub fn new(
+        cluster: ClusterId,
+        map_version: u64,
+        node: NodeId,
+        incarnation: Incarnation,
+        supported: FeatureVersion,
+    ) -> Self {
+        Self {
+            cluster: cluster.0,
+            map_version,
+            node: node.0,
+            incarnation: Some(incarnation.into()),
+            feature_version_max: supported.0,
+        }
     }
 
     /// Returns the sender's incarnation, which changes each time that the sender restarts.

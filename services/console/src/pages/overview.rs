@@ -35,6 +35,9 @@ pub(super) async fn show(Extension(session): Extension<Session>) -> Page {
     );
     let is_live = !status.as_ref().is_err_and(is_denied) && !listing.as_ref().is_err_and(is_denied);
     let subtitle = match &status {
+        Ok(StatusResponse { datacenter, upgrade: Some(upgrade), .. }) => {
+            format!("The cluster as seen from {datacenter}, at feature version {}", upgrade.active)
+        }
         Ok(status) => format!("The cluster as seen from {}", status.datacenter),
         Err(_) => "The topics and subscriptions that you have access to".to_owned(),
     };

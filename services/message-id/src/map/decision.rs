@@ -166,6 +166,8 @@ fn check_new_node(
         "belongs to another cluster; start it with an empty data directory".to_owned()
     } else if !identity.cluster_name.is_empty() && identity.cluster_name != map.name {
         format!("is configured for cluster {:?}, not {:?}", identity.cluster_name, map.name)
+    } else if let Err(error) = identity.feature_versions.unwrap_or_default().supported().check(map.features) {
+        format!("cannot join, because {error}")
     } else {
         return Ok(());
     };

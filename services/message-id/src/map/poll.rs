@@ -27,7 +27,7 @@ use trunkline_wire::internal::{
 use crate::member::Members;
 
 /// Timeout of a query to one node. It covers the round trip to a Raft leader and the leader's round trip to a quorum.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses to one poll. A node that did not respond, or was not queried, has no entry.
 #[derive(Clone, Debug, Default)]
@@ -86,6 +86,13 @@ impl Poller {
             futures::join!(self.stores(map, true), self.groups(map, false), identities);
         let new_nodes = identities.into_iter().flatten().collect();
         Responses { stores, groups, new_nodes, ..Responses::default() }
+    }
+
+    /// Returns the identities of the stores and voters of both placements that respond.
+    pub(super) async fn identities(&self, map: &ClusterMap) -> BTreeMap<NodeId, IdentifyResponse> {
+        let members: Vec<&Node> = map.members().collect();
+        let identities = join_all(members.iter().map(|node| self.identify(node))).await;
+        identities.into_iter().flatten().filter(|(id, identity)| identity.node == id.0).collect()
     }
 
     async fn identify(&self, node: &Node) -> Option<(NodeId, IdentifyResponse)> {

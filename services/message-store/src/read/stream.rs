@@ -21,7 +21,7 @@ pub(crate) async fn serve(
     responses: Responder<ReadsResponse>,
 ) -> Result<(), StoreError> {
     let (mut outbound, inbound, first) = accept(requests, responses).await?;
-    rpc.ctx.check_sender(first.hello.as_ref())?;
+    let sender = *rpc.ctx.check_sender(first.hello.as_ref())?;
     let hello_response = ReadsResponse { hello: Some(rpc.ctx.envelope()), results: Vec::new() };
     outbound.send(&hello_response).await?;
     let (tx, rx) = rpc.handle.stream_queue();
@@ -29,6 +29,7 @@ pub(crate) async fn serve(
     rpc.handle.send(ReadInput::Opened { stream, tx }).await?;
     tokio::select! {
         biased;
+        error = rpc.ctx.until_too_old(sender) => Err(error.into()),
         ended = receive_requests(rpc, stream, first, inbound) => ended,
         ended = send_results(rpc, rx, outbound) => ended,
     }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::TcpListener;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use trunkline_api::v1::{AckLevel, ReceiptState};
 use trunkline_integration::binary::command;
@@ -93,10 +93,33 @@ async fn rejected_start_names_its_cause_in_one_line() {
     assert_rejected(&dev, dev.ports(), &taken.local_addr().unwrap().port().to_string());
     drop(taken);
 
-    let checksum = trunkline_types::checksum(br#"{"format": 999}"#);
-    let identity = format!(r#"{{"checksum": "{checksum:016x}","format": 999}}"#);
-    fs::write(dev.node_data("mci-store-2").join("identity.json"), identity).unwrap();
+    let store = dev.node_data("mci-store-2");
+    write_document(&store.join("identity.json"), r#"{"format": 999}"#);
     assert_rejected(&dev, dev.ports(), "999");
+
+    // Of several errors, `dev` prints that of the first node.
+    let store = dev.node_data("mci-store-1");
+    let map = r#"{"cluster": "0000000000000001", "version": 9, "features": {"active": 1, "required": 77}, "new": 1}"#;
+    write_document(&store.join("documents/cluster-map"), map);
+    let before = files(&store);
+    assert_rejected(&dev, dev.ports(), "the binary is too old: the cluster requires feature version 77");
+    assert_eq!(files(&store), before, "the rejected start has changed the directory");
+}
+
+/// Writes a JSON object with its checksum, as a node does.
+fn write_document(path: &Path, object: &str) {
+    let checksum = trunkline_types::checksum(object.as_bytes());
+    fs::write(path, format!(r#"{{"checksum": "{checksum:016x}",{}"#, &object[1..])).expect("it is writable");
+}
+
+/// Returns the modification times of `path` and of everything below it.
+fn files(path: &Path) -> BTreeMap<PathBuf, SystemTime> {
+    let below = fs::read_dir(path)
+        .into_iter()
+        .flatten()
+        .flat_map(|entry| files(&entry.expect("it is readable").path()));
+    let modified = path.metadata().and_then(|metadata| metadata.modified()).expect("it exists");
+    below.chain([(path.to_owned(), modified)]).collect()
 }
 
 /// Copies the directory `from` to `to`.

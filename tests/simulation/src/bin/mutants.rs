@@ -18,7 +18,7 @@ use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
     Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_owner, run,
-    slow_clients, webhooks, wrong_clocks,
+    slow_clients, upgrade, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -61,6 +61,7 @@ enum Scenario {
     EarlyCommits(Script),
     RevokedOwner,
     StrandedWrites(Stranded),
+    Upgrade,
     Webhooks,
     WrongClocks,
 }
@@ -117,6 +118,7 @@ impl Scenario {
             Mutant::StrandedWriteOrdered => Self::StrandedWrites(Stranded::InStore),
             Mutant::WriteInTransitAccepted => Self::StrandedWrites(Stranded::InTransit),
             Mutant::ScrubEndsEarly => Self::BitRot,
+            Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Self::Upgrade,
             Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
                 Self::BufferingClients
             }
@@ -166,6 +168,7 @@ impl Scenario {
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
             Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
+            Self::Upgrade => Box::pin(upgrade::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

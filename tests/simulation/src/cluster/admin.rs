@@ -9,13 +9,14 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::method::Unary;
 use trunkline_api::{Message, Status};
 use trunkline_rpc::{CallOptions, Network, Peer, TrafficClass};
-use trunkline_types::{ClusterMap, DatacenterName, GroupId, Node, PlacementRef, Role};
+use trunkline_types::{ClusterMap, DatacenterName, FeatureVersion, GroupId, Node, PlacementRef, Role};
 use trunkline_wire::internal::change_cluster_request::Operation;
 use trunkline_wire::internal::{
     ChangeClusterRequest, ChangeClusterResponse, DesiredCluster, DesiredDatacenter, Envelope,
-    GetChangeResponse, GetFenceRequest, MapCancelChangeRequest, MapChangeClusterRequest, MapGetChangeRequest,
-    MapSetChangeRateRequest, NodeReference, OrderDeclareDatacenterRequest, PollStoreRequest,
-    PollStoreResponse, map_service, order_service, store_change_service,
+    GetChangeResponse, GetFenceRequest, MapCancelChangeRequest, MapChangeClusterRequest,
+    MapFinalizeUpgradeRequest, MapGetChangeRequest, MapSetChangeRateRequest, NodeReference,
+    OrderDeclareDatacenterRequest, PollStoreRequest, PollStoreResponse, map_service, order_service,
+    store_change_service,
 };
 
 use crate::simulation::World;
@@ -100,6 +101,11 @@ impl Admin {
     pub(crate) async fn set_rate(&self, change_id: u64, rate_limit: u64) -> Result<(), Status> {
         let request = MapSetChangeRateRequest { cluster: self.map().cluster.0, change_id, rate_limit };
         self.call_voter(map_service::SET_CHANGE_RATE, &request).await.map(drop)
+    }
+
+    pub(crate) async fn finalize_upgrade(&self, version: FeatureVersion) -> Result<(), Status> {
+        let request = MapFinalizeUpgradeRequest { cluster: self.map().cluster.0, feature_version: version.0 };
+        self.call_voter(map_service::FINALIZE_UPGRADE, &request).await.map(drop)
     }
 
     pub(crate) async fn declare_lost(&self, datacenter: &DatacenterName) -> Result<(), Status> {

@@ -109,6 +109,7 @@ impl MapUpdater {
             own_address: Some(own_address),
             seeds,
             caller: None,
+            supported: ctx.identity.supported,
         };
         let updater = &self;
         let offer = |map| async move {
@@ -142,6 +143,7 @@ pub(super) fn identify(ctx: &NodeContext, storage: MemoryStorage) -> Router {
             name: identity.name.clone(),
             capacity_bytes: fill.capacity_bytes,
             used_bytes: fill.used_bytes,
+            feature_versions: Some(ctx.feature_versions()),
         };
         async move { Ok(response) }
     })

@@ -25,6 +25,7 @@ mod seeds;
 mod stale_map;
 mod stranded_writes;
 mod three_raft_nodes;
+mod upgrade;
 mod webhooks;
 mod whole_cluster;
 mod wrong_clocks;

@@ -50,6 +50,7 @@ async fn poller_leaves_a_source_that_is_not_ready() {
         own_address: None,
         seeds: Vec::new(),
         caller: None,
+        supported: pop.ctx.identity.supported,
     };
     let offer = move |map| {
         sender.send_replace(Arc::new(map));

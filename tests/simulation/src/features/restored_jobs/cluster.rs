@@ -7,6 +7,7 @@ use trunkline_api::Status;
 use trunkline_api::v1::{self, backup_service};
 use trunkline_backup::Cluster;
 use trunkline_types::access::AccessPolicy;
+use trunkline_types::{FeatureState, FeatureVersion};
 
 use crate::features::clients::{CALL_TIMEOUT, Clients, not_readable_yet};
 
@@ -22,6 +23,10 @@ pub(super) struct SimulatedCluster<'a> {
 impl Cluster for SimulatedCluster<'_> {
     async fn cluster_id(&self) -> Result<u64, Status> {
         Ok(self.clients.range(self.topics[0]).await?.cluster_id)
+    }
+
+    async fn features(&self) -> Result<FeatureState, Status> {
+        Ok(FeatureState::finalized(FeatureVersion::LATEST))
     }
 
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status> {
