@@ -138,6 +138,12 @@ pub(crate) const REVOCATIONS_HOLD: Invariant = Invariant {
     name: "revocations hold",
     description: "Connected servers reject a revoked credential within 5 s, and others when they return. It stays revoked, and no other is rejected.",
 };
+/// Checked by [`crate::upgrade`].
+pub(crate) const UPGRADES_ARE_SAFE: Invariant = Invariant {
+    id: "G23",
+    name: "upgrades are safe",
+    description: "A node can be rolled back until finalizing begins. Once a feature version is active, no store or voter starts without it, and no pop server without it receives messages.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -204,6 +210,7 @@ pub fn is_violation(finding: &str) -> bool {
         &KEYS_ARE_CURRENT,
         &COMMITS_ARE_FINAL,
         &REVOCATIONS_HOLD,
+        &UPGRADES_ARE_SAFE,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

@@ -18,7 +18,7 @@ use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
     Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_credentials,
-    revoked_owner, run, slow_clients, webhooks, wrong_clocks,
+    revoked_owner, run, slow_clients, upgrade, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -62,6 +62,7 @@ enum Scenario {
     RevokedCredentials,
     RevokedOwner,
     StrandedWrites(Stranded),
+    Upgrade,
     Webhooks,
     WrongClocks,
 }
@@ -121,6 +122,7 @@ impl Scenario {
             Mutant::StrandedWriteOrdered => Self::StrandedWrites(Stranded::InStore),
             Mutant::WriteInTransitAccepted => Self::StrandedWrites(Stranded::InTransit),
             Mutant::ScrubEndsEarly => Self::BitRot,
+            Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Self::Upgrade,
             Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
                 Self::BufferingClients
             }
@@ -171,6 +173,7 @@ impl Scenario {
             Self::WrongClocks => Box::pin(wrong_clocks::explore_with(world, hooks)).await,
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
             Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
+            Self::Upgrade => Box::pin(upgrade::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }
