@@ -16,6 +16,7 @@ pub(crate) const SEGMENT_SIZE_MIN: ByteSize = ByteSize::mib(1);
 /// Offsets in a segment have 32 bits, and its last commit may exceed the size.
 const SEGMENT_SIZE_MAX: ByteSize = ByteSize::gib(1);
 const RECLAIM_RATE_LIMIT_MIN: ByteSize = ByteSize::mib(1);
+const ERASURE_DEADLINE_MIN: Duration = Duration::from_secs(10);
 const FORECAST_AFTER_MIN: Duration = Duration::from_secs(60);
 /// RocksDB starts a thread for each background job.
 const BACKGROUND_JOBS_MAX: u32 = 256;
@@ -55,9 +56,13 @@ pub struct Options {
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub segment_size: ByteSize,
     /// Bytes per second that a store may read and write, together, to reclaim the space of deleted messages and to
-    /// sort segments. Defaults to 32 MiB.
+    /// sort segments. A store exceeds the limit if `erasure-deadline` requires it. Defaults to 32 MiB.
     #[serde(serialize_with = "trunkline_types::serialize_size")]
     pub reclaim_rate_limit: ByteSize,
+    /// The time within which a node erases deleted messages from its files. In the worst case, a store rewrites all its
+    /// data twice in this time. At least 10 seconds. Defaults to 7 days.
+    #[serde(with = "humantime_serde")]
+    pub erasure_deadline: Duration,
     /// Whether a store rewrites segments in which the messages of many topics are interleaved, so that reading old
     /// messages needs few seeks. It does so only while it receives less than an eighth of `reclaim-rate-limit`.
     /// Turn this off on SSDs. Defaults to true.
@@ -105,6 +110,7 @@ impl Default for Options {
             write_ahead_log: ByteSize::mib(512),
             segment_size: ByteSize::mib(256),
             reclaim_rate_limit: ByteSize::mib(32),
+            erasure_deadline: Duration::from_secs(7 * 24 * 3_600),
             sort_segments: true,
             compression: Compression::default(),
             disk_reserve: None,
@@ -185,6 +191,12 @@ impl Options {
         if self.reclaim_rate_limit < RECLAIM_RATE_LIMIT_MIN {
             return Err(format!("storage.reclaim-rate-limit must be at least {RECLAIM_RATE_LIMIT_MIN}"));
         }
+        if self.erasure_deadline < ERASURE_DEADLINE_MIN {
+            return Err(format!(
+                "storage.erasure-deadline must be at least {}s",
+                ERASURE_DEADLINE_MIN.as_secs()
+            ));
+        }
         if self.forecast_after < FORECAST_AFTER_MIN {
             return Err(format!("storage.forecast-after must be at least {}s", FORECAST_AFTER_MIN.as_secs()));
         }
@@ -231,6 +243,7 @@ mod tests {
             (Options { segment_size: ByteSize(0), ..Options::default() }, "storage.segment-size"),
             (Options { segment_size: ByteSize::gib(2), ..Options::default() }, "storage.segment-size"),
             (Options { reclaim_rate_limit: ByteSize(0), ..Options::default() }, "storage.reclaim-rate-limit"),
+            (Options { erasure_deadline: Duration::ZERO, ..Options::default() }, "storage.erasure-deadline"),
             (Options { forecast_after: Duration::ZERO, ..Options::default() }, "storage.forecast-after"),
         ];
         for (options, key) in cases {

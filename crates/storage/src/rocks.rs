@@ -3,6 +3,7 @@
 
 mod cleaner;
 mod disk_space;
+mod erasure;
 mod integrity;
 mod locations;
 mod log;
@@ -160,6 +161,16 @@ impl RocksStorage {
     /// Returns the read counters since the database was opened.
     pub fn reads(&self) -> ReadStats {
         self.shared.metrics.read_stats(&self.shared.tuning)
+    }
+
+    /// Erases deleted and overwritten rows from the files of a database without payloads, several times per
+    /// [`Options::erasure_deadline`]. Returns only after the database has failed or is closed.
+    ///
+    /// Each time, it first awaits `delete_rows`, in which the caller deletes the rows that it no longer needs. It then
+    /// rewrites the whole database. A database with payloads erases those by itself.
+    pub async fn keep_erasing_rows<F: Future<Output = ()>>(&self, delete_rows: impl Fn() -> F) {
+        let Err(error) = erasure::keep_erasing_rows(&self.shared, delete_rows).await;
+        tracing::debug!(%error, "stopped erasing deleted rows");
     }
 
     /// Closes the database, even if other handles to it exist. Calls on those handles then return

@@ -1,4 +1,4 @@
-//! The cleaner thread, which gives the space of deleted payloads back to the file system.
+//! The cleaner thread, which gives the space of deleted payloads back to the file system, and erases them in time.
 //!
 //! It repeats three steps:
 //!
@@ -29,7 +29,7 @@ use self::policy::Policy;
 use super::integrity::Integrity;
 use super::locations::{self, ScanError};
 use super::reader::{self, AccessTier, Direction, Range};
-use super::segments::{self, DELETIONS, Deletion, Written, handle, is_log};
+use super::segments::{self, DELETIONS, Deletion, Deletions, Written, handle, is_log};
 use super::shared::{FailOnPanic, Shared};
 use crate::options::Options;
 use crate::segment::{Entry, Payload, is_damage};
@@ -94,6 +94,8 @@ struct Cleaner<'a> {
 
 impl Cleaner<'_> {
     fn run(&mut self) {
+        // The checkpoint may wait for disk space. After an error here, the first step fails and reports it.
+        let _ = self.publish_oldest_deletion();
         // Otherwise, the frames that recovery has replayed would not count toward the next checkpoint.
         if self.checkpoint().is_err() {
             return;
@@ -125,6 +127,7 @@ impl Cleaner<'_> {
             self.sweep = self.decide(|policy| policy.worth_sweeping());
         }
         self.publish();
+        self.publish_oldest_deletion()?;
         let empty = self.decide(|policy| policy.empty());
         if has_deletions || !empty.is_empty() {
             // Copying would be premature, because more payloads are about to die.
@@ -135,6 +138,8 @@ impl Cleaner<'_> {
         if victims.is_empty() {
             return Ok(false);
         }
+        let rate = self.decide(|policy| policy.rate());
+        self.rate.set_rate(rate, Instant::now());
         self.rewrite(&victims).map(|()| true)
     }
 
@@ -147,6 +152,7 @@ impl Cleaner<'_> {
             options: &self.options,
             disk,
             now: Instant::now(),
+            now_ms: self.shared.now_ms(),
         })
     }
 
@@ -164,34 +170,34 @@ impl Cleaner<'_> {
         }
     }
 
+    /// Updates the time of the oldest deletion that is not erased. It must not be called between the removal of a segment
+    /// and the deletion of its file.
+    fn publish_oldest_deletion(&self) -> Result<(), ScanError> {
+        let queued = self.first_queued()?.map(|(_, deletions)| deletions.at_ms);
+        let applied =
+            self.shared.segments.lock().values().filter_map(|segment| segment.unerased_since_ms).min();
+        self.shared.erasure.set_oldest(queued.into_iter().chain(applied).min());
+        Ok(())
+    }
+
     /// Returns whether commits have used less than an eighth of the rate limit since the previous call.
     fn is_quiet(&mut self) -> bool {
         let (now, bytes) = (Instant::now(), self.shared.metrics.bytes.get());
         let (then, earlier_bytes) = std::mem::replace(&mut self.last_sample, (now, bytes));
-        (bytes - earlier_bytes) as f64 * 8.0 <= (now - then).as_secs_f64() * self.rate.per_second() as f64
+        let limit = self.options.reclaim_rate_limit.as_u64();
+        (bytes - earlier_bytes) as f64 * 8.0 <= (now - then).as_secs_f64() * limit as f64
     }
 
     /// Applies queued deletions for about [`INTERVAL`], and returns whether more are queued.
     fn apply_deletions(&mut self) -> Result<bool, ScanError> {
         let started = Instant::now();
         while started.elapsed() < INTERVAL {
-            let queue = Range { from: self.next_deletions.clone(), to: Bytes::from_static(&[0xff; 9]) };
-            let first = self.shared.read(|database| {
-                reader::rows(
-                    database,
-                    DELETIONS,
-                    &queue,
-                    ScanLimit::rows(1),
-                    Direction::Ascending,
-                    AccessTier::Disk,
-                )
-            })?;
-            let Some((key, value)) = first.into_iter().next() else { return Ok(false) };
-            let deletions: Vec<Deletion> = postcard::from_bytes(&value)
-                .map_err(|_| StorageError::Corrupt("a queued deletion is malformed".into()))?;
-            for Deletion { tag, from, to } in deletions {
+            let Some((key, Deletions { at_ms, ranges })) = self.first_queued()? else { return Ok(false) };
+            for Deletion { tag, from, to } in ranges {
                 let range = Range { from: from.into(), to: to.into() };
-                locations::scan(self.shared, tag, range, LOCATIONS_PER_WRITE, |page| self.delete(&page))?;
+                locations::scan(self.shared, tag, range, LOCATIONS_PER_WRITE, |page| {
+                    self.delete(&page, at_ms)
+                })?;
             }
             self.shared.write(|database| {
                 let mut batch = WriteBatch::new();
@@ -203,8 +209,27 @@ impl Cleaner<'_> {
         Ok(true)
     }
 
-    /// Deletes consecutive locations of one column family.
-    fn delete(&self, entries: &[Entry]) -> Result<(), ScanError> {
+    /// Returns the first row of the queue of deletions.
+    fn first_queued(&self) -> Result<Option<(Bytes, Deletions)>, ScanError> {
+        let queue = Range { from: self.next_deletions.clone(), to: Bytes::from_static(&[0xff; 9]) };
+        let first = self.shared.read(|database| {
+            reader::rows(
+                database,
+                DELETIONS,
+                &queue,
+                ScanLimit::rows(1),
+                Direction::Ascending,
+                AccessTier::Disk,
+            )
+        })?;
+        let Some((key, value)) = first.into_iter().next() else { return Ok(None) };
+        let deletions = postcard::from_bytes(&value)
+            .map_err(|_| StorageError::Corrupt("a queued deletion is malformed".into()))?;
+        Ok(Some((key, deletions)))
+    }
+
+    /// Deletes consecutive locations of one column family, whose deletion was committed at `at_ms`.
+    fn delete(&self, entries: &[Entry], at_ms: u64) -> Result<(), ScanError> {
         let (first, last) = (&entries[0], &entries[entries.len() - 1]);
         let mut dead = BTreeMap::new();
         for entry in entries {
@@ -217,7 +242,7 @@ impl Cleaner<'_> {
             } else {
                 batch.delete_range_cf(family, &first.key[..], &reader::successor(&last.key)[..]);
             }
-            Ok(self.shared.segments.write_dead(database, batch, dead)?)
+            Ok(self.shared.segments.write_dead(database, batch, dead, at_ms)?)
         })?)
     }
 
@@ -314,8 +339,8 @@ impl Cleaner<'_> {
     /// Points the locations to the copies in `segment`. A copy counts as dead until that has happened, so that the
     /// counters are right if a checkpoint falls between two writes.
     fn relocate(&self, segment: u32, written: Written, moves: &[Move<'_>]) -> Result<(), StorageError> {
-        let table = &self.shared.segments;
-        self.shared.write(|database| Ok(table.insert_unused(database, segment, written)?))?;
+        let (table, now_ms) = (&self.shared.segments, self.shared.now_ms());
+        self.shared.write(|database| Ok(table.insert_unused(database, segment, written, now_ms)?))?;
         for page in moves.chunks(LOCATIONS_PER_WRITE) {
             self.shared.write(|database| {
                 let (mut batch, mut dead) = (WriteBatch::new(), BTreeMap::new());
@@ -328,7 +353,7 @@ impl Cleaner<'_> {
                     *dead.entry(old.location.segment).or_default() += old.bytes().cast_signed();
                     *dead.entry(segment).or_default() -= new.bytes().cast_signed();
                 }
-                Ok(table.write_dead(database, batch, dead)?)
+                Ok(table.write_dead(database, batch, dead, now_ms)?)
             })?;
         }
         Ok(())

@@ -14,7 +14,7 @@ use trunkline_ports::ColumnFamily;
 use trunkline_ports::storage::{AccessPattern, Change};
 use trunkline_types::hash64;
 
-use super::segments::{self, DELETIONS, Deletion, SegmentTable, Written, handle, is_log, tag};
+use super::segments::{self, DELETIONS, Deletion, Deletions, SegmentTable, Written, handle, is_log, tag};
 use crate::error::OpenError;
 use crate::segment::{Entry, GAP_BYTES_MAX, Payload, SegmentFolder, SegmentWriter, is_damage};
 
@@ -85,7 +85,7 @@ impl Log {
         let mut log = Self { folder, file, tail };
         // As in RocksDB's own log, the first write marks the database as created.
         if log.last_frame() == 0 {
-            log.commit(database, &table, WriteBatch::new(), &[])
+            log.commit(database, &table, WriteBatch::new(), &[], 0)
                 .map_err(|error| io_error(io::Error::other(error)))?;
         }
         Ok((log, table))
@@ -108,13 +108,15 @@ impl Log {
         if is_full { self.seal(database, table, self.tail.segment) } else { Ok(()) }
     }
 
-    /// Makes `rows` and the changes of payloads durable, and then applies them to RocksDB.
+    /// Makes `rows` and the changes of payloads durable, and then applies them to RocksDB. `now_ms` is the wall-clock time
+    /// with which deletions are queued.
     pub(super) fn commit(
         &mut self,
         database: &DB,
         table: &SegmentTable,
         mut rows: WriteBatch,
         payload_changes: &[&Change],
+        now_ms: u64,
     ) -> Result<(), WriteError> {
         let (mut payloads, mut deletions) = (Vec::with_capacity(payload_changes.len()), Vec::new());
         for change in payload_changes {
@@ -136,6 +138,7 @@ impl Log {
         }
         let index = self.last_frame() + 1;
         if !deletions.is_empty() {
+            let deletions = Deletions { at_ms: now_ms, ranges: deletions };
             rows.put_cf(handle(database, DELETIONS), index.to_be_bytes(), segments::encode(&deletions));
         }
         payloads.sort_by(|a, b| (a.tag, &a.key).cmp(&(b.tag, &b.key)));

@@ -1,6 +1,7 @@
 //! A database's Prometheus metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -29,6 +30,8 @@ pub(super) struct Metrics {
     growth: Gauge<f64, AtomicU64>,
     /// NaN while it is unknown, and infinite if the disk is not filling up.
     time_left: Gauge<f64, AtomicU64>,
+    unerased_age: Gauge,
+    erasure_deadline: Gauge,
     pub(super) disk_reads: Counter,
     pub(super) memory_reads: Counter,
     pub(super) replays: Counter,
@@ -75,6 +78,8 @@ impl Default for Metrics {
             usable: Gauge::default(),
             growth: unknown(),
             time_left: unknown(),
+            unerased_age: Gauge::default(),
+            erasure_deadline: Gauge::default(),
             disk_reads: Counter::default(),
             memory_reads: Counter::default(),
             replays: Counter::default(),
@@ -115,6 +120,11 @@ impl Metrics {
         set(&self.segment_bytes, usage.file_bytes.as_u64());
         set(&self.live, usage.live_bytes.as_u64());
         set(&self.reclaimable, usage.reclaimable_bytes.as_u64());
+    }
+
+    pub(super) fn set_erasure(&self, unerased_age: Duration, deadline: Duration) {
+        set(&self.unerased_age, unerased_age.as_secs());
+        set(&self.erasure_deadline, deadline.as_secs());
     }
 
     /// Updates the gauges of RocksDB's table files.
@@ -196,6 +206,16 @@ impl Metrics {
             "Time until the disk is full at the current growth rate. +Inf means more than a year, and NaN that there is no estimate yet",
             self.time_left.clone(),
         );
+        for (name, help, gauge) in [
+            (
+                "unerased_age",
+                "Age of the oldest deleted data that may still be in the node's files, or 0 if there is none",
+                &self.unerased_age,
+            ),
+            ("erasure_deadline", "The setting `storage.erasure-deadline`", &self.erasure_deadline),
+        ] {
+            registry.register_with_unit(name, help, Unit::Seconds, gauge.clone());
+        }
         registry.register("disk_reads", "Database reads that needed disk access", self.disk_reads.clone());
         registry.register("memory_reads", "Database reads served from memory", self.memory_reads.clone());
         registry.register("replays", "Bulk reads of old rows", self.replays.clone());
@@ -246,8 +266,6 @@ fn set(gauge: &Gauge, value: u64) {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use prometheus_client::encoding::text::encode;
 
     use super::*;

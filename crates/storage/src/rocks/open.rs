@@ -18,7 +18,7 @@ use crate::segment::SegmentFolder;
 pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
 /// The format version of the database. Raise it when the previous version can no longer read the data.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 pub(super) fn has_payloads(families: &[ColumnFamily]) -> bool {
     families.iter().any(|family| family.has_payloads)
@@ -169,7 +169,7 @@ mod tests {
         assert!(matches!(error, OpenError::UnsupportedFormat { found: 7, known: FORMAT, .. }), "{error}");
         assert!(
             error.to_string().contains(
-                "has format 7, but this version reads only format 4; start the version that wrote it"
+                "has format 7, but this version reads only format 5; start the version that wrote it"
             )
         );
     }

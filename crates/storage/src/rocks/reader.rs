@@ -1,6 +1,7 @@
 //! The read path. A read runs inline if its data is in memory, and otherwise on a bounded pool of blocking
 //! threads.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -144,6 +145,9 @@ fn from_disk(
         // The cleaner may have moved the payloads and deleted their segment since the lookup.
         let earlier = std::mem::replace(&mut rows, shared.read(&lookup)?);
         if rows.starts_with(&earlier) {
+            // The error does not identify the corrupt payload.
+            let segments = BTreeSet::from_iter(locations.iter().map(|at| at.segment));
+            segments.into_iter().try_for_each(|segment| shared.mark_corrupt(segment))?;
             return Err(StorageError::Corrupt(error.to_string()));
         }
     }

@@ -1,8 +1,8 @@
 //! The table of a database's segments, with the live bytes of each.
 //!
 //! *Log segments* have even numbers, and are written by commits. *Sorted segments* have odd numbers, and are written
-//! by the cleaner. Each segment has two rows in RocksDB, so that the log and the cleaner never write the same row:
-//! [`Written`], and the number of its payload bytes that are dead.
+//! by the cleaner. Each segment has up to three rows in RocksDB, so that the log and the cleaner never write the same row:
+//! [`Written`], the number of its payload bytes that are dead, and the time since which it has had deleted data.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,21 @@ use tokio::time::Instant;
 use trunkline_ports::ColumnFamily;
 use trunkline_types::hash64;
 
-/// (segment, [`WRITTEN`] or [`DEAD`]) → the segment's counters.
+/// (segment, [`WRITTEN`], [`DEAD`] or [`UNERASED`]) → a part of the segment's state.
 pub(super) const SEGMENTS: ColumnFamily = ColumnFamily::new("storage-segments");
-/// Frame index → the [`Deletion`]s of that commit, until the cleaner has applied them.
+/// Frame index → the [`Deletions`] of that commit, until the cleaner has applied them.
 pub(super) const DELETIONS: ColumnFamily = ColumnFamily::new("storage-deletions");
 const WRITTEN: u8 = 0;
 const DEAD: u8 = 1;
+const UNERASED: u8 = 2;
+
+/// The deletions of payloads in one commit.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Deletions {
+    /// The wall-clock time of the commit in milliseconds. It is in the log, so a crash does not postpone the erasure.
+    pub(super) at_ms: u64,
+    pub(super) ranges: Vec<Deletion>,
+}
 
 /// A range of payloads to delete.
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,6 +60,8 @@ pub(super) struct Segment {
     /// The part of [`Written::payload_bytes`] that was deleted or moved. A payload that was replaced by a repair is
     /// not counted, so this is a lower bound.
     pub(super) dead_bytes: u64,
+    /// The wall-clock time in milliseconds since which the file has had a dead or corrupt payload.
+    pub(super) unerased_since_ms: Option<u64>,
     /// Some frames are unreadable, so the segment should be rewritten. Not persisted.
     pub(super) is_damaged: bool,
     /// Set if the segment has corrupt payloads, which the cleaner cannot move: when to try again, and the delay
@@ -80,6 +91,9 @@ impl SegmentTable {
                 match kind {
                     [WRITTEN] => postcard::from_bytes(&value).map(|written| segment.written = written).ok(),
                     [DEAD] => postcard::from_bytes(&value).map(|bytes| segment.dead_bytes = bytes).ok(),
+                    [UNERASED] => {
+                        postcard::from_bytes(&value).map(|ms| segment.unerased_since_ms = Some(ms)).ok()
+                    }
                     _ => None,
                 }
             });
@@ -114,27 +128,56 @@ impl SegmentTable {
         database: &DB,
         segment: u32,
         written: Written,
+        now_ms: u64,
     ) -> Result<(), rocksdb::Error> {
-        let mut batch = WriteBatch::new();
-        batch.put_cf(handle(database, SEGMENTS), key(segment, DEAD), encode(&written.payload_bytes));
-        self.lock()
-            .insert(segment, Segment { written, dead_bytes: written.payload_bytes, ..Segment::default() });
+        let (mut batch, dead_bytes) = (WriteBatch::new(), written.payload_bytes);
+        batch.put_cf(handle(database, SEGMENTS), key(segment, DEAD), encode(&dead_bytes));
+        batch.put_cf(handle(database, SEGMENTS), key(segment, UNERASED), encode(&now_ms));
+        let unused = Segment { written, dead_bytes, unerased_since_ms: Some(now_ms), ..Segment::default() };
+        self.lock().insert(segment, unused);
         self.write_appended(database, batch, segment, written)
     }
 
-    /// Writes `batch` together with the given changes of dead bytes.
+    /// Writes `batch` together with the given changes of dead bytes, which happened at `at_ms`.
     pub(super) fn write_dead(
         &self,
         database: &DB,
         mut batch: WriteBatch,
         changes: BTreeMap<u32, i64>,
+        at_ms: u64,
     ) -> Result<(), rocksdb::Error> {
         for (number, change) in changes {
             if let Some(segment) = self.lock().get_mut(&number) {
                 segment.dead_bytes = segment.dead_bytes.strict_add_signed(change);
                 batch.put_cf(handle(database, SEGMENTS), key(number, DEAD), encode(&segment.dead_bytes));
+                let since_ms = segment.unerased_since_ms.unwrap_or(at_ms).min(at_ms);
+                segment.unerased_since_ms = (segment.dead_bytes > 0).then_some(since_ms);
+                if segment.dead_bytes > 0 {
+                    batch.put_cf(handle(database, SEGMENTS), key(number, UNERASED), encode(&since_ms));
+                } else {
+                    batch.delete_cf(handle(database, SEGMENTS), key(number, UNERASED));
+                }
             }
         }
+        write(database, batch)
+    }
+
+    /// Sets [`Segment::unerased_since_ms`], unless it is set or the segment has been removed. Any thread may call this.
+    pub(super) fn mark_unerased(
+        &self,
+        database: &DB,
+        number: u32,
+        now_ms: u64,
+    ) -> Result<(), rocksdb::Error> {
+        // The lock is held during the write, so that the row cannot follow the removal of the segment.
+        let mut segments = self.lock();
+        let Some(segment) = segments.get_mut(&number).filter(|segment| segment.unerased_since_ms.is_none())
+        else {
+            return Ok(());
+        };
+        segment.unerased_since_ms = Some(now_ms);
+        let mut batch = WriteBatch::new();
+        batch.put_cf(handle(database, SEGMENTS), key(number, UNERASED), encode(&now_ms));
         write(database, batch)
     }
 
@@ -142,7 +185,7 @@ impl SegmentTable {
     pub(super) fn remove(&self, database: &DB, segment: u32) -> Result<(), rocksdb::Error> {
         self.lock().remove(&segment);
         let mut batch = WriteBatch::new();
-        for kind in [WRITTEN, DEAD] {
+        for kind in [WRITTEN, DEAD, UNERASED] {
             batch.delete_cf(handle(database, SEGMENTS), key(segment, kind));
         }
         write(database, batch)

@@ -13,6 +13,7 @@ use trunkline_rpc::Process;
 use trunkline_types::limits::STORAGE_QUEUE_BYTES_MAX;
 
 use super::disk_space::{CHECK_INTERVAL, DiskSpace, DiskUsage};
+use super::erasure::Erasure;
 use super::integrity::Integrity;
 use super::log::{Log, WriteError};
 use super::metrics::Metrics;
@@ -87,6 +88,7 @@ pub(super) struct Shared {
     ballast: Option<Ballast>,
     /// Asks the cleaner to rewrite every segment that has a noticeable amount of garbage.
     pub(super) is_sweep_requested: AtomicBool,
+    pub(super) erasure: Erasure,
     pub(super) metrics: Metrics,
     /// Limits the concurrent disk reads.
     pub(super) reads: Arc<Semaphore>,
@@ -126,6 +128,7 @@ impl Shared {
             disk_space: DiskSpace::new(path, options.disk_reserve),
             ballast: integrity.as_ref().map(|integrity| Ballast::new(integrity.directory())),
             is_sweep_requested: AtomicBool::new(false),
+            erasure: Erasure::new(options.erasure_deadline),
             metrics: Metrics::default(),
             reads: permits(options.parallel_reads),
             replays: permits(options.parallel_replays),
@@ -163,6 +166,17 @@ impl Shared {
         self.write(|database| {
             self.log().as_mut().map_or(Ok(()), |log| log.seal(database, &self.segments, segment))
         })
+    }
+
+    /// Records that a segment has a corrupt payload. A repair writes a new copy and leaves this one behind, so it counts as
+    /// deleted data.
+    pub(super) fn mark_corrupt(&self, segment: u32) -> Result<(), StorageError> {
+        self.write(|database| Ok(self.segments.mark_unerased(database, segment, self.now_ms())?))
+    }
+
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
+    pub(super) fn now_ms(&self) -> u64 {
+        self.process.wall_clock_ms()
     }
 
     pub(super) fn segment_bytes(&self) -> u64 {

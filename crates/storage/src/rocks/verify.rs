@@ -100,6 +100,9 @@ fn verify_frames(
         Ok(frames.offset())
     });
     shared.folder.evict(segment, bytes.start, STEP_BYTES.into());
+    if !corrupt.is_empty() {
+        shared.mark_corrupt(segment)?;
+    }
     match read {
         Ok(offset) => return Ok((offset, locations::retain_live(shared, corrupt)?)),
         Err(error) if !is_damage(&error) => return Err(error.into()),

@@ -60,8 +60,10 @@ fn run(shared: &Shared, mut history: UsageHistory) {
     }
 }
 
-/// Runs the periodic checks: records the MANIFEST size, samples the disk usage and sizes the ballast.
+/// Runs the periodic checks: measures the age of deleted data, records the MANIFEST size, samples the disk usage and
+/// sizes the ballast.
 fn check_disk(shared: &Shared, history: &mut UsageHistory, at: Duration) {
+    shared.metrics.set_erasure(shared.erasure.age(shared.now_ms()), shared.erasure.deadline);
     if let Some(integrity) = &shared.integrity {
         integrity.record_manifest();
     }
@@ -100,7 +102,12 @@ fn write(shared: &Shared, database: &DB, jobs: &[WriteJob]) -> Result<(), WriteE
     let mut log = shared.log();
     if let Some(log) = log.as_mut() {
         log.seal_if_full(database, &shared.segments, shared.segment_bytes())?;
-        log.commit(database, &shared.segments, rows, &payload_changes)?;
+        let now_ms = shared.now_ms();
+        log.commit(database, &shared.segments, rows, &payload_changes, now_ms)?;
+        // The cleaner may be waiting for disk space, and would then not report these deletions.
+        if payload_changes.iter().any(|change| !matches!(change, Change::Put(..))) {
+            shared.erasure.add(now_ms);
+        }
     } else {
         let mut durable = WriteOptions::default();
         durable.set_sync(true);

@@ -71,11 +71,16 @@ pub(crate) async fn wait_for_space(path: &Path, live_records: u32) {
 
 /// Returns the value of the counter `storage_NAME_total`.
 pub(crate) fn counter(store: &RocksStorage, name: &str) -> u64 {
+    sample(store, &format!("{name}_total"))
+}
+
+/// Returns the value of the metric `storage_NAME`.
+pub(crate) fn sample(store: &RocksStorage, name: &str) -> u64 {
     let (mut registry, mut text) = (Registry::default(), String::new());
     store.register(&mut registry);
     encode(&mut text, &registry).unwrap();
-    let prefix = format!("storage_{name}_total ");
-    text.lines().find_map(|line| line.strip_prefix(&prefix)).expect("the counter exists").parse().unwrap()
+    let prefix = format!("storage_{name} ");
+    text.lines().find_map(|line| line.strip_prefix(&prefix)).expect("the metric exists").parse().unwrap()
 }
 
 #[tokio::test]

@@ -8,6 +8,8 @@ mod cleaner;
 #[cfg(test)]
 mod contract;
 #[cfg(test)]
+mod erasure;
+#[cfg(test)]
 mod files;
 #[cfg(test)]
 mod integrity;

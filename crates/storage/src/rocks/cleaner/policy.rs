@@ -1,5 +1,6 @@
 //! Decides which segments the cleaner rewrites. It is the greedy policy of log-structured file systems (Rosenblum and
-//! Ousterhout, SOSP '91): the emptiest segments go first, and only while there is too much garbage.
+//! Ousterhout, SOSP '91): the emptiest segments go first, and only while there is too much garbage. In addition, a
+//! segment is rewritten when its deleted data is due for erasure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,6 +9,7 @@ use trunkline_types::ByteSize;
 
 use crate::options::{Options, SEGMENT_SIZE_MIN};
 use crate::rocks::disk_space::{DiskUsage, SegmentUsage};
+use crate::rocks::erasure::has_passed;
 use crate::rocks::log::PAYLOADS_MAX;
 use crate::rocks::segments::{self, Segment};
 
@@ -29,6 +31,11 @@ const SWEEP_PERCENT: u64 = 1;
 const SEEKS_PER_MIB_MAX: u64 = 8;
 /// Small segments are merged once there are this many.
 const SMALL_SEGMENTS_MAX: usize = 8;
+/// A segment is due for erasure after the deadline divided by this number. Its other payloads often expire in that time,
+/// and then need no copy.
+const ERASURE_WAIT_DIVISOR: u32 = 2;
+/// All segments can be due at once. The cleaner must then rewrite them within the deadline divided by this number.
+const ERASURE_WORK_DIVISOR: u32 = 3;
 
 /// The state on which the decisions are based.
 #[derive(Debug)]
@@ -39,6 +46,8 @@ pub(super) struct Policy<'a> {
     pub(super) options: &'a Options,
     pub(super) disk: Option<DiskUsage>,
     pub(super) now: Instant,
+    /// The wall-clock time in milliseconds.
+    pub(super) now_ms: u64,
 }
 
 impl Policy<'_> {
@@ -50,12 +59,21 @@ impl Policy<'_> {
         by_store.min(by_disk).clamp(SEGMENT_SIZE_MIN.as_u64(), self.options.segment_size.as_u64())
     }
 
+    /// Returns the bytes per second that a rewrite may read and write. It exceeds the limit if erasure requires that.
+    pub(super) fn rate(&self) -> u64 {
+        let limit = self.options.reclaim_rate_limit.as_u64();
+        if self.due_for_erasure().is_empty() {
+            return limit;
+        }
+        let seconds = (self.options.erasure_deadline / ERASURE_WORK_DIVISOR).as_secs().max(1);
+        // Each byte is read and written.
+        limit.max(2 * self.file_bytes() / seconds)
+    }
+
     pub(super) fn usage(&self) -> SegmentUsage {
         SegmentUsage {
             files: self.segments.len() as u64,
-            file_bytes: ByteSize(
-                self.segments.values().map(|segment| u64::from(segment.written.bytes)).sum(),
-            ),
+            file_bytes: ByteSize(self.file_bytes()),
             live_bytes: ByteSize(self.live_bytes()),
             reclaimable_bytes: ByteSize(self.excess().max(self.swept().map(|(.., garbage)| garbage).sum())),
         }
@@ -84,7 +102,9 @@ impl Policy<'_> {
         let sealed = || self.candidates().filter(|(number, ..)| Some(*number) != active);
         // Half of the free space is left to commits.
         let space = self.disk.map_or(u64::MAX, |disk| disk.free / 2);
-        let mut wanted = self.emptiest(space);
+        let (emptiest, due) = (self.emptiest(space), self.due_for_erasure());
+        let mut wanted =
+            if self.is_nearly_full() { [emptiest, due].concat() } else { [due, emptiest].concat() };
         wanted.extend(self.swept().map(|(number, ..)| number));
         wanted.extend(sealed().filter(|(_, segment, _)| segment.is_damaged).map(|(number, ..)| number));
         // The payloads of a small store are in the page cache, where their order does not matter.
@@ -127,6 +147,16 @@ impl Policy<'_> {
         victims
     }
 
+    /// Returns the segments that must be rewritten to meet the erasure deadline, starting with the oldest deletion.
+    fn due_for_erasure(&self) -> Vec<u32> {
+        let wait = self.options.erasure_deadline / ERASURE_WAIT_DIVISOR;
+        let unerased =
+            self.candidates().filter_map(|(number, segment, _)| Some((segment.unerased_since_ms?, number)));
+        let due: BTreeSet<_> =
+            unerased.filter(|(since_ms, _)| has_passed(wait, *since_ms, self.now_ms)).collect();
+        due.into_iter().map(|(_, number)| number).collect()
+    }
+
     /// Returns the segments with the highest share of garbage, as many as it takes to remove the excess.
     fn emptiest(&self, live_bytes_max: u64) -> Vec<u32> {
         let mut excess = self.excess();
@@ -148,7 +178,7 @@ impl Policy<'_> {
         let percent = |percent: u64| self.live_bytes() / 100 * percent;
         let dead: u64 = self.candidates().map(|(_, segment, _)| segment.dead_bytes).sum();
         let garbage: u64 = self.candidates().map(|(.., garbage)| garbage).sum();
-        if self.disk.is_some_and(|disk| disk.above_reserve < disk.reserve) {
+        if self.is_nearly_full() {
             return garbage.saturating_sub(percent(NEARLY_FULL_PERCENT).max(DEAD_BYTES_MIN));
         }
         let excess_dead = dead.saturating_sub(percent(DEAD_PERCENT).max(DEAD_BYTES_MIN));
@@ -172,6 +202,14 @@ impl Policy<'_> {
         self.candidates().filter(|(number, ..)| self.sweep.contains(number))
     }
 
+    fn is_nearly_full(&self) -> bool {
+        self.disk.is_some_and(|disk| disk.above_reserve < disk.reserve)
+    }
+
+    fn file_bytes(&self) -> u64 {
+        self.segments.values().map(|segment| u64::from(segment.written.bytes)).sum()
+    }
+
     fn live_bytes(&self) -> u64 {
         self.segments.values().map(Segment::live_bytes).sum()
     }
@@ -185,6 +223,13 @@ mod tests {
     use crate::rocks::segments::Written;
 
     const ROOMY: DiskUsage = DiskUsage { used: 0, free: 1 << 40, reserve: 1 << 30, above_reserve: 1 << 39 };
+    const HOUR_MS: u64 = 3_600_000;
+    const NOW_MS: u64 = 1_000 * HOUR_MS;
+
+    /// Returns a segment of 16 MiB with one dead byte, which was deleted at `since_ms`.
+    fn unerased(since_ms: u64) -> Segment {
+        Segment { dead_bytes: 1, unerased_since_ms: Some(since_ms), ..segment(16, 0) }
+    }
 
     fn segment(mib: u32, dead_mib: u64) -> Segment {
         let written = Written { bytes: mib << 20, payload_bytes: u64::from(mib) << 20, ..Written::default() };
@@ -203,6 +248,7 @@ mod tests {
             options: &Options::default(),
             disk: Some(disk),
             now: Instant::now(),
+            now_ms: NOW_MS,
         }
         .victims(is_quiet)
     }
@@ -224,6 +270,7 @@ mod tests {
             options: &options,
             disk: Some(ROOMY),
             now: Instant::now(),
+            now_ms: NOW_MS,
         };
         assert_eq!(idle.victims(false), [0; 0]);
         let sweep = idle.worth_sweeping();
@@ -232,6 +279,44 @@ mod tests {
             (sweeping.victims(false), sweeping.usage().reclaimable_bytes),
             (vec![2], ByteSize(12 * MIB))
         );
+    }
+
+    #[test]
+    fn segment_is_due_after_half_of_the_deadline_or_if_the_clock_was_set_back() {
+        for (since_ms, is_due) in [
+            (NOW_MS, false),
+            (NOW_MS - 83 * HOUR_MS, false),
+            (NOW_MS - 84 * HOUR_MS, true),
+            (NOW_MS + 1, true),
+        ] {
+            assert_eq!(victims(&table([unerased(since_ms)]), ROOMY, false) == [0], is_due, "{since_ms}");
+        }
+    }
+
+    #[test]
+    fn oldest_deletion_goes_first_unless_disk_is_nearly_full() {
+        let segments = table([segment(16, 15), unerased(2), unerased(1)]);
+        assert_eq!(victims(&segments, ROOMY, false), [4]);
+        assert_eq!(victims(&segments, DiskUsage { above_reserve: 0, ..ROOMY }, false), [0]);
+    }
+
+    #[test]
+    fn rate_exceeds_the_limit_only_for_erasure() {
+        let rate = |since_ms, deadline_seconds| {
+            Policy {
+                segments: &table([unerased(since_ms); 100]),
+                sweep: &BTreeSet::new(),
+                options: &Options {
+                    erasure_deadline: Duration::from_secs(deadline_seconds),
+                    ..Options::default()
+                },
+                disk: None,
+                now: Instant::now(),
+                now_ms: NOW_MS,
+            }
+            .rate()
+        };
+        assert_eq!([rate(NOW_MS, 30), rate(0, 30), rate(0, 3_600)], [32 * MIB, 320 * MIB, 32 * MIB]);
     }
 
     #[test]
@@ -282,6 +367,7 @@ mod tests {
                 options: &options,
                 disk,
                 now,
+                now_ms: NOW_MS,
             }
             .segment_bytes()
         };
