@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, watch};
@@ -45,6 +46,9 @@ const PERMIT_BYTES: usize = 256;
 /// Maximum number of entries that a voter may lag and still count as caught up. It receives them before it
 /// takes over.
 const LAG_ENTRIES_MAX: u64 = 64;
+/// The pause after each step of [`Member::purge_log`]. Followers normally receive the entries in this time, so they need
+/// no snapshot.
+const PURGE_STEP_PAUSE: Duration = Duration::from_millis(500);
 
 /// Resources that all group members of a node share.
 #[derive(Clone)]
@@ -352,6 +356,27 @@ impl Member {
 
     pub(crate) fn snapshots(&self) -> &SnapshotStore {
         &self.snapshots
+    }
+
+    /// Replaces the entries that are applied by now with a snapshot, and resolves when their deletion is queued. Never
+    /// resolves if the group stops before that.
+    pub(crate) async fn purge_log(&self) {
+        let (applied, metrics) = (*self.applied.borrow(), self.raft.data_metrics());
+        if applied == 0 {
+            return;
+        }
+        let purged = || metrics.borrow_watched().purged.map_or(0, |last| last.index());
+        let snapshot = || metrics.borrow_watched().snapshot.map_or(0, |last| last.index());
+        // openraft ignores a trigger while it builds a snapshot, and postpones a purge while it sends the entries.
+        loop {
+            let _stopped = self.raft.trigger().snapshot().await;
+            tokio::time::sleep(PURGE_STEP_PAUSE).await;
+            let _stopped = self.raft.trigger().purge_log(snapshot()).await;
+            tokio::time::sleep(PURGE_STEP_PAUSE).await;
+            if purged() >= applied {
+                return;
+            }
+        }
     }
 
     /// Returns the ID of this voter's last durable entry.

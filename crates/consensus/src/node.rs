@@ -162,6 +162,14 @@ impl RaftNode {
         self.members.all().into_iter().map(|member| (member.id(), member.stats())).collect()
     }
 
+    /// Deletes the applied entries and the earlier snapshots of all groups, so that the storage has only their current
+    /// state. Resolves when that is durable. A voter that lacks one of these entries then needs a snapshot.
+    pub async fn purge_logs(&self) {
+        let members = self.members.all();
+        join_all(members.iter().map(|member| member.purge_log())).await;
+        self.shared.0.writer.write(Batch::new()).await;
+    }
+
     /// Returns a handle to every group that runs on this node.
     pub fn groups(&self) -> Vec<Arc<dyn Group>> {
         self.members.all().into_iter().map(|member| Arc::new(GroupHandle(member)) as Arc<dyn Group>).collect()

@@ -286,6 +286,34 @@ async fn lagging_voter_receives_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn logs_are_purged_while_a_voter_is_down() {
+    let [log, ..] = trunkline_consensus::COLUMN_FAMILIES;
+    let mut cluster = Cluster::new(three_datacenters(), no_balancing());
+    let mut voters = cluster.start_all().await;
+    let leader_index = leader(&voters).await;
+    let down = voters.remove((leader_index + 1) % 3);
+    propose(&down, 0).await;
+    down.node.process.crash();
+    let last = propose(&voters[0], 1).await;
+    converge(&[&voters[0], &voters[1]], last).await;
+    for voter in &voters {
+        assert!(!cluster.disks[&voter.id].is_empty(log));
+        // The second call finds no new entry.
+        for _ in 0..2 {
+            tokio::time::timeout_at(within(30_000), voter.consensus.purge_logs())
+                .await
+                .expect("the purge ends");
+        }
+        assert!(cluster.disks[&voter.id].is_empty(log));
+    }
+    voters.iter().for_each(|voter| voter.node.process.crash());
+    let restarted = cluster.start_all().await;
+    let last = propose(&restarted[0], 2).await;
+    let entries = converge(&[&restarted[0], &restarted[1], &restarted[2]], last).await;
+    assert_eq!(Vec::from_iter(entries.into_values().map(Bytes::from)), [0, 1, 2].map(entry));
+}
+
+#[tokio::test(start_paused = true)]
 async fn entries_survive_crash_of_all_voters() {
     let options = Options {
         snapshot_entries: 30,

@@ -59,8 +59,14 @@ impl ServiceDeps<'_> {
             }
             Role::SubscriptionPosition => {
                 let (consensus, raft) = self.consensus().await?;
-                let started = trunkline_subscription_position::start(ctx, consensus, self.registry);
-                with_raft(raft, started.await?)
+                let service =
+                    trunkline_subscription_position::start(ctx, consensus.clone(), self.registry).await?;
+                // The error text of a nack may quote its message. No other Raft group stores any part of a message.
+                let storage = self.storage()?;
+                self.ctx.process.spawn("erasure", async move {
+                    storage.keep_erasing_rows(|| consensus.purge_logs()).await;
+                });
+                with_raft(raft, service)
             }
             Role::MessageId => return self.start_message_id().await,
             Role::Probe => return self.start_probe().await,
