@@ -153,7 +153,8 @@ impl<'a> Compactor<'a> {
             partition.context.budget.run(Estimate::scan(&snapshot, plan, compacted_below)).await?;
         drop((turn, snapshot, index));
         estimate.add_expired(unused);
-        estimate.is_required |= is_oversized;
+        // Unused copies count as overdue once all messages that the previous compaction covers are.
+        estimate.is_required |= is_oversized || (unused > 0 && plan.overdue_below >= compacted_below.0);
         let (took, is_due) = (started.elapsed(), estimate.is_due(now.is_idle));
         self.scan_took = took;
         partition.set_due(is_due);

@@ -72,6 +72,7 @@ impl Trigger {
         let has_changed = new_ids > 0 || plan.earliest > old.earliest || estimate.has_ttls;
         self.has_grown(now)
             || plan.overdue_below > old.overdue_below
+            || (plan.earliest > old.earliest && plan.overdue_below > plan.earliest)
             || plan.tombstones_below > old.tombstones_below
             || (now.is_idle && (!observed.is_idle || new_ids > estimate.entries / 100))
             || (has_changed && now.at >= observed.at + RESCAN_AFTER)
