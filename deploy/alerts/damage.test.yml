@@ -88,3 +88,24 @@ tests:
             exp_annotations:
               summary: nyc-store-1 has not verified its data in time
               runbook: docs/operations/alerts.md#trunklinescruboverdue
+
+  - name: erasure may take five sixths of its deadline
+    interval: 1m
+    input_series:
+      - series: trunkline_storage_unerased_age_seconds{node="nyc-store-1"}
+        values: 550000+60x30
+      - series: trunkline_storage_erasure_deadline_seconds{node="nyc-store-1"}
+        values: 604800x30
+      - series: trunkline_storage_unerased_age_seconds{node="nyc-store-2"}
+        values: 504000+60x30
+      - series: trunkline_storage_erasure_deadline_seconds{node="nyc-store-2"}
+        values: 604800x30
+    alert_rule_test:
+      - { eval_time: 10m, alertname: TrunklineErasureLate }
+      - eval_time: 20m
+        alertname: TrunklineErasureLate
+        exp_alerts:
+          - exp_labels: { severity: ticket, node: nyc-store-1 }
+            exp_annotations:
+              summary: nyc-store-1 is late in erasing deleted data
+              runbook: docs/operations/alerts.md#trunklineerasurelate

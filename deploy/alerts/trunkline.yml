@@ -376,6 +376,15 @@ groups:
         annotations:
           summary: "{{ $labels.node }} has not verified its data in time"
           runbook: docs/operations/alerts.md#trunklinescruboverdue
+      # A healthy store finishes within five sixths of the deadline.
+      - alert: TrunklineErasureLate
+        expr: >-
+          trunkline_storage_unerased_age_seconds > 0.9 * trunkline_storage_erasure_deadline_seconds
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} is late in erasing deleted data"
+          runbook: docs/operations/alerts.md#trunklineerasurelate
       # A store rejects new generated producer IDs from half of its limit.
       - alert: TrunklineProducersFull
         expr: >-

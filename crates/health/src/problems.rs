@@ -45,6 +45,7 @@ pub(crate) fn find(response: &StatusResponse, map: &ClusterMap, polls: &[PollSto
     problems.extend(cluster.nodes());
     problems.extend(cluster.running().filter_map(damage));
     problems.extend(cluster.running().filter_map(stranded));
+    problems.extend(cluster.erasure());
     problems.extend([cluster.producer_tables(), cluster.producer_quotas()].into_iter().flatten());
     for datacenter in map.datacenters.iter().filter(|datacenter| cluster.is_reachable(&datacenter.name.0)) {
         problems.extend(cluster.buckets_without_store(datacenter));
@@ -449,6 +450,22 @@ impl<'a> Cluster<'a> {
         let next_step = "Their new clients push without deduplication. Restart producers less often, or raise the \
                          quota with `trunkline quota set --principal NAME --producers COUNT`.";
         (!names.is_empty()).then(|| problem(Notice, "producer_quota_full", summary, next_step))
+    }
+
+    fn erasure(&self) -> Option<Problem> {
+        let names = self.names_where(|status| {
+            let age = status.stats.get("storage_unerased_age_seconds");
+            age.zip(status.stats.get("storage_erasure_deadline_seconds"))
+                .is_some_and(|(age, deadline)| age > deadline)
+        });
+        let summary = format!(
+            "{} {} missed the deadline for erasing deleted data",
+            list(&names),
+            inflect(&names, "has", "have")
+        );
+        let next_step = "Wait if a node has just returned. Otherwise, check for a full disk or corrupt data \
+                         (docs/operations/erasure.md).";
+        (!names.is_empty()).then(|| problem(Warning, "erasure_overdue", summary, next_step))
     }
 
     fn versions(&self) -> Option<Problem> {

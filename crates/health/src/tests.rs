@@ -407,6 +407,18 @@ fn stranded_buckets_are_reported() {
 }
 
 #[test]
+fn missed_erasure_deadline_is_reported() {
+    let stats = |age: f64| {
+        [("unerased_age", age), ("erasure_deadline", 60.0)]
+            .map(|(name, value)| (format!("storage_{name}_seconds"), value))
+    };
+    Fixture::seen_from("nyc")
+        .edit("nyc-message-store-1", |status| status.stats.extend(stats(60.0)))
+        .edit("sea-message-store-1", |status| status.stats.extend(stats(61.0)))
+        .assert_problems(&["Warning: sea-message-store-1 has missed the deadline for erasing deleted data"]);
+}
+
+#[test]
 fn full_producer_tables_and_quotas_are_reported() {
     let store = Some(StoreStatus { producers: 600_000, ..StoreStatus::default() });
     Fixture::seen_from("nyc")
