@@ -5,7 +5,7 @@
 //! code is in the shipped binary.
 //!
 //! - `tamper`: intercepts and modifies a node's requests and responses.
-//! - `lying_disk`, `full_disk`, `short_scrub`: storage bugs.
+//! - `lying_disk`, `full_disk`, `short_scrub`, `kept_chunks`: storage bugs.
 //! - `sessions`, `destroyed_disks`: bugs in handling the stores' reports.
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
@@ -33,6 +33,7 @@ mod early_commit;
 mod entries;
 mod full_disk;
 mod kafka;
+mod kept_chunks;
 mod leases;
 mod lying_disk;
 mod partitions;
@@ -176,6 +177,8 @@ crate::named_enum! {
         IndexCopiedFromTheStart = "copy the whole index after an absence",
         /// A scrubbing pass ends after its first page, so most data is never verified.
         ScrubEndsEarly = "end a scrubbing pass after its first page",
+        /// A store deletes the record of a large message, but not its chunks.
+        ChunksKept = "keep the chunks of a deleted large payload",
         /// A restored message gets the topic's next ID, even if that is not its original ID.
         RestoreIgnoresOriginalIds = "restore a message under any ID",
         /// A restored message has the commit time of the restore.
@@ -430,6 +433,7 @@ impl PortHooks for MutantHooks {
                 self.full.storage(identity.node, storage)
             }
             Mutant::ScrubEndsEarly => Arc::new(short_scrub::DropsCursor(storage)),
+            Mutant::ChunksKept => Arc::new(kept_chunks::KeepsChunks(storage)),
             Mutant::DroppedIndexKept | Mutant::SpaceNotReclaimed if identity.role == Role::MessageStore => {
                 let ctx = lock(&self.contexts)[&identity.node].clone();
                 Arc::new(resize::KeepsDroppedBuckets { inner: storage, ctx, mutant: self.mutant })

@@ -132,6 +132,13 @@ pub(crate) const COMMITS_ARE_FINAL: Invariant = Invariant {
     name: "commits are final",
     description: "An applied Raft entry is durable on a quorum, keeps its index, and is covered by every later linearizable read. A proposal gets its own result.",
 };
+/// Checked by [`crate::run`] when it inspects the final disks. The simulated disk has no files, so the conformance tests
+/// check that the storage erases the deleted rows in time.
+pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = Invariant {
+    id: "G24",
+    name: "deletions reach the storage",
+    description: "Once the faults have ended, no store keeps a batch of a deleted topic, or a large payload without its record.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -196,6 +203,7 @@ pub fn is_violation(finding: &str) -> bool {
         &PARTITIONS_ARE_CONSISTENT,
         &KAFKA_RECORDS_HOLD,
         &KEYS_ARE_CURRENT,
+        &DELETIONS_REACH_THE_STORAGE,
         &COMMITS_ARE_FINAL,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))

@@ -28,7 +28,7 @@ pub use access::{AccessCall, AccessHistory, Decision, Tenant};
 pub use compaction::KeyWrite;
 pub use consumer_group::{Commit, CommitOutcome, ConsumerGroupHistory, GenerationSeen, OffsetRead};
 pub use deletions::{Deletion, Deletions, TopicUse};
-pub use disks::{Copies, Disks, StoreIndex, leftovers};
+pub use disks::{Copies, Disks, StoreIndex, deleted_data, leftovers};
 pub use ephemeral::{EphemeralPush, EphemeralRetry, EphemeralTopics};
 pub use placements::{Changes, Deployment, MissingCopies, Period, Redundancy};
 pub use record::{

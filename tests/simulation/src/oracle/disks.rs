@@ -14,7 +14,7 @@ use trunkline_ports::{ColumnFamily, ScanLimit, Storage as _};
 use trunkline_testkit::MemoryStorage;
 use trunkline_wire::internal::{ChunkedPayload, SelectedBatch, StoredBatch};
 
-pub use self::leftovers::leftovers;
+pub use self::leftovers::{deleted_data, leftovers};
 use super::number_of;
 use super::record::MessageNumber;
 

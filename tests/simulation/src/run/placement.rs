@@ -8,7 +8,8 @@ use trunkline_placement::{is_moving, replicas, voters};
 use trunkline_types::{Bucket, ClusterMap, Node, Phase, Role};
 
 use super::Run;
-use crate::oracle::{Copies, MessageNumber, MissingCopies, RunRecord, leftovers};
+use crate::check::DELETIONS_REACH_THE_STORAGE;
+use crate::oracle::{Copies, MessageNumber, MissingCopies, RunRecord, Violation, deleted_data, leftovers};
 
 /// Time limit for the stores to copy what they lack and delete what they have dropped, after everything is ordered.
 const TIDY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -110,7 +111,8 @@ impl Run {
             .collect()
     }
 
-    /// Waits until the disks and the Raft groups match the map, and records the differences that remain at the timeout.
+    /// Waits until the disks and the Raft groups match the map and have no deleted messages. Records the differences that
+    /// remain at the timeout.
     pub(super) async fn inspect_final_placement(&self) {
         let until = Instant::now() + TIDY_TIMEOUT;
         loop {
@@ -119,14 +121,19 @@ impl Run {
             let missing = self
                 .oracle
                 .with(|record| self.missing_copies(record, &map, &copies, Duration::MAX, |_| true));
-            let mut found = self.wrong_memberships(&map);
+            let (mut found, mut deleted) = (self.wrong_memberships(&map), Vec::new());
             for store in map.nodes_of(Role::MessageStore) {
                 found.extend(self.leftovers_of(&map, store).await);
+                let disk = self.cluster().disk(&store.name).reopen();
+                deleted.extend(deleted_data(store, &disk).await);
             }
-            if (missing.is_empty() && found.is_empty()) || Instant::now() >= until {
+            if (missing.is_empty() && found.is_empty() && deleted.is_empty()) || Instant::now() >= until {
+                let violation =
+                    |description| Violation { invariant: DELETIONS_REACH_THE_STORAGE, description };
                 return self.oracle.with(|record| {
                     record.changes.missing.extend(missing);
                     record.changes.leftovers = found;
+                    record.violations.extend(deleted.into_iter().map(violation));
                 });
             }
             sleep(POLL_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! Finds what a store's disk still has from earlier placements. The formats must match
+//! Finds what a store's disk still has from earlier placements and deleted messages. The formats must match
 //! `services/message-store/src/disk/keys.rs`.
 
 use std::collections::BTreeSet;
@@ -9,7 +9,7 @@ use trunkline_testkit::MemoryStorage;
 use trunkline_types::{Bucket, ClusterMap, Node, NodeId, TopicId};
 use trunkline_wire::internal::StoredBatch;
 
-use super::{PAYLOADS, RECORDS, all_rows};
+use super::{CHUNKS, PAYLOADS, RECORDS, all_rows};
 
 /// The column families whose keys start with a topic ID.
 const BY_TOPIC: [&str; 13] = [
@@ -30,6 +30,25 @@ const BY_TOPIC: [&str; 13] = [
 /// The column families whose keys start with a log number.
 const BY_LOG: [&str; 5] = [RECORDS, PAYLOADS, "runs", "orders", "voids"];
 const LOGS: &str = "logs";
+/// The row of `topics` for a deleted topic whose messages the store has purged.
+const PURGED_TOPIC: &[u8] = &[0, 0, 1, 0, 1, 0];
+
+/// Describes the contents of deleted messages that `store` has not deleted from its storage (G24).
+pub async fn deleted_data(store: &Node, disk: &MemoryStorage) -> Vec<String> {
+    let (topics, records) = (all_rows(disk, "topics").await, all_rows(disk, RECORDS).await);
+    let purged = topics.iter().filter(|(_, row)| row[..] == *PURGED_TOPIC);
+    let purged: BTreeSet<u64> =
+        purged.filter_map(|(key, _)| key.first_chunk().copied().map(u64::from_be_bytes)).collect();
+    let batches = records.into_iter().filter_map(|(_, row)| StoredBatch::decode(row).ok());
+    let batches = batches.filter(|batch| purged.contains(&batch.topic_id)).count();
+    // A row of `payloads` and the key of a chunk both start with the payload's number.
+    let (payloads, chunks) = (all_rows(disk, PAYLOADS).await, all_rows(disk, CHUNKS).await);
+    let linked: BTreeSet<_> = payloads.iter().map(|(_, row)| row.get(..8)).collect();
+    let chunks = chunks.iter().filter(|(key, _)| !linked.contains(&key.get(..8))).count();
+    let counts = [(batches, "batches of deleted topics"), (chunks, "chunks without a record")];
+    let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+    counts.map(|(count, kind)| format!("{} has {count} {kind}", store.name)).collect()
+}
 
 /// Describes the rows of `store` that must not exist under the stable `map`: those of buckets that the store does not
 /// replicate, and open logs whose origin no longer replicates their bucket.
