@@ -101,7 +101,7 @@ pub(super) fn compute<'a>(
     }
 }
 
-/// Checks the share of a disk's time that sequential transfers take: writing, sorting, cleaning and scrubbing.
+/// Checks the share of a disk's time that sequential transfers take: writing, sorting, cleaning, erasure and scrubbing.
 fn background_work(
     inputs: &Inputs,
     measured: &Measured,
@@ -115,7 +115,10 @@ fn background_work(
     sheet.note("a payload is written to a log segment, and copied by sorting and by cleaning");
     let scrubbed =
         sheet.step("scrub reads per store", Unit::BytesPerSecond, fullest / &design.scrub_interval);
-    let transferred = records * &inputs.load.message_size * (written + copied) + scrubbed;
+    let erased = fullest * Term::number(6.0) / &design.erasure_deadline;
+    let erased = sheet.step("erasure transfers per store", Unit::BytesPerSecond, erased);
+    sheet.note("at most: all data is read and written in a third of the deadline");
+    let transferred = records * &inputs.load.message_size * (written + copied) + scrubbed + erased;
     let left = Term::number(1.0) - &design.reads;
     sheet.at_most(
         "disk time for writes and scrubbing",

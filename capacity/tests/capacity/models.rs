@@ -81,6 +81,8 @@ fn trunkline_model_checks_additional_limits() {
         ("fullest store", "3.39 TB ≤ 3.4 TB"),
         // 1.2 + 2 × 1.1
         ("write amplification", "3.4"),
+        // 3.39 TB × 6 ÷ 7 days
+        ("erasure transfers per store", "33.6 MB/s"),
         // 256 MiB ÷ 1,119 logs = 240 kB, in 10 ms + 1.6 ms
         ("replay throughput per store", "20.7 MB/s"),
         // 3.39 TB ÷ (150 MB/s ÷ 1.2 × 50 %)
