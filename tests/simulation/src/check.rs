@@ -144,6 +144,13 @@ pub(crate) const UPGRADES_ARE_SAFE: Invariant = Invariant {
     name: "upgrades are safe",
     description: "A node can be rolled back until finalizing begins. Once a feature version is active, no store or voter starts without it, and no pop server without it receives messages.",
 };
+/// Checked by [`crate::run`] when it inspects the final disks. The simulated disk has no files, so the conformance tests
+/// check that the storage erases the deleted rows in time.
+pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = Invariant {
+    id: "G24",
+    name: "deletions reach the storage",
+    description: "Once the faults have ended, no store keeps a batch of a deleted topic, or a large payload without its record.",
+};
 const INCREMENTAL_CATCH_UP: Invariant = Invariant {
     id: "G7",
     name: "catch-up is incremental",
@@ -211,6 +218,7 @@ pub fn is_violation(finding: &str) -> bool {
         &COMMITS_ARE_FINAL,
         &REVOCATIONS_HOLD,
         &UPGRADES_ARE_SAFE,
+        &DELETIONS_REACH_THE_STORAGE,
     ]);
     checked.any(|invariant| finding.starts_with(&invariant.to_string()))
 }

@@ -17,8 +17,8 @@ use crate::segment::SegmentFolder;
 /// The column family for this crate's own keys. RocksDB always creates it, so callers cannot use the name.
 pub(crate) const DEFAULT_FAMILY: &str = "default";
 const FORMAT_KEY: &[u8] = b"format";
-/// The format version of the database. Raise it when the previous version can no longer read the data.
-const FORMAT: u32 = 4;
+/// The layout of the database. A change of the stored data gets a new feature version instead (ADR 6).
+const FORMAT: u32 = 5;
 
 pub(super) fn has_payloads(families: &[ColumnFamily]) -> bool {
     families.iter().any(|family| family.has_payloads)
@@ -169,7 +169,7 @@ mod tests {
         assert!(matches!(error, OpenError::UnsupportedFormat { found: 7, known: FORMAT, .. }), "{error}");
         assert!(
             error.to_string().contains(
-                "has format 7, but this version reads only format 4; start the version that wrote it"
+                "has format 7, but this version reads only format 5; start the version that wrote it"
             )
         );
     }
