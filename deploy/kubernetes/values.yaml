@@ -108,6 +108,10 @@ backup:
   alertAfter: 48h
   # A Secret with environment variables: TRUNKLINE_TOKEN, and the credentials of the object store.
   secretName: backup
+  # A Secret whose entry `key` is the output of `age-keygen`. Set it to "" for backups that are not encrypted.
+  keySecretName: backup-key
+  # Further public keys (age1…) that can restore the backups. Changing the keys needs a new `url`.
+  recipients: []
   # NetworkPolicy egress rules that allow connections to the object store.
   egress: [{ ports: [{ port: 443 }] }]
   cpu: 1

@@ -23,7 +23,7 @@ OPTIONS = """
 loadBalancers: { nodes: true, annotations: { example.com/internal: "true" } }
 monitoring: { enabled: true, labels: { release: prometheus } }
 certManager: { enabled: true }
-backup: { url: "s3://bucket/prefix" }
+backup: { url: "s3://bucket/prefix", recipients: [age1x] }
 webhooks: { allow: ["public:443"] }
 image: { pullSecrets: [{ name: registry }] }
 network: { namespaces: [trunkline, other], extraEgress: [{ ports: [{ port: 443 }] }] }
@@ -93,6 +93,8 @@ class Manifests(unittest.TestCase):
             ("roles: { message-store: { replicas: 1 } }", "at least cluster.replicasPerDatacenter"),
             ("cluster: { retired: [nyc-message-store-2] }", "cluster.retired lists nyc-message-store-2"),
             ("backup: { url: /backups }", "/backup/url"),
+            ("backup: { recipients: [AGE-SECRET-KEY-1] }", "/backup/recipients"),
+            ('backup: { recipients: [age1x], keySecretName: "" }', "backup.recipients needs backup.keySecretName"),
             ("backup: { datacenter: lax }", 'backup.datacenter is "lax"'),
             ("cluster: { buckets: 1000 }", "/cluster/buckets"),
             ("cluster: { datacenters: [{ name: nyc }, { name: sea }] }", "between nyc and sea"),
@@ -148,7 +150,8 @@ class Manifests(unittest.TestCase):
         job = {"kind": "Job", "metadata": schedule["metadata"], **schedule["spec"]["jobTemplate"]}
         self.assertEqual(list(rules.security(rules.Datacenter("nyc", [job]))), [])
         pod = job["spec"]["template"]["spec"]
-        self.assertEqual(rules.secrets(pod), {"trust"})
+        self.assertEqual(rules.secrets(pod), {"trust", "backup-key"})
+        self.assertEqual(pod["containers"][0]["args"][-2:], ["--key-file=/etc/trunkline-backup/key", "--recipient=age1x"])
         self.assertEqual(trunkline(*pod["containers"][0]["args"], "--help").stderr, "")
         for role, port, wanted in (("edge", "clients", True), ("edge", "operators", True), ("message-store", "nodes", False)):
             self.assertEqual(rules.allows(nyc, job, workload(nyc, role)[0], port), wanted, port)

@@ -6,11 +6,12 @@ pub(crate) mod lines;
 
 use std::cell::Cell;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use trunkline_backup::{
-    Error, Gap, IdRange, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport,
+    Error, Gap, IdRange, Keys, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport,
     RestoredTopic, Stage, VerifyReport,
 };
 use trunkline_types::{ByteSize, MessageId, Partition, PartitionCount, PartitionedId};
@@ -70,20 +71,42 @@ Messages keep their IDs and timestamps, but each topic gets a new topic ID. If t
     Prune(PruneArgs),
 }
 
-/// The flags of the commands that need only a location, and no cluster.
+/// The flags that select a location to read.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Source {
     /// The location: a directory, or a URL that starts with s3://, gs:// or az://
     #[arg(long, value_name = "URL")]
     from: String,
+    #[command(flatten)]
+    key: KeyFile,
+}
+
+impl Source {
+    fn open(&self) -> Result<Location, Error> {
+        self.key.open(&self.from, &[])
+    }
+}
+
+/// The flag that turns encryption on.
+#[derive(Clone, Debug, clap::Args)]
+struct KeyFile {
+    /// The secret key of an encrypted location, as written by `age-keygen`
+    #[arg(long, env = "TRUNKLINE_BACKUP_KEY_FILE", value_name = "FILE", hide_env_values = true)]
+    key_file: Option<PathBuf>,
+}
+
+impl KeyFile {
+    fn open(&self, location: &str, further_recipients: &[String]) -> Result<Location, Error> {
+        let keys = self.key_file.as_deref().map(|file| Keys::read(file, further_recipients)).transpose()?;
+        Ok(Location::open(location)?.with_keys(keys))
+    }
 }
 
 /// The arguments of `trunkline backup restore`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RestoreArgs {
-    /// The location: a directory, or a URL that starts with s3://, gs:// or az://
-    #[arg(long, value_name = "URL")]
-    from: String,
+    #[command(flatten)]
+    source: Source,
     /// The backup's number [default: the newest; with --topic, the newest that has the topic, unless several topics had that name]
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
@@ -147,7 +170,7 @@ impl From<Error> for Failure {
         match error {
             Error::Cluster(status) => status.into(),
             Error::Io(error) => error.into(),
-            Error::InvalidLocation { .. } => Self::Usage(error.to_string()),
+            Error::InvalidLocation { .. } | Error::InvalidKey(_) => Self::Usage(error.to_string()),
             _ => Self::Failed(error.to_string()),
         }
     }
@@ -201,7 +224,7 @@ fn note_gaps(context: &mut Context, number: u64, missing: &[Gap]) {
 }
 
 async fn list(source: &Source, context: &mut Context) -> Result<(), Failure> {
-    let backups = trunkline_backup::list(&Location::open(&source.from)?).await?;
+    let backups = trunkline_backup::list(&source.open()?).await?;
     // An object store has no directories, so a mistyped URL looks like an empty location.
     if backups.is_empty() {
         return Err(Error::NoBackup.into());
@@ -238,8 +261,7 @@ struct TopicLine<'a> {
 
 async fn list_topics(backup: u64, source: &Source, context: &mut Context) -> Result<(), Failure> {
     let mut table = Listing::new(&["topic", "id", "first message", "last message"], &[1, 2, 3]);
-    let (summary, topics) =
-        trunkline_backup::list_topics(&Location::open(&source.from)?, Some(backup)).await?;
+    let (summary, topics) = trunkline_backup::list_topics(&source.open()?, Some(backup)).await?;
     note_gaps(context, backup, &summary.missing);
     for topic in &topics {
         for (partition, &ids) in PartitionCount::MAX.partitions().zip(&topic.partitions) {
@@ -265,7 +287,7 @@ async fn verify(
     source: &Source,
     context: &mut Context,
 ) -> Result<(), Failure> {
-    let location = Location::open(&source.from)?;
+    let location = source.open()?;
     let selected = match all {
         true => trunkline_backup::list(&location).await?.iter().map(|backup| Some(backup.number)).collect(),
         false => vec![backup],
@@ -308,7 +330,7 @@ fn contents(topics: u64, messages: u64, bytes: u64) -> String {
 
 async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::with_admin(context, &args.connection, &args.admin)?;
-    let location = Location::open(&args.from)?;
+    let location = args.source.open()?;
     if args.topic.is_none() && !args.no_acls && !args.dry_run {
         let consequences = "This restores all topics of the backup. It can also add grants that were revoked after the \
                             backup, and overwrite quotas. To avoid that, use --no-acls.";
@@ -493,7 +515,7 @@ struct PruneLine {
 }
 
 async fn prune(args: PruneArgs, context: &mut Context) -> Result<(), Failure> {
-    let location = Location::open(&args.source.from)?;
+    let location = args.source.open()?;
     let now = Duration::from_millis(context.process.wall_clock_ms());
     let keep_since = args.keep_within.map(|age| SystemTime::UNIX_EPOCH + now.saturating_sub(age));
     let options = |dry_run| PruneOptions { keep: args.keep, keep_since, dry_run };

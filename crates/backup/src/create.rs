@@ -39,7 +39,7 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use crate::format::{
     Contents, MessageRange, Messages, ObjectReference, PartitionEntry, TopicEntry, TopicIndex, entry_count,
-    id_count, id_of, large_of, partitioned, progress_in, sha256,
+    id_count, id_of, large_of, partitioned, progress_in,
 };
 use crate::gaps::{GapFinder, compacted_part};
 use crate::location::Location;
@@ -86,7 +86,7 @@ impl Default for CreateOptions {
 /// call fails or is dropped, the earlier backups stay valid, and the next call reuses the partitions that it finished.
 ///
 /// # Errors
-/// - [`Error::OtherCluster`] and [`Error::NoCreateOnly`] if the location is not suitable.
+/// - [`Error::OtherCluster`], [`Error::OtherRecipients`] and [`Error::NoCreateOnly`] if the location is not suitable.
 /// - [`Error::Conflict`] if another backup or a prune committed first.
 /// - [`Error::Damaged`] if the latest manifest or an index of the previous backup is damaged.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`].
@@ -105,7 +105,7 @@ pub async fn create(
         Some(latest) => (latest.number + 1, latest.retained),
         None => (1, Vec::new()),
     };
-    location.check_create_only().await?;
+    location.prepare().await?;
 
     let mut bases = BTreeMap::new();
     if let Some(&previous) = retained.last().filter(|_| !options.full) {
@@ -429,9 +429,11 @@ impl<C: Cluster> Run<'_, C> {
     }
 
     async fn copy_messages(&self, mut draft: Draft) -> Result<Saved, Error> {
-        let (base, wanted_id) = (self.bases.get(&key(&draft.topic)), draft.index.first_id);
-        if let Some(base) = base {
-            reuse(&mut draft.index, self.location.decode(base).await?, draft.remaining_messages);
+        let (mut base, wanted_id) = (None, draft.index.first_id);
+        if let Some(object) = self.bases.get(&key(&draft.topic)) {
+            let earlier: TopicIndex = self.location.decode(object).await?;
+            base = Some((object, earlier.clone()));
+            reuse(&mut draft.index, earlier, draft.remaining_messages);
         }
         let mut attempts = CopyAttempts::new();
         while !self.copy_new_messages(&mut draft).await? {
@@ -589,13 +591,12 @@ impl<C: Cluster> Run<'_, C> {
     async fn put_index(
         &self,
         index: TopicIndex,
-        base: Option<&ObjectReference>,
+        base: Option<(&ObjectReference, TopicIndex)>,
         wanted_id: u64,
     ) -> Result<Saved, Error> {
-        let content = index.encode_to_vec();
         let object = match base {
-            Some(base) if base.hash() == Some(sha256(&content).as_str()) => base.clone(),
-            _ => self.location.put(self.number, "topic", content.into()).await?,
+            Some((object, earlier)) if earlier == index => object.clone(),
+            _ => self.location.put(self.number, "topic", index.encode_to_vec().into()).await?,
         };
         let objects = || index.objects().chain([&object]);
         let bytes = objects().map(|object| object.bytes).sum();

@@ -25,6 +25,25 @@ pub enum Error {
         "the object store ignores create-only writes (If-None-Match), which backups need; use another store"
     )]
     NoCreateOnly,
+    /// The key file or a recipient is unusable.
+    #[error("{0}")]
+    InvalidKey(String),
+    /// The location is encrypted, and no keys were given.
+    #[error("the location is encrypted; give its secret key with --key-file")]
+    KeyMissing,
+    /// The location is encrypted to other keys.
+    #[error("no key in --key-file decrypts the location; use the key of one of its recipients")]
+    WrongKey,
+    /// Keys were given for a location that is not encrypted.
+    #[error(
+        "the location is not encrypted; use a new location for encrypted backups, or omit --key-file and TRUNKLINE_BACKUP_KEY_FILE"
+    )]
+    NotEncrypted,
+    /// A backup would be encrypted to other recipients than the earlier ones, whose objects it shares.
+    #[error(
+        "the location has other recipients; give the --key-file and each --recipient of its first backup, or use a new location"
+    )]
+    OtherRecipients,
     /// A call to the cluster failed.
     #[error("{}", .0.message())]
     Cluster(Status),

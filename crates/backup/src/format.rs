@@ -31,7 +31,7 @@ impl ObjectReference {
         self.parts().map(|(number, _)| number)
     }
 
-    /// Returns the SHA-256 hash of the content in hexadecimal, or `None` if this is not the name of a data object.
+    /// Returns the SHA-256 hash of the stored bytes in hexadecimal, or `None` if this is not the name of a data object.
     pub(crate) fn hash(&self) -> Option<&str> {
         self.parts().map(|(_, hash)| hash)
     }

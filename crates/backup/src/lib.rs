@@ -5,9 +5,10 @@
 //! - [`export`] and [`import`] convert one topic to and from JSON Lines.
 //! - The caller implements [`Cluster`], through which all calls to the cluster go.
 //!
-//! A location holds two kinds of objects. Neither is ever changed.
+//! A location holds these objects. None is ever changed. With [`Keys`], each is an age file.
 //!
 //! ```text
+//! recipients.json              the public keys to which all objects are encrypted, if any
 //! manifests/<N>.json           commit number N: a backup or a prune
 //! data/<N>/<sha256>.contents   the access policy, and a reference to each partition's index
 //! data/<N>/<sha256>.topic      a partition's index, which refers to the two kinds below
@@ -23,6 +24,7 @@ mod create;
 mod error;
 mod format;
 mod gaps;
+mod keys;
 mod lines;
 mod location;
 mod manifest;
@@ -42,6 +44,7 @@ pub use cluster::Cluster;
 pub use create::{CreateOptions, create};
 pub use error::{Damage, Error};
 pub use format::{CompactedPart, IdRange};
+pub use keys::Keys;
 pub use lines::{ExportReport, ImportReport, export, import};
 pub use location::Location;
 pub use manifest::{Backup, Gap, SavedTopic, list, list_topics};

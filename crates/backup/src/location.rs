@@ -17,13 +17,15 @@ use url::Url;
 
 use crate::error::Error;
 use crate::format::{ObjectReference, sha256};
+use crate::keys::{AGE_PREFIX, Keys};
 
 /// The timeout of one request. It must allow for a payload of 100 MB on a slow link.
 const REQUEST_TIMEOUT: &str = "10m";
 /// The prefixes of the environment variables that configure an object store.
 const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "GOOGLE_", "AZURE_", "IDENTITY_ENDPOINT"];
-/// The object with which [`Location::check_create_only`] tests the store.
-const CHECK_OBJECT: &str = "create-only-check";
+/// The first object of a location. It lists the recipients of all objects, or none if they are not encrypted.
+const RECIPIENTS_OBJECT: &str = "recipients.json";
+const UNDECRYPTABLE: &str = "the object cannot be decrypted like the rest of the location";
 
 /// A directory, or a prefix in an object store, that holds the backups of one cluster.
 #[derive(Clone)]
@@ -32,6 +34,8 @@ pub struct Location {
     store: Arc<dyn ObjectStore>,
     /// Set if the location is a directory.
     directory: Option<PathBuf>,
+    /// Set if the objects are encrypted.
+    keys: Option<Keys>,
 }
 
 impl Location {
@@ -61,7 +65,43 @@ impl Location {
     }
 
     pub(crate) fn new(name: &str, store: Arc<dyn ObjectStore>) -> Self {
-        Self { name: name.to_owned(), store, directory: None }
+        Self { name: name.to_owned(), store, directory: None, keys: None }
+    }
+
+    /// Encrypts and decrypts all objects with `keys`.
+    ///
+    /// The first backup decides whether a location is encrypted. Every operation on it then fails with
+    /// [`Error::KeyMissing`], [`Error::WrongKey`] or [`Error::NotEncrypted`] unless the keys match that decision.
+    #[must_use]
+    pub fn with_keys(self, keys: Option<Keys>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Returns this location with the recipients of its first backup, so that all of them can read a new manifest.
+    ///
+    /// Never write data through the result: anyone who knows a public key can forge the list of recipients.
+    pub(crate) async fn with_stored_recipients(&self) -> Result<Self, Error> {
+        let Some(keys) = &self.keys else { return Ok(self.clone()) };
+        let keys = keys.with_recipients(&self.stored_recipients().await?)?;
+        Ok(self.clone().with_keys(Some(keys)))
+    }
+
+    /// Returns the form in which `content` is stored.
+    pub(crate) fn encrypt(&self, content: Bytes) -> Result<Bytes, Error> {
+        match &self.keys {
+            Some(keys) => Ok(keys.encrypt(&content)?.into()),
+            None => Ok(content),
+        }
+    }
+
+    /// Reverses [`Self::encrypt`] for JSON, which cannot be mistaken for an age file.
+    fn decrypt_json(&self, stored: Bytes) -> Result<Bytes, Error> {
+        match (&self.keys, stored.starts_with(AGE_PREFIX)) {
+            (None, false) => Ok(stored),
+            (None, true) => Err(Error::KeyMissing),
+            (Some(_), false) => Err(Error::NotEncrypted),
+            (Some(keys), true) => keys.decrypt(&stored).map(Bytes::from).ok_or(Error::WrongKey),
+        }
     }
 
     /// Writes an object. In a directory, only the owner can read it.
@@ -82,23 +122,34 @@ impl Location {
         Ok(())
     }
 
-    /// Fails unless the store rejects a create-only write of an existing object.
-    pub(crate) async fn check_create_only(&self) -> Result<(), Error> {
-        let create =
-            || self.create(CHECK_OBJECT, b"Trunkline tests create-only writes with this object.\n".to_vec());
-        if create().await? && create().await? { Err(Error::NoCreateOnly) } else { Ok(()) }
+    /// Records the recipients in a new location. Must succeed before a data object is written.
+    ///
+    /// Fails if the location has other recipients, or if the store accepts a create-only write of an existing object.
+    pub(crate) async fn prepare(&self) -> Result<(), Error> {
+        let recipients = self.keys.as_ref().map(Keys::recipients).unwrap_or_default();
+        let stored = self.encrypt(serde_json::to_vec(&recipients).expect("strings are valid JSON").into())?;
+        let create = || self.create(RECIPIENTS_OBJECT, stored.clone());
+        if create().await? && create().await? {
+            return Err(Error::NoCreateOnly);
+        }
+        if self.stored_recipients().await? == recipients { Ok(()) } else { Err(Error::OtherRecipients) }
     }
 
-    /// Writes an object unless it exists. Returns whether this request wrote it.
-    pub(crate) async fn create(&self, name: &str, content: Vec<u8>) -> Result<bool, Error> {
-        match self.write(name, content.into(), PutMode::Create).await {
+    async fn stored_recipients(&self) -> Result<Vec<String>, Error> {
+        let content = self.decrypt_json(self.read_existing(RECIPIENTS_OBJECT).await?)?;
+        serde_json::from_slice(&content).map_err(|problem| Error::damaged(RECIPIENTS_OBJECT, problem))
+    }
+
+    /// Writes the result of [`Self::encrypt`], unless the object exists. Returns whether this request wrote it.
+    pub(crate) async fn create(&self, name: &str, stored: Bytes) -> Result<bool, Error> {
+        match self.write(name, stored, PutMode::Create).await {
             Ok(()) => Ok(true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Returns the content of an object without checking it, or `None` if it does not exist.
+    /// Returns an object without checking or decrypting it, or `None` if it does not exist.
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
         match self.store.get(&name.into()).await {
             Ok(object) => Ok(Some(object.bytes().await?)),
@@ -107,31 +158,46 @@ impl Location {
         }
     }
 
-    /// Writes a data object of the run `number`.
+    async fn read_existing(&self, name: &str) -> Result<Bytes, Error> {
+        self.read(name).await?.ok_or_else(|| Error::damaged(name, "the object is missing"))
+    }
+
+    /// Returns the decrypted content of a manifest.
+    pub(crate) async fn read_json(&self, name: &str) -> Result<Bytes, Error> {
+        let result = self.decrypt_json(self.read_existing(name).await?);
+        // Only another object can show whether the keys or this object are at fault.
+        if result.is_err() && self.stored_recipients().await.is_ok() {
+            return Err(Error::damaged(name, UNDECRYPTABLE));
+        }
+        result
+    }
+
+    /// Writes a data object of the run `number`. Its name has the hash of the stored bytes, because a hash of the
+    /// plaintext would confirm a guess at the content.
     pub(crate) async fn put(
         &self,
         number: u64,
         kind: &str,
         content: Bytes,
     ) -> Result<ObjectReference, Error> {
-        let object = ObjectReference::new(number, kind, &content);
-        self.write(&object.name, content, PutMode::Overwrite).await?;
+        let stored = self.encrypt(content)?;
+        let object = ObjectReference::new(number, kind, &stored);
+        self.write(&object.name, stored, PutMode::Overwrite).await?;
         Ok(object)
     }
 
     /// Returns the content of a data object. Fails with [`Error::Damaged`] unless it has the right size and hash.
     pub(crate) async fn get(&self, object: &ObjectReference) -> Result<Bytes, Error> {
-        let problem = match self.read(&object.name).await? {
-            None => "the object is missing".to_owned(),
-            Some(content) if content.len() as u64 != object.bytes => {
-                format!("the object has {} bytes instead of {}", content.len(), object.bytes)
-            }
-            Some(content) if object.hash() != Some(sha256(&content).as_str()) => {
-                "the content does not match its SHA-256 hash".to_owned()
-            }
-            Some(content) => return Ok(content),
-        };
-        Err(Error::damaged(&object.name, problem))
+        let (name, stored) = (&object.name, self.read_existing(&object.name).await?);
+        if stored.len() as u64 != object.bytes {
+            let problem = format!("the object has {} bytes instead of {}", stored.len(), object.bytes);
+            return Err(Error::damaged(name, problem));
+        }
+        if object.hash() != Some(sha256(&stored).as_str()) {
+            return Err(Error::damaged(name, "the content does not match its SHA-256 hash"));
+        }
+        let Some(keys) = &self.keys else { return Ok(stored) };
+        keys.decrypt(&stored).map(Bytes::from).ok_or_else(|| Error::damaged(name, UNDECRYPTABLE))
     }
 
     /// Like [`Self::get`], and decodes the content.

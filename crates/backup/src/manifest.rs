@@ -117,7 +117,7 @@ impl Manifest {
 
     /// Creates the manifest. Fails with [`Error::Conflict`] if another run has taken its number.
     pub(crate) async fn commit(&self, location: &Location) -> Result<(), Error> {
-        let content = self.encode();
+        let content = location.encrypt(self.encode().into())?;
         let created = location.create(&name(self.number), content.clone()).await;
         if matches!(created, Ok(true)) {
             return Ok(());
@@ -135,8 +135,7 @@ impl Manifest {
             format: u32,
         }
         let name = name(number);
-        let content =
-            location.read(&name).await?.ok_or_else(|| Error::damaged(&name, "the object is missing"))?;
+        let content = location.read_json(&name).await?;
         let invalid = |problem| Error::damaged(&name, problem);
         let Version { format } = serde_json::from_slice(&content).map_err(invalid)?;
         if format > FORMAT {

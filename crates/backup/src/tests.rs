@@ -3,6 +3,7 @@
 mod cluster;
 mod compaction;
 mod completeness;
+mod encryption;
 mod formats;
 mod offsets;
 mod partitions;

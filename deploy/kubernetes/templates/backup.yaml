@@ -19,12 +19,31 @@ spec:
         spec:
           {{- toYaml $pod | nindent 10 }}
           restartPolicy: OnFailure
-          volumes: [{ name: trust, secret: { secretName: trust } }]
+          volumes:
+            - { name: trust, secret: { secretName: trust } }
+            {{- with $backup.keySecretName }}
+            - { name: key, secret: { secretName: {{ quote . }} } }
+            {{- end }}
           containers:
             - name: backup
               {{- toYaml $container | nindent 14 }}
-              volumeMounts: [{ name: trust, mountPath: /etc/trunkline-certs, readOnly: true }]
-              args: [backup, create, --to, {{ quote $backup.url }}, --keep, "{{ int $backup.keep }}", --alert-after, {{ quote $backup.alertAfter }}]
+              volumeMounts:
+                - { name: trust, mountPath: /etc/trunkline-certs, readOnly: true }
+                {{- if $backup.keySecretName }}
+                - { name: key, mountPath: /etc/trunkline-backup, readOnly: true }
+                {{- end }}
+              args:
+                - backup
+                - create
+                - {{ printf "--to=%s" $backup.url | quote }}
+                - --keep={{ int $backup.keep }}
+                - {{ printf "--alert-after=%s" $backup.alertAfter | quote }}
+                {{- if $backup.keySecretName }}
+                - --key-file=/etc/trunkline-backup/key
+                {{- end }}
+                {{- range $backup.recipients }}
+                - --recipient={{ . }}
+                {{- end }}
               envFrom: [{ secretRef: { name: {{ quote $backup.secretName }} } }]
               env:
                 - { name: TRUNKLINE_CA, value: /etc/trunkline-certs/ca.pem }

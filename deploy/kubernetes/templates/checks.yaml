@@ -18,6 +18,9 @@
 {{- if and .Values.backup.datacenter (not (has .Values.backup.datacenter $names)) }}
 {{- fail (printf "backup.datacenter is %q, but must be one of cluster.datacenters (%s)" .Values.backup.datacenter (join ", " $names)) }}
 {{- end }}
+{{- if and .Values.backup.recipients (not .Values.backup.keySecretName) }}
+{{- fail "backup.recipients needs backup.keySecretName, because each backup reads the previous one" }}
+{{- end }}
 
 {{- range $role, $key := dict "message-id" "votersPerDatacenter" "subscription-position" "votersPerDatacenter" "message-store" "replicasPerDatacenter" }}
 {{- $replicas := int (get $.Values.roles $role).replicas }}

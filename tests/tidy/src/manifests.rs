@@ -50,11 +50,12 @@ const BUILD_ONLY: [&str; 3] = [WORKSPACE_HACK, "librocksdb-sys", "lz4-sys"];
 pub type Features = BTreeSet<(String, String)>;
 
 /// Prefixes of dependency names, each with the only packages that may use them outside tests.
-const OWNERS: [(&str, &[&str]); 11] = [
+const OWNERS: [(&str, &[&str]); 12] = [
     ("rocksdb", &["trunkline-storage"]),
     ("librocksdb", &["trunkline-storage"]),
     ("openraft", &["trunkline-consensus"]),
     ("object_store", &["trunkline-backup", WORKSPACE_HACK]),
+    ("age", &["trunkline-backup", WORKSPACE_HACK]),
     ("prost-build", &["trunkline-api", "trunkline-wire"]),
     ("tonic-prost-build", &["trunkline-api", "trunkline-wire"]),
     ("protox", &["trunkline-api", "trunkline-wire"]),

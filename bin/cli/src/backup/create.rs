@@ -4,13 +4,13 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
-use trunkline_backup::{Backup, CreateOptions, Location, PruneOptions};
+use trunkline_backup::{Backup, CreateOptions, PruneOptions};
 use trunkline_client::api::TopicOptions;
 use trunkline_client::{Client, Code, Status};
 use trunkline_types::{BACKUP_STATUS_TOPIC, ByteSize};
 
 use super::cluster::RemoteCluster;
-use super::{contents, describe_prune, keep, note_gaps, progress, rate, state};
+use super::{KeyFile, contents, describe_prune, keep, note_gaps, progress, rate, state};
 use crate::args::{Admin, Connection, duration};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, describe};
@@ -20,6 +20,8 @@ pub(super) const EXAMPLES: &str = "Examples:
   trunkline backup create --to s3://example-backups/trunkline
   # now and then daily, retaining a week of backups
   trunkline backup create --to /mnt/backups --every 24h --keep 7
+  # encrypted, with a key from `age-keygen -o backup.key`
+  trunkline backup create --to /mnt/encrypted --key-file backup.key
 
 The credentials of the object store come from the environment, for example AWS_ACCESS_KEY_ID (docs/operations/backup.md).
 
@@ -36,6 +38,11 @@ pub struct Args {
     /// The location: a directory, or a URL that starts with s3://, gs:// or az://
     #[arg(long, value_name = "URL")]
     to: String,
+    #[command(flatten)]
+    key: KeyFile,
+    /// Also encrypt to this public key (age1…). Repeat it for others. All backups in a location need the same ones
+    #[arg(long, value_name = "KEY", requires = "key_file")]
+    recipient: Vec<String>,
     /// Copy all messages again, for example because the previous backup is damaged
     #[arg(long)]
     full: bool,
@@ -112,7 +119,7 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     // the backup, and `record` reports it if it persists.
     let _ = create_status_topic(cluster.client(), status(0, 0, 0)).await;
 
-    let location = Location::open(&args.to)?;
+    let location = args.key.open(&args.to, &args.recipient)?;
     let options = CreateOptions { full: args.full, rate: args.rate, ..CreateOptions::default() };
     let backup = trunkline_backup::create(cluster, &location, &options, &progress(context)).await?;
     let (number, state) = (backup.number, state(&backup.missing));
@@ -123,6 +130,9 @@ async fn run_once(args: &Args, cluster: &RemoteCluster, context: &mut Context) -
     };
     // A closed standard output must neither prevent the prune nor hide an error.
     let printed = context.out.print(&backup, write_text).and_then(|()| context.out.flush());
+    if number == 1 && args.key.key_file.is_none() {
+        context.note("this location is not encrypted; to encrypt backups, use --key-file and a new location");
+    }
     for topic in &backup.skipped_topics {
         context.note(&format!("skipped topic {topic}, which has been deleted or is being restored"));
     }

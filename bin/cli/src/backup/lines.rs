@@ -20,6 +20,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
   trunkline export orders --to orders.jsonl
   trunkline import orders-copy --from orders.jsonl
   trunkline export orders | gzip >orders.jsonl.gz
+  trunkline export orders | age --encrypt -i backup.key >orders.jsonl.age
 
 The first line has the topic's options and ID ranges, and each further line has one message, partition by partition. Subscriptions are not included. Both commands need the admin permission.";
 

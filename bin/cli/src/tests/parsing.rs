@@ -40,6 +40,7 @@ fn invalid_arguments_fail_at_parsing() {
         "backup create --to backups --keep 0",
         "backup create --to backups --every 0s",
         "backup create --to backups --rate 0",
+        "backup create --to backups --recipient age1x",
         "backup verify --from backups --all --backup 1",
         "backup restore --from backups --as copy",
         "backup prune --from backups",
