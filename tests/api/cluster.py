@@ -31,14 +31,20 @@ PORTS_PER_CLUSTER = 250
 KAFKA_OFFSET = 40
 
 
+def reserve_block(base):
+    """Returns a socket on the first port of a block, unless a port is in use. Holding it keeps other clusters out of the block."""
+    with contextlib.suppress(OSError), contextlib.ExitStack() as cleanup:
+        lock = cleanup.enter_context(socket.create_server(("127.0.0.1", base)))
+        for port in range(base + 1, base + PORTS_PER_CLUSTER):
+            socket.create_server(("127.0.0.1", port)).close()
+        cleanup.pop_all()
+        return lock
+
+
 def reserve_ports():
-    """Returns a socket on the first port of a free block. Holding it keeps other clusters out of the block."""
+    """Like `reserve_block`, for any free block."""
     for base in random.sample(range(20_000, 32_000, PORTS_PER_CLUSTER), 40):
-        with contextlib.suppress(OSError), contextlib.ExitStack() as cleanup:
-            lock = cleanup.enter_context(socket.create_server(("127.0.0.1", base)))
-            for port in range(base + 1, base + PORTS_PER_CLUSTER):
-                socket.create_server(("127.0.0.1", port)).close()
-            cleanup.pop_all()
+        if lock := reserve_block(base):
             return lock
     raise RuntimeError("no block of free ports between 20000 and 32000")
 
@@ -95,14 +101,17 @@ def faketime_env(**settings):
 class Cluster:
     """Owns processes, their logs and their ports. Subclasses fill in `endpoints` and `admins`, by datacenter."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, base_port=None):
+        """With `base_port`, waits until that block of ports is free."""
+        # The binary of the commands and, unless `binaries` has their names, of the processes.
+        self.binary, self.binaries = BINARY, {}
         self.directory, self.processes, self.channels = directory, {}, []
         self.endpoints, self.admins = {}, {}
         # With TLS: the keys and certificates, and the CA file with which clients verify servers.
         self.certs = self.ca = None
         # The client address, the admin address and the first Kafka address of HAProxy, if it runs.
         self.edge = self.edge_admin = self.edge_kafka = None
-        self.port_lock = reserve_ports()
+        self.port_lock = wait_until(lambda: reserve_block(base_port), 4 * TIMEOUT) if base_port else reserve_ports()
         self.base_port = self.port_lock.getsockname()[1]
         # `trunkline dev` leaves these ports of the block unused.
         self.ports = (self.base_port + offset for offset in range(30, 100) if not KAFKA_OFFSET <= offset < KAFKA_OFFSET + 4)
@@ -178,7 +187,7 @@ class Cluster:
 
     def cli(self, *arguments, check=True, credential=None, input=None, env=None):
         env = self.cli_env(credential) | (env or {})
-        done = subprocess.run([BINARY, *arguments], env=env, input=input, capture_output=True, text=True, timeout=3 * TIMEOUT)
+        done = subprocess.run([self.binary, *arguments], env=env, input=input, capture_output=True, text=True, timeout=3 * TIMEOUT)
         assert not check or done.returncode == 0, done.stderr
         return done
 
@@ -232,7 +241,7 @@ class Dev(Cluster):
         data, starts = self.directory / "data", self.log("dev").count("Trunkline runs") if self.processes else 0
         if "--secure" in flags:
             self.certs, self.ca = Certs(data / "certs", "dev"), data / "certs/ca.pem"
-        self.spawn("dev", [BINARY, "dev", "--data", data, "--wan", wan, "--base-port", str(self.base_port), *flags])
+        self.spawn("dev", [self.binary, "dev", "--data", data, "--wan", wan, "--base-port", str(self.base_port), *flags])
         wait_until(lambda: self.log("dev").count("Trunkline runs") > starts or self.exit_code("dev") is not None, 3 * TIMEOUT)
         assert self.exit_code("dev") is None, self.log("dev")
         return self
@@ -362,8 +371,8 @@ class Processes(Cluster):
 
     def start(self, *names, env=None):
         for name in names:
-            config = self.directory / f"{name}.toml"
-            self.spawn(name, [BINARY, "serve", self.role(name), "--config", config, *self.flags.get(name, ())], env)
+            binary, config = self.binaries.get(name, self.binary), self.directory / f"{name}.toml"
+            self.spawn(name, [binary, "serve", self.role(name), "--config", config, *self.flags.get(name, ())], env)
 
     def restart(self, *names, env=None):
         self.kill(*names)

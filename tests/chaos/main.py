@@ -15,6 +15,7 @@ from pathlib import Path
 import checker
 import history
 import report
+import rolling_upgrade
 from cluster import DATACENTERS, ROOT
 from faults import DAMAGING, ROUNDS_PER_CYCLE, Faults, plan
 from kafka_workload import KafkaWorkload
@@ -32,19 +33,12 @@ class Run:
         self.faults, self.workload = Faults(machines, self.supervisor), Workload(machines.recorder, connect(machines), seed)
         self.kafka = KafkaWorkload(machines, self.workload)
 
-    def execute(self, minutes):
+    def execute(self, disturb):
+        """Runs the clients during `disturb`, which returns whether the cluster has recovered."""
         supervising = spawn(self.supervise)
         self.workload.start()
         self.kafka.start()
-        deadline = time.monotonic() + minutes * 60
-        for number, (target, faults) in enumerate(plan(self.seed), 1):
-            # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.
-            if self.supervisor.unfinished_copy():
-                faults = [fault for fault in faults if fault.kind not in DAMAGING]
-            self.inject(target, faults)
-            recovered = self.recover(await_copy=number < ROUNDS_PER_CYCLE)
-            if not recovered or (time.monotonic() >= deadline and number >= ROUNDS_PER_CYCLE):
-                break
+        recovered = disturb()
         self.workload.stop("producers")
         if recovered:
             self.recover(await_copy=True)
@@ -57,6 +51,17 @@ class Run:
         self.finished.set()
         supervising.join()
         self.supervisor.record_errors()
+
+    def inject_rounds(self, minutes):
+        deadline = time.monotonic() + minutes * 60
+        for number, (target, faults) in enumerate(plan(self.seed), 1):
+            # Copying a large store takes minutes. Faults continue meanwhile, except those that could destroy its source.
+            if self.supervisor.unfinished_copy():
+                faults = [fault for fault in faults if fault.kind not in DAMAGING]
+            self.inject(target, faults)
+            recovered = self.recover(await_copy=number < ROUNDS_PER_CYCLE)
+            if not recovered or (time.monotonic() >= deadline and number >= ROUNDS_PER_CYCLE):
+                return recovered
 
     def log(self, text):
         print(f"{self.recorder.now():7.1f} s  {text}")
@@ -111,10 +116,13 @@ def main():
     parser.add_argument("--minutes", type=float, default=2, help="duration; a run always includes every kind of fault once")
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000), help="selects the faults; default: random")
     parser.add_argument("--output", type=Path, help="a new directory for the report; default: in target/chaos")
+    parser.add_argument("--upgrade-from", type=os.path.realpath, metavar="BINARY", help="upgrade and roll back, instead of the faults")
     arguments = parser.parse_args()
+    old = arguments.upgrade_from
     output = (arguments.output or ROOT / f"target/chaos/{time.strftime('%Y%m%d-%H%M%S')}-seed-{arguments.seed}").resolve()
     (output / "nodes").mkdir(parents=True)
-    print(f"Seed {arguments.seed}, {arguments.minutes:g} minutes, writing to {output}")
+    purpose = f"upgrade from {old}" if old else f"{arguments.minutes:g} minutes"
+    print(f"Seed {arguments.seed}, {purpose}, writing to {output}")
 
     try:
         machines = Machines(output / "nodes", history.Recorder(output / "history.jsonl"))
@@ -122,7 +130,10 @@ def main():
         print(f"The chaos test needs XFS, loop devices, veth and nftables in the kernel: {error}", file=sys.stderr)
         return 2
     with machines:
-        Run(machines.launch(settings=SETTINGS, secure=True, kafka=True), arguments.seed).execute(arguments.minutes)
+        machines.binary = old or machines.binary
+        machines.launch(settings=SETTINGS + (rolling_upgrade.SETTINGS if old else ""), secure=True, kafka=True)
+        run = Run(machines, arguments.seed)
+        run.execute(rolling_upgrade.RollingUpgrade(run, old).execute if old else lambda: run.inject_rounds(arguments.minutes))
 
     recorded = checker.History(history.load(output / "history.jsonl"))
     violations = checker.check(recorded)

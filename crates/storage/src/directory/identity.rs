@@ -14,7 +14,6 @@ use crate::error::REMEDY;
 const IDENTITY_FILE: &str = "identity.json";
 const INCARNATION_FILE: &str = "incarnation.json";
 /// The version of everything in the directory. Raise it with every incompatible change of stored data.
-/// `deploy/earlier` looks for the last commit that changed this line.
 const FORMAT: u64 = 6;
 
 /// The part of `identity.json` that every version can read.

@@ -1,0 +1,259 @@
+"""The content of a fixture: how each feature is put to use, and what a later release must find. See docs/internals/testing.md.
+
+Each function `use_*` has a `check_*`, which must keep passing on all fixtures. If older fixtures lack a feature, its check must allow for that.
+"""
+
+import json
+
+from client import MIB, RECORD, ids, outcome, payloads, seconds, tokens, wait_until
+from cluster import DATACENTERS, ROOT, Processes
+from credentials import DAY, Credential, TokenKey
+from google.protobuf.json_format import MessageToDict
+from kafka_api.wire import Record, batch, connect
+from operability.test_redrive import fail, subscribe
+from receiver import Receiver
+from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED, COMPRESSION_ZSTD
+
+FIXTURES = ROOT / "tests/upgrade/fixtures"
+# The cluster map has the nodes' addresses. No other test uses this block of ports.
+BASE_PORT = 32_250
+# Stands for the cluster's directory in the saved configuration files.
+DIRECTORY = "@DIRECTORY@"
+# Every feature is used twice: the first use is in the Raft snapshots, and the second only in the logs.
+PREFIXES = ("snapshot-", "log-")
+LONGEST = seconds(3_650 * DAY)
+LARGE = b"large" * (MIB // 4)
+NUMBERED = {"payload": b"once", "producer_id": b"p" * 16, "producer_sequence": 7}
+
+
+class FixtureCluster(Processes):
+    """A secured cluster with webhooks and Kafka. It always gets new keys, because a fixture has none."""
+
+    def launch(self, datacenters=DATACENTERS, settings=""):
+        webhooks = f'[pop]\nwebhook-allow = ["loopback"]\nwebhook-key = "{self.directory}/certs/pop/webhook.key"\n'
+        return super().launch(datacenters, settings + webhooks, secure=True, buckets=4, kafka=True)
+
+    def configure_tls(self):
+        is_new = not self.certs
+        super().configure_tls()
+        if is_new:
+            self.token_key = TokenKey(key_id="fixture")
+            self.certs.trust(self.token_key)
+
+    def fixed_token(self, subject, **claims):
+        """A credential whose ID is the same in every cluster, because only its signature differs."""
+        return Credential(self.ca, self.certs.token(subject, self.token_key, exp=7_000_000_000, **claims))
+
+    def json(self, *arguments):
+        return [json.loads(line) for line in self.cli(*arguments, "--json").stdout.splitlines()]
+
+    def leader(self):
+        """The datacenter that leads the ordering group, or None."""
+        for datacenter in self.endpoints:
+            for series, value in self.metrics(self.listen[f"{datacenter}-id"]["admin"]).items():
+                if value and series.startswith("trunkline_raft_is_leader{") and 'group="ordering-0"' in series:
+                    return datacenter
+
+
+def wait_for_commit(client, position):
+    wait_until(lambda: client.GetSubscription(without_status=True).subscription.position == position)
+
+
+def use_messages(cluster, client):
+    client.CreateTopic(options={"labels": {"team": "a"}, "retain_forever": True})
+    client.subscribe(labels={"team": "b"}, delete_after_idle=seconds(365 * DAY))
+    client.push(b"", RECORD, {"payload": b"\xff", "key": "k", "ttl": LONGEST})
+    client.push_large(LARGE)
+    first, _, third, _ = sorted(client.pop(4), key=lambda one: one.message.message_id)
+    client.Ack(tokens=tokens([first, third]))
+    wait_for_commit(client, 1)
+
+
+def check_messages(cluster, client):
+    assert ids(client.pop(2)) == [2, 4]
+    assert b"".join(chunk.data for chunk in wait_until(lambda: client.Fetch(message_id=4))) == LARGE
+    assert client.push(b"new") == [5]
+
+
+def places(deliveries):
+    return sorted((one.message.partition, one.message.message_id) for one in deliveries)
+
+
+def use_partitions(cluster, client):
+    client.CreateTopic(options={"partitions": 2, "compression": COMPRESSION_ZSTD})
+    client.update_topic(partitions=3)
+    for partition in range(3):
+        client.push(*[{"partition": partition, "payload": b"compressible" * 100}] * 2)
+    cluster.cli("topics", "trim", client.topic, "--below", "1:2", "--yes")
+    wait_until(lambda: ids(client.Read(partition=1).messages) == [2])
+    client.subscribe()
+    client.Ack(tokens=tokens(one for one in client.pop(5) if places([one])[0] in [(0, 1), (2, 1), (2, 2)]))
+    wait_for_commit(client, 1)
+
+
+def check_partitions(cluster, client):
+    assert places(client.pop(2)) == [(0, 2), (1, 2)]
+
+
+def use_compaction(cluster, client):
+    client.CreateTopic(options={"cleanup_policy": "CLEANUP_POLICY_COMPACT", "compaction_lag_max": seconds(1), "tombstone_retention": LONGEST})
+    client.push({"key": "kept", "payload": b"v1"}, {"key": "gone"}, {"key": "kept", "payload": b"v2"}, {"key": "gone", "null_payload": True})
+    wait_until(lambda: ids(client.Read().messages) == [3, 4])
+
+
+def check_compaction(cluster, client):
+    assert wait_until(lambda: client.GetKey(key=b"kept", consistent=True)).message.message.payload == b"v2"
+    assert not wait_until(lambda: client.GetKey(key=b"gone", consistent=True)).HasField("message")
+
+
+def use_delays(cluster, client):
+    client.CreateTopic(options={"retention_age": LONGEST})
+    delays = {b"released": seconds(0), b"due": seconds(30 * DAY), b"cancelled": seconds(20 * DAY), b"waiting": seconds(3_600 * DAY)}
+    client.push(*({"payload": payload, "delay": delay} for payload, delay in delays.items()))
+    client.read(1)
+    assert client.CancelDelayedMessages(delay_ids=[3]).cancelled == 1
+
+
+def check_delays(cluster, client):
+    assert payloads(client.read(2)) == [b"released", b"due"]
+
+    # After nine years, the last message is released too.
+    def rest():
+        return payloads([*client.Read(from_=3).messages, *(one.message for one in client.ListDelayedMessages().messages)])
+
+    wait_until(lambda: rest() == [b"waiting"])
+
+
+def use_dead_letters(cluster, client):
+    subscribe(client).push(b"redriven", b"dead")
+    fail(client, 2)
+    assert client.RedriveDeadLetters(ids=[1]).redriven == [1]
+    client.read(3)
+    wait_for_commit(client, 2)
+
+
+def check_dead_letters(cluster, client):
+    assert payloads(client.pop()) == [b"redriven"]
+    result = wait_until(lambda: client.RedriveDeadLetters(ids=[1, 2], force=True))
+    assert (result.already_redriven, result.redriven) == ([1], [2])
+
+
+def use_filters(cluster, client):
+    client.subscribe(filter="attributes:old")
+    client.push(*[{"attributes": {name: ""}} for name in ("old", "new", "old", "new")])
+    client.UpdateSubscription(options={"filter": "attributes:new"}, filter_from={"message_id": 3})
+
+
+def check_filters(cluster, client):
+    assert ids(client.pop(2)) == [1, 4]
+
+
+def use_webhooks(cluster, client):
+    with Receiver() as receiver:
+        client.subscribe(webhook={"url": receiver.url}, retry={"min": seconds(0.25)})
+        client.push(b"sent")
+        wait_for_commit(client, 1)
+        # Nothing listens on this port.
+        client.UpdateSubscription(options={"webhook": {"url": "http://127.0.0.1:1/"}})
+    client.push(b"pending")
+
+
+def check_webhooks(cluster, client):
+    with Receiver() as receiver:
+        wait_until(lambda: client.UpdateSubscription(options={"webhook": {"url": receiver.url}}))
+        assert receiver.next().body == b"pending"
+
+
+def use_kafka(cluster, client):
+    name = client.topic
+    with connect(cluster) as broker:
+        assert broker.create(name, 2, {"retention.ms": "-1", "segment.ms": "60000"}) == "NONE"
+        records = [Record(b"text " * 100, b"\xff", [("h", None)], 1_000), Record(None, b"k", (), 2_000)]
+        assert broker.produce(name, batch(records, "gzip"), 1).error_code == broker.commit(name, name, 1, 1) == "NONE"
+        member = {"session_timeout_ms": 1_800_000, "rebalance_timeout_ms": 60_000, "member_id": "", "protocol_type": "consumer"}
+        joined = broker.JoinGroup(version=3, group_id=f"{name}-joined", protocols=[{"name": "range", "metadata": b""}], **member)
+        identity = {"group_id": f"{name}-joined", "generation_id": joined.generation_id, "member_id": joined.member_id}
+        assert broker.SyncGroup(**identity, assignments=[{"member_id": joined.member_id, "assignment": b"all"}]).error_code == "NONE"
+
+
+def check_kafka(cluster, client):
+    with connect(cluster) as broker:
+        wait_until(lambda: broker.committed(client.topic) == {(client.topic, 1): 1})
+        assert [record.key for record in broker.read(client.topic, 2, 1)] == [b"\xff", b"k"]
+        # A backup has no members.
+        if not client.GetTopic().topic.options.HasField("restore"):
+            wait_until(lambda: [one.member_assignment for one in broker.group(f"{client.topic}-joined").members] == [b"all"])
+
+
+def push_numbered(cluster, name):
+    """Pushes with the principal's own producer ID, and returns whether that is a duplicate."""
+    app = cluster.client(topic=name, credential=cluster.fixed_token(name))
+    [result] = wait_until(lambda: app.Push(messages=[NUMBERED], ack_level=ACK_LEVEL_ORDERED)).results
+    assert not result.HasField("error"), result.error
+    return result.duplicate
+
+
+def use_access(cluster, client):
+    """The topic's name is also that of a principal."""
+    name, token_file = client.topic, cluster.directory / "revoked.token"
+    client.CreateTopic()
+    token_file.write_text(cluster.fixed_token(name, jti="revoked").token)
+    cluster.change_policy(
+        f"acl grant {name} push,consume --topic {name}",
+        f"acl grant {name}-gone consume --prefix {name}",
+        f"acl grant group:corp:{name} monitor",
+        f"acl grant {name}-job backup",
+        f"quota set --principal {name} --streams 7",
+        f"quota set --prefix {name}. --topics 3 --retention-age 1h",
+        f"token revoke --token-file {token_file}",
+        f"token revoke --principal {name}-gone",
+    )
+    assert not push_numbered(cluster, name)
+
+
+def check_access(cluster, client):
+    name = client.topic
+
+    def result(credential, topic=name):
+        return outcome(cluster.client(topic=topic, credential=credential).Read)
+
+    wait_until(lambda: result(cluster.fixed_token(name)) == "OK")
+    assert result(cluster.fixed_token(name), f"{name}-other") == "PERMISSION_DENIED"
+    assert result(cluster.fixed_token(name, jti="revoked")) == result(cluster.fixed_token(f"{name}-gone", iat=1)) == "UNAUTHENTICATED"
+    assert push_numbered(cluster, name)
+
+
+# By the name of the feature's topic, without its prefix.
+FEATURES = {
+    "messages": (use_messages, check_messages),
+    "partitions": (use_partitions, check_partitions),
+    "compaction": (use_compaction, check_compaction),
+    "delays": (use_delays, check_delays),
+    "dead-letters": (use_dead_letters, check_dead_letters),
+    "filters": (use_filters, check_filters),
+    "webhooks": (use_webhooks, check_webhooks),
+    "kafka": (use_kafka, check_kafka),
+    "access": (use_access, check_access),
+}
+
+
+def describe_topic(client):
+    """The options, messages and subscriptions of a topic, without the fields that a restore may change."""
+    options = client.GetTopic().topic.options
+    pages = [client.Read(partition=partition).messages for partition in range(options.partitions or 1)]
+    for message in (message for page in pages for message in page if message.HasField("provenance")):
+        for field in ("origin", "topic_id", "subscription_instance"):
+            message.provenance.ClearField(field)
+    subscriptions = client.ListSubscriptions(consumer="").subscriptions
+    for subscription in subscriptions:
+        subscription.ClearField("generation")
+        subscription.options.ClearField("start")
+    return {
+        "options": MessageToDict(options),
+        "partitions": [list(map(MessageToDict, page)) for page in pages],
+        "subscriptions": list(map(MessageToDict, subscriptions)),
+    }
+
+
+def describe_policy(cluster):
+    return {noun: cluster.json(noun, "list") for noun in ("acl", "quota", "revocations")}

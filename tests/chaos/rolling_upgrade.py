@@ -1,0 +1,122 @@
+"""A rolling upgrade and a rollback, in place of the faults. Start it with tests/upgrade/run.
+
+The new binary must have the Cargo feature `trial-format`, so that it has a newer feature version than any release.
+"""
+
+import json
+import signal
+import traceback
+
+from client import TIMEOUT, wait_until
+from cluster import BINARY, DATACENTERS
+from machines import NODES
+
+# Each binary must read snapshots that the other has written.
+SETTINGS = "[consensus]\nsnapshot-entries = 200\ntrailing-entries = 100\n"
+# The cluster remembers a stopped push or pop node for two minutes.
+OBSTACLE_SECONDS = 150
+ONE_OF_EACH_KIND = ["sea-front", "sea-id", "sea-position", "sea-store1"]
+VOTERS = [f"{datacenter}-id" for datacenter in DATACENTERS]
+
+
+class RollingUpgrade:
+    def __init__(self, run, old):
+        self.run, self.machines, self.old, self.new = run, run.machines, old, BINARY
+
+    def execute(self):
+        """Returns whether all steps succeeded. Records a failure as a failed recovery, so that the report has it."""
+        try:
+            self.steps()
+            return True
+        except AssertionError as error:
+            traceback.print_exc()
+            self.run.recorder.record("recovery", start=self.run.recorder.now(), missing=f"the upgrade has failed: {error}")
+            return False
+
+    def steps(self):
+        machines = self.machines
+        datacenters = [machines.nodes_in(datacenter) for datacenter in DATACENTERS]
+        self.await_clients()
+        before = self.status()["feature_version"]
+
+        self.roll(datacenters, self.new)
+        assert self.status()["feature_version"] == before, "the feature version has changed without a finalize"
+        assert not any(self.trial_uses("entries") + self.trial_uses("snapshots")), "the new format is in use before a finalize"
+        self.roll(datacenters, self.old)
+        self.roll([[node] for node in NODES], self.new)
+
+        # Until here, the commands have come from the old binary too.
+        machines.binary = self.new
+        for node in ONE_OF_EACH_KIND:
+            self.roll([[node]], self.old)
+            self.check_finalize_is_refused(node, before)
+            self.roll([[node]], self.new)
+
+        wait_until(lambda: not self.status()["obstacles"], OBSTACLE_SECONDS)
+        machines.cli("upgrade", "finalize", "--yes")
+        assert self.status()["feature_version"] > before, "the finalize has not raised the feature version"
+        self.run.log("finalized; waiting for entries and snapshots in the new format")
+        wait_until(lambda: all(self.trial_uses("entries") + self.trial_uses("snapshots")), 4 * TIMEOUT)
+        self.await_clients()
+
+        for node in ONE_OF_EACH_KIND:
+            self.check_old_binary_refuses(node)
+        # All nodes start from data in the new format.
+        self.roll(datacenters, self.new)
+
+    def status(self):
+        return json.loads(self.machines.cli("upgrade", "status", "--json").stdout)
+
+    def trial_uses(self, kind):
+        return [self.machines.metric(node, f"message_id_trial_{kind}_total") for node in VOTERS]
+
+    def await_clients(self):
+        """Waits until all nodes are healthy and every client has succeeded again."""
+        assert self.run.recover(await_copy=False), "the cluster has not recovered"
+
+    def stop(self, nodes):
+        """Hold the lock until the nodes are started again, or the supervisor starts them."""
+        machines = self.machines
+        assert all(machines.exit_code(node) is None for node in nodes), f"one of {nodes} has exited"
+        machines.killed.update(nodes)
+        machines.record_state()
+        for node in nodes:
+            machines.signal(node, signal.SIGTERM)
+        for node in nodes:
+            assert self.await_exit(node) == 0, f"{node} has not stopped cleanly: {machines.last_error(node)}"
+
+    def await_exit(self, node):
+        wait_until(lambda: self.machines.exit_code(node) is not None)
+        return self.machines.exit_code(node)
+
+    def start(self, nodes, binary):
+        self.machines.binaries.update(dict.fromkeys(nodes, binary))
+        self.machines.start(*nodes)
+
+    def roll(self, groups, binary):
+        """Restarts one group of nodes after the other with `binary`."""
+        kind = "start_new_binary" if binary == self.new else "start_old_binary"
+        for nodes in groups:
+            start = self.run.recorder.now()
+            self.run.log(f"{kind}: {' '.join(nodes)}")
+            with self.machines.lock:
+                self.stop(nodes)
+                self.start(nodes, binary)
+            self.run.recorder.record("fault", kind=kind, start=start, description=" ".join(nodes))
+            self.await_clients()
+
+    def check_finalize_is_refused(self, node, version):
+        wait_until(lambda: (obstacles := self.status()["obstacles"]) and all(node in one for one in obstacles), OBSTACLE_SECONDS)
+        done = self.machines.cli("upgrade", "finalize", "--yes", check=False)
+        assert done.returncode and node in done.stderr, f"a finalize was not refused because of {node}: {done.stderr}"
+        assert self.status()["required_version"] == version, "a refused finalize has raised the required version"
+
+    def check_old_binary_refuses(self, node):
+        machines = self.machines
+        with machines.lock:
+            self.stop([node])
+            self.start([node], self.old)
+            code, error = self.await_exit(node), machines.last_error(node)
+            self.start([node], self.new)
+        assert code > 0 and "too old" in error, f"the old binary on {node} has exited with code {code}: {error}"
+        self.await_clients()
