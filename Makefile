@@ -43,8 +43,8 @@ install: build ## Copy the binary to ~/.local/bin (PREFIX=/usr/local; PROFILE=di
 	mkdir -p "$(PREFIX)/bin"
 	install -m 755 "$(BINARY)" "$(PREFIX)/bin/trunkline"
 
-dist: build-optimized ## Write a release tarball and its checksum to dist/
-	@deploy/package "$(OPTIMIZED)" dist
+dist: $(if $(BIN),,build-optimized) ## Write a release to dist/: tarball, wheels and Helm chart, with SBOMs and checksums (IMAGES=1: also the images; BIN=path)
+	@deploy/dist "$(or $(BIN),$(OPTIMIZED))" dist $(if $(filter 1,$(IMAGES)),--images)
 
 clean: ## Delete target/ and dist/; the compiled RocksDB stays in ~/.cache/trunkline
 	cargo clean
@@ -112,6 +112,9 @@ plan: ## Calculate the machines that a load needs (ARGS="--what-if retention=365
 	@"$(CARGO_TARGET_DIR)/debug/plan" $(ARGS)
 
 ##@ Generated files
+
+site: setup ## Build the documentation, with the Rust and Python API references, into target/site
+	@tools/site/build
 
 reference: build ## Write the generated parts of docs/ from the protos, the help texts, the settings, the metrics and the probe's tests
 	TRUNKLINE_WRITE_REFERENCE=1 cargo test --locked --lib -p trunkline-reference -p trunkline-probe

@@ -1,4 +1,4 @@
-# Runs .ci/run or .ci/nightly in a container that has what they need.
+# Runs .ci/run, .ci/nightly or the tests of a release in a container that has what they need.
 name: Steps
 
 on:
@@ -6,6 +6,8 @@ on:
     inputs:
       script: { type: string, required: true }
       step: { type: string, default: "", description: "One step of the script. Default: all." }
+      runner: { type: string, default: ubuntu-24.04 }
+      artifact: { type: string, default: "", description: "An artifact of this run, which is downloaded to dist/." }
       timeout-minutes: { type: number, required: true }
 
 permissions:
@@ -13,7 +15,7 @@ permissions:
 
 jobs:
   run:
-    runs-on: ubuntu-24.04
+    runs-on: ${{ inputs.runner }}
     # Debian, because Ubuntu packages Chromium only as a snap.
     container:
       image: rust:1.95-bookworm
@@ -40,12 +42,17 @@ jobs:
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
+      - if: inputs.artifact != ''
+        uses: actions/download-artifact@v4
+        with:
+          name: ${{ inputs.artifact }}
+          path: dist
       - run: ${{ inputs.script }} ${{ inputs.step }}
       - name: Keep the reports and logs
         if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs-${{ inputs.step || 'all' }}
+          name: logs-${{ inputs.step || inputs.artifact || 'all' }}
           path: |
             target/chaos/
             target/fuzz/faults/

@@ -1,8 +1,5 @@
 """Runs the `console` blocks of the documentation, each page on a new cluster, and compares their output.
 
-In such a block, a line that starts with `$ ` is a shell command, and the lines below it are its expected output.
-Timestamps and the width of spaces may differ, and `…` matches any text within a line.
-
 A `python` block after the words "Save it as `NAME`:" is written to that file first, and must have fewer than 40 lines.
 """
 
@@ -14,31 +11,16 @@ import sys
 import pytest
 from client import TIMEOUT
 from cluster import BINARY, ROOT, Dev
+from transcripts import matches, transcript
 
 PAGES = ["README.md", "docs/tutorial.md", "docs/guides/work-queues.md", "docs/guides/exactly-once.md", "docs/guides/scheduling-jobs.md"]
 PAGES += ["docs/guides/http.md", "docs/guides/finding-messages.md", "docs/guides/asyncio-job-queue.md"]
 PAGES += ["docs/concepts/compaction.md", "docs/guides/table-view.md"]
 
 
-def transcript(page):
-    """Returns the commands of a page, each with its expected output."""
-    blocks = re.findall(r"^```console\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
-    return re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", "".join(blocks), re.MULTILINE)
-
-
 def programs(page):
     """Returns the name and the text of each program that a page asks the reader to save."""
     return re.findall(r"Save it as `(\S+)`:\n\n```python\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
-
-
-def normalize(output):
-    output = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME", output)
-    return "\n".join(" ".join(line.split()) for line in output.splitlines())
-
-
-def matches(expected, actual):
-    pattern = ".*".join(map(re.escape, normalize(expected).split("…")))
-    return re.fullmatch(pattern, normalize(actual)) is not None
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -11,7 +11,7 @@ from cluster import BINARY, ROOT, Dev
 from collector import Collector
 from credentials import Credential
 from google_pubsub.pubsub import PROJECT, Rest
-from test_docs import matches, transcript
+from transcripts import matches, transcript
 from trunkline.v1.message_pb2 import ACK_LEVEL_NONE, ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_ON_NEXT_POP
 

@@ -6,6 +6,7 @@ import random
 import shutil
 import socket
 import subprocess
+import sysconfig
 import tempfile
 import time
 from pathlib import Path
@@ -24,7 +25,8 @@ class LocalCluster:
     """Runs `trunkline dev` on free ports, with its data in a temporary directory. Use it in a `with` block.
 
     Args:
-        binary: The `trunkline` program. Defaults to TRUNKLINE_BIN, and then to the one on the PATH.
+        binary: The `trunkline` program. Defaults to TRUNKLINE_BIN, then to that of the server's wheel, and then to
+            the one on the PATH.
         secure: Uses TLS, and the administrator's token.
         wan: The round-trip time between the three datacenters: "none", "real", or a duration such as "150ms".
 
@@ -36,7 +38,9 @@ class LocalCluster:
     def __init__(
         self, binary: str | os.PathLike[str] | None = None, *, secure: bool = False, wan: str = "none"
     ) -> None:
-        program = shutil.which(binary or os.environ.get("TRUNKLINE_BIN") or "trunkline")
+        # The scripts of a virtual environment are on the PATH only while it is activated.
+        path = os.pathsep.join([sysconfig.get_path("scripts"), *os.get_exec_path()])
+        program = shutil.which(binary or os.environ.get("TRUNKLINE_BIN") or "trunkline", path=path)
         if not program:
             raise FileNotFoundError("cannot find the program `trunkline`; put it on the PATH, or set TRUNKLINE_BIN")
         with contextlib.ExitStack() as stack:

@@ -55,7 +55,7 @@ fn tarball_installs_binary_manual_and_completions() {
     let directory = tempfile::tempdir().unwrap();
     let prefix = directory.path();
     assert!(Command::new("../../deploy/package").arg(trunkline()).arg(prefix).status().unwrap().success());
-    shell(prefix, "sha256sum --check *.sha256; tar --extract --strip-components=1 --file *.tar.gz");
+    shell(prefix, "tar --extract --strip-components=1 --file *.tar.gz");
 
     assert!(shell(prefix, "bin/trunkline --version").starts_with("trunkline "));
     let size = |path: &Path| fs::metadata(path).unwrap().len();
