@@ -47,6 +47,8 @@ def crates():
 
 
 def print_licenses():
+    print("The trunkline program contains these crates. All license files that they ship follow the list, including")
+    print("alternatives to the license that applies, and those of tests and tools that are not in the program.\n")
     users = defaultdict(list)
     for crate in filter(lambda crate: crate["source"], crates()):
         name, directory = f"{crate['name']} {crate['version']}", Path(crate["manifest_path"]).parent

@@ -160,6 +160,12 @@ def test_server_wheel_makes_pip_download_nothing():
         assert b"Requires-Dist" not in wheel.read(f"trunkline_server-{VERSION}.dist-info/METADATA")
 
 
+@pytest.mark.parametrize("path", [SERVER_WHEEL, CLIENT_WHEEL], ids=lambda path: path.name)
+def test_wheel_has_the_license(path):
+    with zipfile.ZipFile(path) as wheel:
+        assert wheel.read(f"{path.name.partition('-py3')[0]}.dist-info/licenses/LICENSE") == (ROOT / "LICENSE").read_bytes()
+
+
 def test_source_distribution_installs_without_the_checkout(tmp_path):
     environment = Environment(tmp_path)
     environment.install(SDIST)

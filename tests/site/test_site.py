@@ -85,8 +85,9 @@ def test_link_to_a_source_file_shows_it(tab):
 def test_python_reference_has_the_methods_of_the_client(tab):
     tab.goto("api/index.html")
     tab.get_by_role("link", name="The Python package").click()
-    expect(tab.locator("[id='Client.push']")).to_contain_text("ack_level")
-    tab.locator("[id='Client.push']").scroll_into_view_if_needed()
+    for client in ("Client", "AsyncClient"):
+        expect(tab.locator(f"[id='{client}.push']")).to_contain_text("ack_level")
+    tab.locator("[id='AsyncClient.push']").scroll_into_view_if_needed()
 
 
 def test_rust_reference_has_the_client(tab):
