@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use serde::Serialize;
 use trunkline_backup::{
-    Error, Gap, IdRange, Keys, Location, Progress, PruneOptions, PruneReport, RestoreOptions, RestoreReport,
-    RestoredTopic, Stage, VerifyReport,
+    Error, Gap, IdRange, Keys, Location, PolicyPlan, Progress, PruneOptions, PruneReport, RestoreOptions,
+    RestoreReport, RestoredTopic, Stage, VerifyReport,
 };
 use trunkline_types::{ByteSize, MessageId, Partition, PartitionCount, PartitionedId};
 
@@ -119,16 +119,17 @@ pub struct RestoreArgs {
     /// Leave out the topics whose names are taken, instead of restoring nothing
     #[arg(long, conflicts_with = "topic")]
     skip_existing: bool,
-    /// Do not restore grants and quotas. Revoked credentials stay revoked
+    /// Restore no grants, quotas or revocations
     #[arg(long)]
     no_acls: bool,
-    /// Restore all grants and quotas, even those that were revoked or changed after the backup, and grants of admin and operate
+    /// Restore the grants, quotas and revocations without a review, even those that have changed since the backup. Whoever
+    /// can write to the location can forge them
     #[arg(long, conflicts_with_all = ["no_acls", "topic"])]
     force_acls: bool,
     /// Maximum bytes per second, such as 50MB [default: no limit]
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<ByteSize>,
-    /// Verify the backup and check that the topics' names are free, but change nothing
+    /// Verify the backup, check that the topics' names are free, and list the grants, quotas and revocations. Change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -331,23 +332,23 @@ fn contents(topics: u64, messages: u64, bytes: u64) -> String {
 async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure> {
     let cluster = RemoteCluster::with_admin(context, &args.connection, &args.admin)?;
     let location = args.source.open()?;
-    if args.topic.is_none() && !args.no_acls && !args.dry_run {
-        let consequences = "This restores all topics of the backup. It can also add grants that were revoked after the \
-                            backup, and overwrite quotas. To avoid that, use --no-acls.";
-        args.confirm.ask(context, consequences)?;
+    let mut plan = PolicyPlan::default();
+    if args.topic.is_none() && !args.no_acls {
+        plan = trunkline_backup::plan_policy(&cluster, &location, args.backup, args.force_acls).await?;
+        review(&plan, &args, context)?;
     }
+    let has_policy = !plan.added.is_empty();
     let options = RestoreOptions {
         backup: args.backup,
         topic: args.topic,
         rename: args.rename,
         skip_existing: args.skip_existing,
-        skip_policy: args.no_acls,
-        force_policy: args.force_acls,
+        policy: has_policy.then_some(plan.add),
         rate: args.rate,
         dry_run: args.dry_run,
     };
     let report = trunkline_backup::restore(&cluster, &location, &options, &progress(context)).await?;
-    let printed = print_restore(context, args.dry_run, &report);
+    let printed = print_restore(context, args.dry_run, has_policy, &report);
     note_omissions(context, &report);
     // Next to the original topic, its global names are expected to be taken.
     let is_skipping =
@@ -360,13 +361,47 @@ async fn restore(args: RestoreArgs, context: &mut Context) -> Result<(), Failure
     Ok(printed?)
 }
 
-fn print_restore(context: &mut Context, dry_run: bool, report: &RestoreReport) -> io::Result<()> {
+/// Prints the changes of the access policy, and asks for confirmation of a whole restore.
+fn review(plan: &PolicyPlan, args: &RestoreArgs, context: &mut Context) -> Result<(), Failure> {
+    for entry in &plan.withheld {
+        context.note(&format!(
+            "warning: leaves out {entry}, which has changed since the backup or gives control of the cluster"
+        ));
+    }
+    for entry in &plan.added {
+        context.note(&format!("adds {entry}"));
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    if plan.added.is_empty() || args.force_acls {
+        return args.confirm.ask(context, "This restores all topics of the backup.");
+    }
+    let risk = "could have forged the grants, quotas and revocations above";
+    if !args.confirm.is_needed() {
+        return Err(Failure::Usage(format!(
+            "nothing was changed, because the backup job {risk}; confirm them in a terminal without --yes, or add \
+             --no-acls or --force-acls"
+        )));
+    }
+    args.confirm.ask(
+        context,
+        &format!("This restores all topics of the backup. The backup job {risk}, so check them."),
+    )
+}
+
+fn print_restore(
+    context: &mut Context,
+    dry_run: bool,
+    has_policy: bool,
+    report: &RestoreReport,
+) -> io::Result<()> {
     for topic in &report.topics {
         context.out.print(&RestoredLine::new(Some(report.backup), topic), RestoredLine::write_text)?;
     }
     let changed: Vec<_> = report.topics.iter().filter(|topic| !topic.already_restored).collect();
     let verb = if dry_run { "would restore" } else { "restored" };
-    let policy = if report.policy { ", the grants and the quotas" } else { "" };
+    let policy = if has_policy { " and the access policy" } else { "" };
     let topics = count(changed.len() as u64, "topic");
     context.out.summarize(&format!("{verb} {topics}{policy} from backup {}", report.backup))?;
     let started = humantime::format_rfc3339_seconds(report.started);
@@ -375,7 +410,7 @@ fn print_restore(context: &mut Context, dry_run: bool, report: &RestoreReport) -
             .out
             .summarize(&format!("messages that were acknowledged after {started} may be delivered again"))?;
     }
-    if report.policy {
+    if has_policy {
         context.out.summarize(&format!("repeat the revocations that were made after {started}"))?;
     }
     context.out.flush()
@@ -406,13 +441,6 @@ fn note_omissions(context: &mut Context, report: &RestoreReport) {
         context.note(&format!(
             "warning: messages that had failed are not delivered again, and the cluster lacks their dead letters; \
              restore those with --backup {number} --topic {topic}"
-        ));
-    }
-    if !report.withheld.is_empty() {
-        context.note(&format!(
-            "warning: not restored, because they were revoked or changed after the backup, or give control of the \
-             cluster: {}; add --force-acls to restore them",
-            report.withheld.join(", ")
         ));
     }
     note_gaps(context, number, &report.missing);

@@ -20,7 +20,7 @@ pub trait Cluster {
     /// be missing.
     async fn list_topics(&self) -> Result<Vec<v1::Topic>, Status>;
 
-    /// Returns the current grants and quotas, from a linearizable read.
+    /// Returns the current access policy, from a linearizable read.
     async fn policy(&self) -> Result<AccessPolicy, Status>;
 
     /// Adds the revocations and grants of `policy`, and sets its quotas. Removes nothing.

@@ -2,6 +2,7 @@
 //!
 //! - [`create`], [`list`], [`list_topics`], [`verify`], [`prune`] and [`restore`] work on the backups in a
 //!   [`Location`].
+//! - [`plan_policy`] lists the saved grants, quotas and revocations, for a review before a restore.
 //! - [`export`] and [`import`] convert one topic to and from JSON Lines.
 //! - The caller implements [`Cluster`], through which all calls to the cluster go.
 //!
@@ -48,6 +49,7 @@ pub use keys::Keys;
 pub use lines::{ExportReport, ImportReport, export, import};
 pub use location::Location;
 pub use manifest::{Backup, Gap, SavedTopic, list, list_topics};
+pub use policy::{PolicyPlan, plan_policy};
 pub use prune::{PruneOptions, PruneReport, prune};
 pub use restore::{RestoreOptions, RestoreReport, restore};
 pub use transfer::{OnProgress, Progress, Stage};

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::Semaphore;
 use trunkline_api::v1;
-use trunkline_types::access::{AccessPolicy, Revocations};
+use trunkline_types::access::AccessPolicy;
 use trunkline_types::{ByteSize, hash64};
 
 use crate::cluster::Cluster;
@@ -14,7 +14,6 @@ use crate::error::Error;
 use crate::format::{MessageRange, Messages, PartitionEntry, TopicEntry, TopicIndex, id_of, progress_in};
 use crate::location::Location;
 use crate::manifest::Gap;
-use crate::policy::{self, PolicyPlan};
 use crate::reader::{offsets, reference_to, subscriptions, topic_range};
 use crate::selection::Selection;
 use crate::transfer::{CONCURRENT_TOPICS, OnProgress, Stage, Transfer};
@@ -26,16 +25,14 @@ use crate::writer::{PartitionWriter, RestoredTopic, Source, TopicWriter};
 pub struct RestoreOptions {
     /// The number of the backup. Defaults to the newest one or, with `topic`, to the newest one that has the topic.
     pub backup: Option<u64>,
-    /// Restores only this topic, and leaves the access policy alone.
+    /// Restores only this topic.
     pub topic: Option<String>,
     /// The name under which `topic` is restored. Its subscriptions then have no webhooks. Ignored without `topic`.
     pub rename: Option<String>,
     /// Leaves out the topics whose names are taken when the restore starts, instead of failing.
     pub skip_existing: bool,
-    /// Leaves the grants and quotas alone. Revocations are restored all the same.
-    pub skip_policy: bool,
-    /// Restores all saved grants and quotas, even those that may have been revoked or changed since.
-    pub force_policy: bool,
+    /// The grants, quotas and revocations to add before any topic becomes visible. See [`plan_policy`](crate::plan_policy).
+    pub policy: Option<AccessPolicy>,
     /// The limit on the bytes that are sent to the cluster per second.
     pub rate: Option<ByteSize>,
     /// Only verifies the backup and checks that the names are free.
@@ -53,11 +50,6 @@ pub struct RestoreReport {
     pub topics: Vec<RestoredTopic>,
     /// The topics that [`RestoreOptions::skip_existing`] has left out, sorted.
     pub skipped_topics: Vec<String>,
-    /// Whether the restore includes the grants and quotas, apart from `withheld`.
-    pub policy: bool,
-    /// Describes the saved grants and quotas that were not restored, because a later policy lacks them, or
-    /// because they grant admin or operate.
-    pub withheld: Vec<String>,
     /// The data of the selected topics that the backup lacks.
     pub missing: Vec<Gap>,
     /// The dead-letter topics of the restored subscriptions whose saved messages the cluster does not have.
@@ -65,7 +57,7 @@ pub struct RestoreReport {
 }
 
 /// Restores topics with their message IDs, timestamps, waiting delayed messages, subscriptions, offsets and producer state,
-/// and adds the saved access policy. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
+/// and adds [`RestoreOptions::policy`]. Each topic gets a new topic ID. Repeating the call resumes an interrupted restore.
 ///
 /// An incomplete backup is restored too. The caller must check [`RestoreReport::missing`].
 ///
@@ -102,23 +94,11 @@ pub async fn restore(
     let existing = check_names(cluster, topics, options).await?;
     check_repetition(cluster, location, topics, &existing).await?;
 
-    let mut plan = PolicyPlan::default();
-    if options.topic.is_none() && !options.skip_policy {
-        let saved = AccessPolicy { revocations: Revocations::default(), ..selection.policy()? };
-        plan = if options.force_policy {
-            PolicyPlan { add: Some(saved), withheld: Vec::new() }
-        } else {
-            let is_resumed = has_progress(cluster, topics, &existing).await?;
-            policy::plan(cluster, location, backup, saved, is_resumed).await?
-        };
-    }
     let mut report = RestoreReport {
         backup: backup.number,
         started: backup.started,
         topics: Vec::new(),
         skipped_topics,
-        policy: plan.add.is_some(),
-        withheld: plan.withheld,
         missing: selection.missing.clone(),
         absent_dead_letter_topics: absent_dead_letter_topics(cluster, location, &selection, &existing)
             .await?,
@@ -131,9 +111,6 @@ pub async fn restore(
         return Ok(report);
     }
 
-    if options.topic.is_none() {
-        policy::add_revocations(cluster, location, &selection).await?;
-    }
     // All topics are created first, so that no client takes a name by automatic creation.
     let (cluster_id, messages) = (backup.cluster_id, topics.iter().map(TopicEntry::message_count).sum());
     let transfer = &Transfer::start(Stage::Restore, messages, options.rate, progress);
@@ -149,7 +126,7 @@ pub async fn restore(
         Ok::<_, Error>((entry, writer))
     });
     let writers: Vec<_> = begins.buffer_unordered(CONCURRENT_TOPICS).try_collect().await?;
-    if let Some(policy) = &plan.add {
+    if let Some(policy) = &options.policy {
         cluster.add_policy(policy).await?;
     }
     let slots = Semaphore::new(CONCURRENT_TOPICS);
@@ -236,27 +213,6 @@ fn restored_offsets<'a>(saved: &'a [v1::SavedOffsets], entry: &TopicEntry) -> Ve
         }
     }
     values
-}
-
-/// Returns whether an earlier attempt has restored a message or completed a topic. It has then added the policy too.
-async fn has_progress(
-    cluster: &impl Cluster,
-    topics: &[TopicEntry],
-    existing: &Existing,
-) -> Result<bool, Error> {
-    for entry in topics {
-        let Some(topic) = existing.get(&entry.name) else { continue };
-        for (partition, entry) in entry.partitions() {
-            if !topic.is_restoring() {
-                return Ok(true);
-            }
-            let range = topic_range(cluster, &reference_to(topic, partition)).await?;
-            if entry.compacted.map_or(range.last_id >= entry.first_id, |_| range.next_position > 1) {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
 }
 
 /// Returns the names of the topics outside the selection that hold dead letters of its subscriptions, unless the

@@ -28,7 +28,7 @@ use self::store::Store;
 use crate::format::partitioned;
 use crate::{
     Backup, Cluster as _, CreateOptions, Error, Location, OnProgress, Progress, PruneOptions, RestoreOptions,
-    create, export, import, list, list_topics, prune, restore, verify,
+    create, export, import, list, list_topics, plan_policy, prune, restore, verify,
 };
 
 const QUIET: OnProgress<'static> = &|_| {};
@@ -94,7 +94,9 @@ async fn directory_round_trip() {
     assert_eq!(list(&location).await.unwrap(), [backup]);
     assert!(!directory.path().join(format!("new backups/data/{:020}", 1)).exists());
 
-    let report = restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+    let policy = Some(plan_policy(&target, &location, None, false).await.unwrap().add);
+    let options = RestoreOptions { policy, ..Default::default() };
+    let report = restore(&target, &location, &options, QUIET).await.unwrap();
     assert_eq!(target.contents(), cluster.contents());
     assert_eq!(target.policy, cluster.policy);
     let options = v1::TopicOptions { restore: None, ..target.topic("orders").options.clone() };

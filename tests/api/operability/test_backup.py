@@ -73,7 +73,12 @@ def check_restore_into_new_cluster(directory, location, large_bytes):
         assert run(new, "backup", "list", "--from", location) == [first, second]
         assert run(new, "backup", "prune", "--from", location, "--keep", "1", "--yes")[0]["removed"] == [first["number"]]
         assert [line["damaged"] for line in run(new, "backup", "verify", "--from", location, "--all")] == [[]]
-        restored = run(new, "backup", "restore", "--from", location, "--yes")
+        unreviewed = new.cli("backup", "restore", "--from", location, "--yes", check=False)
+        assert unreviewed.returncode == 2 and "adds the grant of backup on * to job" in unreviewed.stderr
+        assert not run(new, "acl", "list", "job")
+        with fails("NOT_FOUND"):
+            new.client().GetTopic()
+        restored = run(new, "backup", "restore", "--from", location, "--yes", "--force-acls")
         assert {line["topic"]: line["last_id"] for line in restored} == {"empty": 0, "t": 5}
         assert run(new, "acl", "list") + run(new, "quota", "list") == policy
 

@@ -249,5 +249,8 @@ def test_restore_into_a_cluster_with_the_same_keys_keeps_the_revocations(secured
         target.launch("none", "--secure").certs.trust(source.certs.token_key())
         stolen = stolen.but(ca=target.ca)
         wait_until(lambda: outcomes(target, stolen) == {"OK"})
-        target.cli("backup", "restore", "--from", location, "--backup", "1", "--no-acls")
+        restore = "backup", "restore", "--from", location, "--backup", "1", "--yes"
+        assert "adds the revocation of the credential" in target.cli(*restore, check=False).stderr
+        assert outcome(target.client().GetTopic) == "NOT_FOUND"
+        target.cli(*restore, "--force-acls")
         wait_for_rejection(target, stolen)

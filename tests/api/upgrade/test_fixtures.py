@@ -80,7 +80,7 @@ def test_backups_are_restored(expected, tmp_path):
         version = cluster.json("upgrade", "status")[0]["feature_version"]
         assert f"{version}.tar.xz" in ARCHIVES, "a new feature version needs a fixture; run tests/upgrade/make-fixture"
 
-        cluster.cli("backup", "restore", "--from", tmp_path / "backups", "--yes")
+        cluster.cli("backup", "restore", "--from", tmp_path / "backups", "--yes", "--force-acls")
         check_content(cluster, expected)
         source = "--from", tmp_path / "encrypted", "--key-file", tmp_path / "backup.key"
         cluster.cli("backup", "restore", *source, "--topic", "encrypted", "--as", "decrypted")

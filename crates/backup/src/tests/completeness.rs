@@ -231,64 +231,51 @@ async fn repeated_restore_fails_once_the_topic_has_changed() {
 }
 
 #[tokio::test]
-async fn restore_grants_no_control_of_the_cluster() {
+async fn restore_adds_only_a_policy_that_was_listed() {
     let (cluster, _, location) = backed_up().await;
     let grant = |permission| Grant { permission, prefix: Default::default(), exact: false };
-    let grants = [Permission::Admin, Permission::Backup, Permission::Operate].map(grant);
-    cluster.policy.borrow_mut().grants.insert("job".parse().unwrap(), grants.into());
+    let mut forged = cluster.policy.take();
+    forged.grants.insert("job".parse().unwrap(), [Permission::Admin, Permission::Operate].map(grant).into());
+    forged.default_quota.streams = Some(0);
+    forged.revocations.add(&Revocation::Principal("admin".parse().unwrap(), u64::MAX));
+    cluster.policy.replace(forged);
     back_up(&cluster, &location).await.unwrap();
 
     let target = FakeCluster::new(2);
-    let report = restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
-    assert_eq!(report.withheld, ["the grant of admin on * to job", "the grant of operate on * to job"]);
-    assert_eq!(Vec::from_iter(&target.policy.borrow().grants["job"]), [&grant(Permission::Backup)]);
+    restore(&target, &location, &RestoreOptions::default(), QUIET).await.unwrap();
+    assert!(target.policy.borrow().is_initial());
+
+    let plan = plan_policy(&target, &location, None, true).await.unwrap();
+    let expected = [
+        r#"the default quota {"streams":0}"#,
+        "the grant of push on orders* to shop",
+        "the revocation of the credentials of admin that were issued until 9999-12-31T23:59:59Z",
+    ];
+    assert_eq!(plan.added, expected);
+    assert_eq!(plan.withheld, ["the grant of admin on * to job", "the grant of operate on * to job"]);
+    let options = RestoreOptions { policy: Some(plan.add), ..Default::default() };
+    restore(&target, &location, &options, QUIET).await.unwrap();
+    let repeated = plan_policy(&target, &location, None, true).await.unwrap();
+    assert_eq!((repeated.added, repeated.withheld), (Vec::new(), plan.withheld));
 }
 
 #[tokio::test]
-async fn restore_undoes_no_known_revocation() {
+async fn plan_undoes_no_known_revocation() {
     let (cluster, _, location) = backed_up().await;
-    let saved = cluster.policy.borrow().clone();
-    let revoke = |cluster: &FakeCluster| {
-        let mut policy = cluster.policy.borrow_mut();
-        policy.grants.clear();
-        policy.version += 1;
-    };
-    let first = RestoreOptions { backup: Some(1), ..Default::default() };
-    let check = async |target: &FakeCluster| {
-        let report = restore(target, &location, &first, QUIET).await.unwrap();
-        assert_eq!(report.withheld, ["the grant of push on orders* to shop"]);
-        assert!(target.policy.borrow().grants.is_empty());
-    };
+    let shop = ["the grant of push on orders* to shop"];
+    cluster.policy.take();
+    let plan = plan_policy(&cluster, &location, None, false).await.unwrap();
+    assert_eq!(plan.withheld, shop);
+    assert!(plan.add.is_initial());
+    assert_eq!(plan_policy(&cluster, &location, None, true).await.unwrap().added, shop);
 
-    let repeated = FakeCluster::new(2);
-    restore(&repeated, &location, &first, QUIET).await.unwrap();
-    revoke(&repeated);
-    check(&repeated).await;
-
-    revoke(&cluster);
-    cluster.topics.take();
-    check(&cluster).await;
-
-    back_up(&cluster, &location).await.unwrap();
-    check(&FakeCluster::new(3)).await;
-
-    restore(&cluster, &location, &RestoreOptions { force_policy: true, ..first.clone() }, QUIET)
-        .await
-        .unwrap();
-    assert_eq!(cluster.policy.borrow().grants, saved.grants);
-}
-
-#[tokio::test]
-async fn restore_of_an_older_backup_has_the_newest_revocations() {
-    let (cluster, _, location) = backed_up().await;
     let revocation = Revocation::Principal("shop".parse().unwrap(), 7);
     cluster.policy.borrow_mut().revocations.add(&revocation);
     back_up(&cluster, &location).await.unwrap();
-    for (skip_policy, force_policy) in [(false, false), (true, false), (false, true)] {
-        let options = RestoreOptions { backup: Some(1), skip_policy, force_policy, ..Default::default() };
-        let target = FakeCluster::new(2);
-        restore(&target, &location, &options, QUIET).await.unwrap();
-        assert!(target.policy.borrow().revocations.includes(&revocation), "{options:?}");
+    for force in [false, true] {
+        let plan = plan_policy(&FakeCluster::new(2), &location, Some(1), force).await.unwrap();
+        assert!(plan.add.revocations.includes(&revocation));
+        assert_eq!((plan.add.grants.is_empty(), plan.withheld.is_empty()), (!force, force));
     }
 }
 
