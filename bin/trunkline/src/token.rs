@@ -61,7 +61,8 @@ enum Command {
         /// The ID of a token or client certificate, from the field `credential` of the audit log
         #[arg(long, group = "revoked")]
         id: Option<CredentialId>,
-        /// All tokens, key files and client certificates of this principal that have been issued so far
+        /// All tokens, key files and client certificates that this principal has got so far, and its sessions at an identity
+        /// provider
         #[arg(long, value_name = "NAME", group = "revoked")]
         principal: Option<PrincipalName>,
         #[command(flatten)]

@@ -2,6 +2,7 @@
 
 import html
 import re
+import time
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -113,6 +114,23 @@ def test_failed_sign_in_is_explained(cluster, browser):
     assert "corp reports access_denied (Not now)" in browser.get(browser.leave() + "&error=access_denied&error_description=Not+now").text
     audit = cluster.directory / "data/audit.log"
     wait_until(lambda: any("console sign-in" in line and "corp:newcomer" in line for line in audit.read_text().splitlines()))
+
+
+def test_revoked_principal_cannot_renew_its_session(cluster, provider, browser):
+    def credential(**claims):
+        return Credential(cluster.ca, provider.token(sub="carol", groups=["ops"], **claims))
+
+    # The access token has expired while the browser was idle. Its replacement is issued after the revocation.
+    now = int(time.time())
+    browser.sign_in(sub="carol", groups=["ops"], auth_time=now - 60, renewed={"iat": now + HOUR})
+    [(name, value)] = browser.cookies.items()
+    browser.cookies[name] = value.replace(parse_qs(value)["access"][0], credential(ttl=-HOUR).token)
+    cluster.cli("token", "revoke", "--principal", "corp:carol")
+    renewed = credential(iat=now + HOUR, auth_time=now - 60)
+    wait_until(lambda: outcome(cluster.client(topic="tickets", credential=renewed).GetTopic) == "UNAUTHENTICATED")
+    assert "has been revoked" in browser.get("/topics").text and not browser.cookies
+    browser.sign_in(sub="carol", groups=["ops"], auth_time=int(time.time()))
+    assert browser.is_signed_in()
 
 
 def test_group_is_enough_to_sign_in(browser):

@@ -29,7 +29,10 @@ pub fn token_id(text: &str) -> Result<CredentialId, TokenError> {
 pub(super) fn issued_token(token: &str, claims: &Claims) -> Result<IssuedCredential, TokenError> {
     let (signed, _signature) = token.rsplit_once('.').ok_or(TokenError::BadSignature)?;
     let id = CredentialId::new(signed.as_bytes(), unix_seconds(expiry_of(claims)?));
-    let issued_at = claims.get("iat").and_then(|claim| time_of(claim).ok()).map_or(0, unix_seconds);
+    // A renewed token keeps the `auth_time` of its session, so the revocation of a principal also ends its sessions.
+    // Some providers state 0 in the tokens that belong to no session.
+    let times = ["iat", "auth_time"].into_iter().filter_map(|name| time_of(claims.get(name)?).ok());
+    let issued_at = times.map(unix_seconds).filter(|seconds| *seconds > 0).min().unwrap_or(0);
     Ok(IssuedCredential { id, issued_at })
 }
 
@@ -51,6 +54,7 @@ pub fn issued_certificate(der: &[u8]) -> Option<IssuedCredential> {
 mod tests {
     use rustls::pki_types::CertificateDer;
     use rustls::pki_types::pem::PemObject as _;
+    use serde_json::json;
 
     use super::*;
     use crate::issue::{Authority, LEAF_TTL, Leaf, TokenKey, Validity};
@@ -64,6 +68,21 @@ mod tests {
         assert_eq!(token_id(&format!("{}.AAAA\n", token.rsplit_once('.').unwrap().0)), Ok(id));
         assert_ne!(token_id(&twin), Ok(id));
         assert!(token_id(&format!("Bearer {token}")).is_err() && token_id("{}").is_err());
+    }
+
+    #[test]
+    fn renewed_token_counts_as_issued_at_the_start_of_its_session() {
+        for (mut claims, expected) in [
+            (json!({"iat": 7, "auth_time": 5}), 5),
+            (json!({"iat": 7, "auth_time": 9}), 7),
+            (json!({"iat": 7, "auth_time": 0}), 7),
+            (json!({"auth_time": 5}), 5),
+            (json!({"iat": "7"}), 0),
+        ] {
+            claims["exp"] = json!(10);
+            let issued = issued_token("a.b.c", claims.as_object().unwrap()).unwrap();
+            assert_eq!(issued.issued_at, expected, "{claims}");
+        }
     }
 
     #[test]

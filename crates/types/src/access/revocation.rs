@@ -89,7 +89,7 @@ impl TryFrom<String> for CredentialId {
 pub struct IssuedCredential {
     /// The ID of the credential.
     pub id: CredentialId,
-    /// The time at which it was issued, or 0 if it does not state one.
+    /// The time at which it was issued, or at which its user signed in if that is earlier. 0 if it states neither.
     pub issued_at: u64,
 }
 
