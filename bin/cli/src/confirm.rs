@@ -22,7 +22,7 @@ impl Confirm {
     ///
     /// # Errors
     /// Fails if there is no terminal, or if the answer is not `y` or `yes`.
-    pub(crate) fn ask(self, context: &mut Context, consequences: &str) -> Result<(), Failure> {
+    pub fn ask(self, context: &mut Context, consequences: &str) -> Result<(), Failure> {
         if self.yes {
             return Ok(());
         }

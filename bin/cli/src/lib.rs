@@ -65,6 +65,7 @@ pub use args::{
     AckArgs, AckLevelArg, Admin, AdminConnection, CompressionArg, Connection, CredentialArgs, duration,
 };
 pub use cluster::{ClusterCommand, run_cluster};
+pub use confirm::Confirm;
 pub use context::Context;
 pub use failure::{ErrorLine, Exit, Failure};
 pub use names::complete;

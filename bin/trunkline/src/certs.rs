@@ -4,17 +4,17 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Table;
 use serde::Serialize;
 use serde_json::json;
 use trunkline_auth::issue::{Directory, Phase, Step, TTL_MAX};
-use trunkline_cli::{AdminConnection, Context};
+use trunkline_cli::{AdminConnection, Confirm, Context};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::rustls::pki_types::pem::PemObject as _;
 use trunkline_tls::{Identity, PeerCertificate};
-use trunkline_types::access::{CredentialId, PrincipalName, Revocation};
+use trunkline_types::access::{PrincipalName, Revocation};
 
 const DEFAULT_DIRECTORY: &str = "certs";
 /// The instruction that follows each change of the directory.
@@ -67,12 +67,14 @@ enum Command {
         #[command(flatten)]
         lifetime: Lifetime,
     },
-    /// Revoke a client certificate in every datacenter, and end its streams. Safe to repeat
+    /// Revoke a client or node certificate in every datacenter, and end its streams. Safe to repeat
     #[command(after_help = "Examples:\n  trunkline certs revoke billing-certs/tls.crt")]
     Revoke {
         /// The certificate, as a PEM file. Without it, use `trunkline token revoke` with --id or --principal
         #[arg(value_name = "CERT_FILE")]
         file: PathBuf,
+        #[command(flatten)]
+        confirm: Confirm,
         #[command(flatten)]
         connection: AdminConnection,
     },
@@ -185,9 +187,17 @@ impl Certs {
                 );
                 (path, text)
             }
-            Command::Revoke { file, connection } => {
-                let id =
-                    read_client_id(&file).with_context(|| format!("cannot revoke {}", file.display()))?;
+            Command::Revoke { file, confirm, connection } => {
+                let PeerCertificate { identity, id, .. } =
+                    read_certificate(&file).with_context(|| format!("cannot revoke {}", file.display()))?;
+                if let Identity::Node(node) = identity {
+                    let consequences = format!(
+                        "This is a node certificate for {node}. Every process that still uses it is cut off until it has \
+                         a new one. `trunkline certs init` gives all nodes of a role the same certificate, so first run \
+                         `trunkline certs renew`, and distribute."
+                    );
+                    confirm.ask(context, &consequences)?;
+                }
                 return Ok(trunkline_cli::revoke(Revocation::Credential(id), &connection, context).await?);
             }
             Command::RotateCa { step, lifetime } => {
@@ -204,17 +214,12 @@ impl Certs {
     }
 }
 
-/// Returns the ID of the first certificate in a PEM file. Fails unless it is a client certificate.
-fn read_client_id(path: &Path) -> Result<CredentialId> {
+/// Reads the first certificate in a PEM file. Fails unless it is that of a client or a node.
+fn read_certificate(path: &Path) -> Result<PeerCertificate> {
     // The parser's errors quote lines of the file, which may be part of a key.
     let leaf = CertificateDer::from_pem_slice(&std::fs::read(path)?).ok();
     let leaf = leaf.context("it contains no certificate in PEM format")?;
-    let parsed = PeerCertificate::parse(std::slice::from_ref(&leaf)).map_err(|problem| anyhow!(problem))?;
-    ensure!(
-        matches!(parsed.identity, Identity::Client(_)),
-        "it is a node certificate, which only a new CA can invalidate; see `trunkline certs rotate-ca`"
-    );
-    Ok(trunkline_auth::issued_certificate(&leaf).context("the certificate is malformed")?.id)
+    PeerCertificate::parse(&[leaf]).map_err(|problem| anyhow!(problem))
 }
 
 fn describe_init(path: &Path, cluster: &str) -> String {

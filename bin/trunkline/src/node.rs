@@ -220,6 +220,9 @@ async fn launch(
     let opened = open::open(&spec, env, process.process()).await?;
     let (directory, storage) = opened.unzip();
     let cache = open_map_cache(&spec, env, directory.as_ref()).await?;
+    if let Some(security) = &env.security {
+        security.follow_revocations(spec.role, cache.watch(), &process.process());
+    }
     let ctx = node_context(&spec, env, &process, directory.as_ref(), &cache);
     let (shutdown, hooks) = (Shutdown::new(), Arc::new(ServiceHooks::default()));
 

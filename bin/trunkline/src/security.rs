@@ -7,12 +7,13 @@ use std::sync::Arc;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use trunkline_auth::{IssuerOptions, TokenVerifier};
 use trunkline_rpc::Process;
 use trunkline_runtime::metrics::{computed_counter, computed_gauge};
 use trunkline_tls::{KeyPairFiles, NodeFiles, NodeRole, NodeTls};
 use trunkline_transport::{Audience, GrpcTransport, Security, roles};
-use trunkline_types::Role;
+use trunkline_types::{ClusterMap, Role};
 
 use crate::startup_error::StartupError;
 
@@ -162,6 +163,22 @@ impl ProcessSecurity {
             process.spawn("reload certificates", tls.clone().run());
         }
         process.spawn("reload token keys", self.tokens.clone().run());
+    }
+
+    /// Makes the nodes of `role` reject the node certificates that `map` revokes: now, and for as long as `process` runs.
+    pub(crate) fn follow_revocations(
+        &self,
+        role: Role,
+        mut map: watch::Receiver<Arc<ClusterMap>>,
+        process: &Process,
+    ) {
+        let tls = self.certificate(role).clone();
+        tls.apply_policy(&map.borrow_and_update().policy);
+        process.spawn("follow revocations", async move {
+            while map.changed().await.is_ok() {
+                tls.apply_policy(&map.borrow_and_update().policy);
+            }
+        });
     }
 
     /// Checks the certificate files for changes now, instead of within a second.

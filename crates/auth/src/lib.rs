@@ -3,7 +3,7 @@
 //! - [`Options`]: the `[auth]` section of the configuration file.
 //! - [`TokenVerifier`]: turns a JSON Web Token (RFC 7519) into a principal, without a network call.
 //! - [`VerifiedTicket`]: the short-lived credential with which a browser reads one topic.
-//! - [`token_id`] and [`issued_certificate`]: the IDs by which credentials are revoked.
+//! - [`token_id`] and [`certificate_issued_at`]: the facts by which credentials are revoked.
 //! - [`ProviderClient`]: makes the requests to an identity provider, for its keys and for the console's single sign-on.
 //! - [`WebhookKeys`]: signs the tokens of webhook requests.
 //! - [`issue`]: the CA, the token key and the directory behind `trunkline certs` and `trunkline token`.
@@ -24,7 +24,7 @@ pub use error::{Quoted, TokenError};
 pub use key_file::TOKEN_PATH;
 pub use options::{IssuerOptions, Options};
 pub use provider_client::ProviderClient;
-pub use verifier::issued::{issued_certificate, token_id};
+pub use verifier::issued::{certificate_issued_at, token_id};
 pub use verifier::ticket::VerifiedTicket;
 pub use verifier::{TOKEN_BYTES_MAX, TokenVerifier, VerifiedToken};
 pub use webhook_keys::WebhookKeys;

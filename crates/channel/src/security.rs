@@ -9,6 +9,7 @@ use trunkline_tls::{
     ClientTls, Connector, Identity, NodeIdentity, NodeRole, NodeTls, PeerCertificate, explain,
     node_server_name,
 };
+use trunkline_types::access::CredentialId;
 
 use crate::error::{tls_failure, unreachable};
 use crate::socket::Socket;
@@ -61,11 +62,13 @@ impl Security {
             Self::Client(_) => None,
             // The handshake also accepts a wildcard or a certificate of several clusters.
             Self::Node(tls, may_serve) => match PeerCertificate::parse(&chain) {
-                Ok(PeerCertificate { identity: Identity::Node(identity), not_after })
+                Ok(PeerCertificate { identity: Identity::Node(identity), id, not_after })
                     if identity.cluster == tls.cluster() =>
                 {
+                    tls.check_revocation(id)
+                        .map_err(|_| tls_failure(address, "its certificate has been revoked"))?;
                     let (tls, may_serve, verified_by) = (tls.clone(), *may_serve, Mutex::new(connector));
-                    Some(Arc::new(ServerNode { identity, may_serve, tls, chain, not_after, verified_by }))
+                    Some(Arc::new(ServerNode { identity, may_serve, tls, chain, id, not_after, verified_by }))
                 }
                 _ => {
                     return Err(tls_failure(
@@ -91,6 +94,7 @@ pub(crate) struct ServerNode {
     may_serve: MayServe,
     tls: NodeTls,
     chain: Vec<CertificateDer<'static>>,
+    id: CredentialId,
     /// The expiry time of the chain, in seconds since the Unix epoch.
     not_after: u64,
     /// The version of the CAs against which the chain was last verified.
@@ -109,8 +113,11 @@ impl ServerNode {
         ))
     }
 
-    /// Fails if the node's certificate has expired since the handshake, or if its CA has been withdrawn.
+    /// Fails if the node's certificate has expired or been revoked since the handshake, or if its CA has been withdrawn.
     pub(crate) fn check_certificate(&self) -> io::Result<()> {
+        self.tls
+            .check_revocation(self.id)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let current = self.tls.connector();
         let mut verified_by = self.verified_by.lock().unwrap_or_else(PoisonError::into_inner);
         if !Arc::ptr_eq(&current, &verified_by) || UnixTime::now().as_secs() > self.not_after {

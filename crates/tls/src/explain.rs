@@ -93,6 +93,7 @@ pub(crate) fn certificate_problem(error: &Error) -> String {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is not signed by a trusted CA".to_owned()
         }
+        CertificateError::Revoked => "has been revoked".to_owned(),
         CertificateError::ExpiredContext { not_after, .. } => {
             format!("expired on {}", format_time(not_after.as_secs()))
         }

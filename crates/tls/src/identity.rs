@@ -7,7 +7,7 @@ use std::fmt;
 
 use rustls::pki_types::CertificateDer;
 use trunkline_types::Role;
-use trunkline_types::access::PrincipalName;
+use trunkline_types::access::{CredentialId, PrincipalName};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 const DOMAIN: &str = "trunkline.internal";
@@ -139,6 +139,8 @@ pub enum Identity {
 pub struct PeerCertificate {
     /// The holder of the certificate.
     pub identity: Identity,
+    /// The ID by which the peer's own certificate is revoked.
+    pub id: CredentialId,
     /// The earliest expiry time in the chain, in seconds since the Unix epoch.
     pub not_after: u64,
 }
@@ -158,7 +160,9 @@ impl PeerCertificate {
         } else {
             Identity::Node(NodeIdentity::from_names(&reserved)?)
         };
-        Ok(Self { identity, not_after: earliest_expiry(chain)? })
+        let signed: &[u8] = leaf.tbs_certificate.as_ref();
+        let id = CredentialId::new(signed, earliest_expiry(&chain[..1])?);
+        Ok(Self { identity, id, not_after: earliest_expiry(chain)? })
     }
 }
 

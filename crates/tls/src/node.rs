@@ -1,7 +1,7 @@
 //! The certificates of a server process.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use rustls::client::verify_server_name;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -10,8 +10,9 @@ use rustls::server::{
     ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier,
 };
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ServerConfig, SignatureScheme};
+use rustls::{CertificateError, ServerConfig, SignatureScheme};
 use tokio::sync::watch;
+use trunkline_types::access::{AccessPolicy, CredentialId, Revocation, Revocations};
 
 use crate::client::{Connector, server_name};
 use crate::explain::certificate_problem;
@@ -73,6 +74,14 @@ pub struct NodeTls {
     node: Arc<Reloading<Loaded>>,
     /// Reloaded separately, so that an invalid public certificate does not hold up the rotation of the CA.
     public: Option<Arc<Reloading<KeyPair>>>,
+    revoked: Arc<RwLock<Revoked>>,
+}
+
+/// The revocations of the newest access policy that a node of the process has.
+#[derive(Debug, Default)]
+struct Revoked {
+    policy_version: u64,
+    revocations: Revocations,
 }
 
 impl NodeTls {
@@ -91,7 +100,7 @@ impl NodeTls {
             Parser { cluster: cluster.to_owned(), required: required.to_vec(), public: public.clone() };
         let paths = vec![files.ca, files.node.cert, files.node.key];
         let node = Reloading::load(paths, move |files| parser.parse(&files[0], &files[1], &files[2]))?;
-        Ok(Self { cluster: cluster.into(), node: Arc::new(node), public })
+        Ok(Self { cluster: cluster.into(), node: Arc::new(node), public, revoked: Arc::default() })
     }
 
     /// Checks the files for changes once per second. Never returns.
@@ -107,7 +116,32 @@ impl NodeTls {
         self.node.reload() | self.public.as_ref().is_some_and(|public| public.reload())
     }
 
-    /// Returns a receiver that is notified after the CAs or the node certificate have changed.
+    /// Rejects the node certificates that `policy` revokes from now on. Ignores a policy that is older than the last one.
+    pub fn apply_policy(&self, policy: &AccessPolicy) {
+        let mut revoked = self.revoked.write().unwrap_or_else(PoisonError::into_inner);
+        if policy.version <= revoked.policy_version {
+            return;
+        }
+        revoked.policy_version = policy.version;
+        if revoked.revocations != policy.revocations {
+            revoked.revocations.clone_from(&policy.revocations);
+            self.node.notify();
+        }
+    }
+
+    /// Checks the certificate of another node against the last [`Self::apply_policy`].
+    ///
+    /// # Errors
+    /// [`CertificateError::Revoked`].
+    pub fn check_revocation(&self, id: CredentialId) -> Result<(), rustls::Error> {
+        let revoked = self.revoked.read().unwrap_or_else(PoisonError::into_inner);
+        if revoked.revocations.includes(&Revocation::Credential(id)) {
+            return Err(rustls::Error::InvalidCertificate(CertificateError::Revoked));
+        }
+        Ok(())
+    }
+
+    /// Returns a receiver that is notified after the CAs, the node certificate or the revocations have changed.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.node.changes()
     }
@@ -165,9 +199,14 @@ impl NodeTls {
     /// Verifies the certificate chain of an open connection's client against the current CAs and the current time.
     ///
     /// # Errors
-    /// Returns the reason why a handshake with this chain would now fail.
+    /// Returns the reason why a handshake with this chain would now fail, or that it is the revoked chain of a node. The
+    /// revocation of a principal's certificate is checked for each call instead, because a call can also have a token.
     pub fn verify_client(&self, chain: &[CertificateDer<'_>]) -> Result<(), String> {
         verify_client(&*self.node.get().client_verifier, chain)
+            .and_then(|()| match PeerCertificate::parse(chain) {
+                Ok(PeerCertificate { identity: Identity::Node(_), id, .. }) => self.check_revocation(id),
+                _ => Ok(()),
+            })
             .map_err(|error| format!("the client certificate {}", certificate_problem(&error)))
     }
 

@@ -129,6 +129,11 @@ impl<T> Reloading<T> {
         self.changed.subscribe()
     }
 
+    /// Notifies the receivers of [`Self::changes`], although the value is the same.
+    pub(crate) fn notify(&self) {
+        self.changed.send_replace(());
+    }
+
     /// Returns the number of checks that have failed. It keeps rising while the files are invalid.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)

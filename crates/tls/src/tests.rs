@@ -11,6 +11,7 @@ use rustls::pki_types::CertificateDer;
 use tempfile::{TempDir, tempdir};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use trunkline_types::Role;
+use trunkline_types::access::{AccessPolicy, Revocation, Revocations};
 
 use super::*;
 
@@ -127,8 +128,34 @@ fn roles_need_exact_names() {
     ];
     let leaf = Ca::new("a").issue_with(&names, |params| params.not_after = date_time_ymd(2100, 1, 1));
     let node = NodeIdentity { cluster: "c".to_owned(), roles: vec![Role::Pop.into(), NodeRole::Operator] };
-    let expected = PeerCertificate { identity: Identity::Node(node), not_after: 4_102_444_800 };
-    assert_eq!(PeerCertificate::parse(&leaf.chain), Ok(expected));
+    let PeerCertificate { identity, id, not_after } = PeerCertificate::parse(&leaf.chain).unwrap();
+    assert_eq!((identity, id.expires_at(), not_after), (Identity::Node(node), not_after, 4_102_444_800));
+}
+
+#[test]
+fn certificate_id_does_not_depend_on_the_signature() {
+    let ca = Ca::new("a");
+    let id = |der: &[u8]| PeerCertificate::parse(&[CertificateDer::from(der)]).unwrap().id;
+    let [mut der, twin] = [(); 2].map(|()| ca.issue(&[]).chain[0].to_vec());
+    let original = id(&der);
+    *der.last_mut().unwrap() ^= 1;
+    assert_eq!(id(&der), original);
+    assert_ne!(id(&twin), original);
+}
+
+#[test]
+fn newest_policy_decides_which_nodes_are_revoked() {
+    let ca = Ca::new("a");
+    let (tls, stolen, other, client) = (ca.node(), ca.issue(&PUSH_NODE), ca.issue(&PUSH_NODE), ca.issue(&[]));
+    let entry = |leaf: &Leaf| Revocation::Credential(PeerCertificate::parse(&leaf.chain).unwrap().id);
+    let (revocations, changes) = (Revocations::from_iter([entry(&stolen), entry(&client)]), tls.changes());
+    tls.apply_policy(&AccessPolicy { version: 2, revocations, ..AccessPolicy::default() });
+    tls.apply_policy(&AccessPolicy { version: 1, ..AccessPolicy::default() });
+    assert!(changes.has_changed().unwrap());
+    assert_eq!(tls.verify_client(&stolen.chain).unwrap_err(), "the client certificate has been revoked");
+    assert_eq!((tls.verify_client(&other.chain), tls.verify_client(&client.chain)), (Ok(()), Ok(())));
+    tls.apply_policy(&AccessPolicy { version: 3, ..AccessPolicy::default() });
+    assert_eq!(tls.verify_client(&stolen.chain), Ok(()));
 }
 
 #[test]

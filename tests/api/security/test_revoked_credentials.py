@@ -141,7 +141,7 @@ def test_certificate_is_rejected_with_any_signature(secured, tmp_path):
         kafka.ListGroups()
     wait_until(lambda: http_get(secured.admins["nyc"], "/metrics", stolen)[0] == 401)
     assert outcomes(secured, other) == {"OK"}
-    assert "rotate-ca" in secured.cli("certs", "revoke", secured.certs.path / "pop/tls.crt", check=False).stderr
+    assert "add --yes" in secured.cli("certs", "revoke", secured.certs.path / "pop/tls.crt", check=False).stderr
 
 
 @pytest.mark.parametrize("known", ["key file", "token"])

@@ -4,6 +4,7 @@ import concurrent.futures
 import contextlib
 import itertools
 import os
+import shutil
 import threading
 
 import pytest
@@ -11,6 +12,7 @@ from client import ApiError, Client, ids, outcome, payloads, seconds, tokens, wa
 from cluster import DATACENTERS, presented_certificate
 from credentials import PLAINTEXT, Credential
 from rpcs import BY_NAME, call
+from web import Web
 
 
 class Load:
@@ -177,3 +179,33 @@ def test_keys_and_certificates_rotate_without_restarts(processes, tmp_path):
     # All connections of a restarted datacenter are new, so they work only if both sides have loaded the new files.
     processes.restart(*processes.nodes_in("sea"))
     processes.client("sea").push(b"x", level="ACK_LEVEL_EVERYWHERE")
+
+
+@pytest.mark.slow
+def test_node_certificates_are_renewed_and_revoked_without_restarts(processes, tmp_path):
+    def code(credential, name):
+        return outcome(lambda: call(credential, processes.address(name), "NodeService/GetStatus"))
+
+    def serials():
+        return {presented_certificate(listeners["admin"]).serial_number for listeners in processes.listen.values()}
+
+    processes.launch(secure=True).change_policy("acl grant app push,consume --prefix t")
+    stolen = [shutil.copytree(path, tmp_path / "stolen" / path.name) for path in {processes.certificate(name) for name in processes.listen}]
+    thieves, old_serials = [processes.certs.node(path) for path in stolen], serials()
+    with Load(processes, lambda: processes.principal("app")) as load:
+        load.await_progress()
+        ticket = Web(processes.endpoints["nyc"], "t", processes.admin()).ok("POST", "tickets")["ticket"]
+        browser = Web(processes.endpoints["sea"], "t", Credential(processes.ca))
+        processes.certs_command("certs", "renew")
+        wait_until(lambda: not serials() & old_serials)
+        assert {code(thief, "sea-store1") for thief in thieves} == {"OK"}
+        assert browser.call("GET", "messages/1", ticket=ticket).status == 200
+        for path in stolen:
+            # The nodes close their old connections, which can interrupt the command.
+            wait_until(lambda: processes.cli("certs", "revoke", path / "tls.crt", "--yes", check=False).returncode == 0)
+        wait_until(lambda: all(code(thief, name) != "OK" for thief in thieves for name in ("nyc-id", "sea-store1")))
+        wait_until(lambda: browser.call("GET", "messages/1", ticket=ticket).status == 401)
+        load.assert_nothing_lost()
+    processes.restart("sea-store1")
+    wait_until(lambda: code(processes.operator(), "sea-store1") == "OK")
+    assert code(thieves[0], "sea-store1") != "OK"

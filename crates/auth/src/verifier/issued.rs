@@ -1,4 +1,4 @@
-//! Reads the ID and the time of issue of a token or certificate. Servers and the commands that revoke use the same code.
+//! Reads the ID of a token, and the time of issue of a token or certificate. Servers and the commands that revoke use the same code.
 
 use serde_json::Value;
 use trunkline_types::access::{CredentialId, IssuedCredential};
@@ -36,18 +36,14 @@ pub(super) fn issued_token(token: &str, claims: &Claims) -> Result<IssuedCredent
     Ok(IssuedCredential { id, issued_at })
 }
 
-/// Describes a certificate in DER format. Returns `None` if it is malformed. Verifies nothing.
-pub fn issued_certificate(der: &[u8]) -> Option<IssuedCredential> {
-    let (_, certificate) = X509Certificate::from_der(der).ok()?;
-    let validity = certificate.validity();
-    let [not_before, not_after] =
-        [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
+/// Returns the time of issue of a certificate in DER format, in seconds since the Unix epoch, or 0 if it is malformed.
+pub fn certificate_issued_at(der: &[u8]) -> u64 {
+    let Ok((_, certificate)) = X509Certificate::from_der(der) else { return 0 };
+    let not_before = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
     // A certificate states only when it becomes valid. For our own CAs, the time of issue follows from that.
     let issuer = certificate.issuer().iter_common_name().next().and_then(|name| name.as_str().ok());
     let is_own = issuer.is_some_and(|name| name.starts_with(CA_NAME_PREFIX));
-    let issued_at = if is_own { not_before + BACKDATING.as_secs() } else { not_before };
-    let signed: &[u8] = certificate.tbs_certificate.as_ref();
-    Some(IssuedCredential { id: CredentialId::new(signed, not_after), issued_at })
+    if is_own { not_before + BACKDATING.as_secs() } else { not_before }
 }
 
 #[cfg(test)]
@@ -86,16 +82,10 @@ mod tests {
     }
 
     #[test]
-    fn certificate_id_does_not_depend_on_the_signature() {
+    fn own_certificate_counts_as_issued_at_its_creation() {
         let (authority, validity) = (Authority::generate("test").unwrap(), Validity::starting_now(LEAF_TTL));
-        let [mut der, twin] = [(); 2].map(|()| {
-            let issued = authority.issue(&Leaf::Client { subject: "alice" }, validity).unwrap();
-            CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap().to_vec()
-        });
-        let issued = issued_certificate(&der).unwrap();
-        assert_eq!(issued.issued_at, unix_seconds(validity.not_before + BACKDATING));
-        assert_ne!(issued_certificate(&twin), Some(issued));
-        *der.last_mut().unwrap() ^= 1;
-        assert_eq!(issued_certificate(&der), Some(issued));
+        let issued = authority.issue(&Leaf::Client { subject: "alice" }, validity).unwrap();
+        let der = CertificateDer::from_pem_slice(issued.certificate.as_bytes()).unwrap();
+        assert_eq!(certificate_issued_at(&der), unix_seconds(validity.not_before + BACKDATING));
     }
 }

@@ -51,15 +51,15 @@ pub struct VerifiedTicket {
     pub scope: TicketScope,
     signer: Vec<CertificateDer<'static>>,
     tls: NodeTls,
-    /// Reports the changes of the CAs since `signer` was last verified.
+    /// Reports the changes of the CAs and revocations since `signer` was last verified.
     changes: Mutex<watch::Receiver<()>>,
 }
 
 impl VerifiedTicket {
-    /// Checks that the ticket is still valid. It verifies a signature only after the CAs have changed.
+    /// Checks that the ticket is still valid. It verifies a signature only after the CAs or revocations have changed.
     ///
     /// # Errors
-    /// [`TokenError::Ticket`] if the ticket has expired, or its CA or the key of its token has been withdrawn.
+    /// [`TokenError::Ticket`] if the ticket has expired, or its signer, its CA or the key of its token has been withdrawn.
     pub fn check(&self) -> Result<(), TokenError> {
         if self.token.time_left().is_zero() {
             return Err(EXPIRED);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout};
 use trunkline_api::{Status, status};
-use trunkline_auth::{VerifiedTicket, VerifiedToken, issued_certificate};
+use trunkline_auth::{VerifiedTicket, VerifiedToken, certificate_issued_at};
 use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
@@ -100,7 +100,7 @@ impl Credential {
         self.issued().map(|(_, issued)| issued.id)
     }
 
-    /// Returns `None` for a node. All nodes of a role can share a certificate, so revoking it could stop the cluster.
+    /// Returns `None` for a node, whose revocation ends its whole connection in [`Certificate::monitor`].
     fn issued(&self) -> Option<(&Principal, &IssuedCredential)> {
         let (principal, issued) = match &self.0 {
             Proof::NotRequired | Proof::Anonymous => return None,
@@ -199,12 +199,11 @@ impl Certificate {
             }
         };
         let not_after = Duration::from_secs(parsed.not_after);
-        let issued =
-            chain.first().and_then(|leaf| issued_certificate(leaf)).ok_or("the certificate is malformed")?;
+        let issued = IssuedCredential { id: parsed.id, issued_at: certificate_issued_at(&chain[0]) };
         Ok(Self { chain: chain.to_vec(), not_after, authentication, roles, issued, problem: OnceLock::new() })
     }
 
-    /// Verifies the certificate now, at its expiry and after each change of the CAs. Returns when it is invalid.
+    /// Verifies the certificate now, at its expiry and after each change of the CAs or revocations. Returns when it is invalid.
     pub(super) async fn monitor(&self, tls: &NodeTls, process: &Process) {
         let mut changes = tls.changes();
         loop {

@@ -11,8 +11,9 @@ use trunkline_api::v1::{pop_service, topic_service};
 use trunkline_auth::TokenVerifier;
 use trunkline_auth::issue::{Directory, LEAF_TTL, Step, Validity};
 use trunkline_channel::{Credentials, connect_tcp};
-use trunkline_tls::{ClientTls, KeyPairFiles, NodeFiles, NodeTls};
+use trunkline_tls::{ClientTls, KeyPairFiles, NodeFiles, NodeTls, PeerCertificate};
 use trunkline_transport::{Audience, AuditLog, Policies, Protection, Security};
+use trunkline_types::access::{AccessPolicy, Revocation, Revocations};
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::internal::{map_service, store_service};
 
@@ -327,6 +328,34 @@ async fn node_connects_again_after_its_ca_is_withdrawn() {
         }
     };
     timeout(PATIENCE, reconnected).await.unwrap();
+}
+
+#[tokio::test]
+async fn revoked_node_can_neither_call_nor_serve() {
+    let mut server = Secured::start(Audience::Nodes(Role::MessageStore), false).await;
+    let revoking = |tls: &NodeTls| {
+        let id = PeerCertificate::parse(&tls.sign(b"").unwrap().chain).unwrap().id;
+        let revocations = Revocations::from_iter([Revocation::Credential(id)]);
+        AccessPolicy { version: 1, revocations, ..AccessPolicy::default() }
+    };
+    let [stolen, pop] = [Role::Push, Role::Pop].map(|role| node_tls(&server.authority.certs, role));
+    let (thief, other) = (server.node(stolen.clone()), server.node(pop.clone()));
+    let _stream = thief.open(&server.peer, APPEND, CallOptions::default()).await.unwrap();
+    assert!(server.call(&thief, RESOLVE).await.is_ok());
+    server.tls.apply_policy(&revoking(&stolen));
+    timeout(PATIENCE, server.ended.recv()).await.unwrap();
+    assert!(server.call(&server.node(stolen), RESOLVE).await.is_err());
+    assert!(server.call(&other, RESOLVE).await.is_ok());
+
+    pop.apply_policy(&revoking(&server.tls));
+    let error = server.node(pop).call(&server.peer, RESOLVE, &Frame::default(), options()).await.unwrap_err();
+    assert!(error.message().contains("has been revoked"), "{error:?}");
+    let closed = async {
+        while server.call(&other, RESOLVE).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(PATIENCE, closed).await.unwrap();
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! The tokens and client certificates that are rejected although they are valid otherwise (ADR 43).
+//! The tokens and certificates that are rejected although they are valid otherwise (ADR 43).
 //!
 //! All times are in seconds since the Unix epoch. Whether a credential is revoked depends only on the times that it
 //! states, and not on the clock of the server that checks it.
@@ -17,7 +17,7 @@ use crate::limits::{REVOCATION_KEPT_AFTER_EXPIRY, REVOCATIONS_MAX};
 /// The end of the year 9999, which is the last time that RFC 3339 can express.
 pub const UNIX_SECONDS_MAX: u64 = 253_402_300_799;
 
-/// Identifies one token, key file or client certificate. It is not a secret.
+/// Identifies one token, key file or certificate. It is not a secret.
 ///
 /// Its text is `EXPIRY-HASH`, such as `1800000000-9f86d081884c7d659a2feaa0c55ad015`. IDs are ordered by their expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
