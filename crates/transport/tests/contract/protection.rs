@@ -338,8 +338,10 @@ async fn revoked_node_can_neither_call_nor_serve() {
         let revocations = Revocations::from_iter([Revocation::Credential(id)]);
         AccessPolicy { version: 1, revocations, ..AccessPolicy::default() }
     };
-    let [stolen, pop] = [Role::Push, Role::Pop].map(|role| node_tls(&server.authority.certs, role));
-    let (thief, other) = (server.node(stolen.clone()), server.node(pop.clone()));
+    let stolen = node_tls(&server.authority.certs, Role::Push);
+    server.authority.certs.renew(&[], LEAF_TTL).unwrap();
+    let renewed = node_tls(&server.authority.certs, Role::Push);
+    let (thief, other) = (server.node(stolen.clone()), server.node(renewed.clone()));
     let _stream = thief.open(&server.peer, APPEND, CallOptions::default()).await.unwrap();
     assert!(server.call(&thief, RESOLVE).await.is_ok());
     server.tls.apply_policy(&revoking(&stolen));
@@ -347,8 +349,9 @@ async fn revoked_node_can_neither_call_nor_serve() {
     assert!(server.call(&server.node(stolen), RESOLVE).await.is_err());
     assert!(server.call(&other, RESOLVE).await.is_ok());
 
-    pop.apply_policy(&revoking(&server.tls));
-    let error = server.node(pop).call(&server.peer, RESOLVE, &Frame::default(), options()).await.unwrap_err();
+    renewed.apply_policy(&revoking(&server.tls));
+    let error =
+        server.node(renewed).call(&server.peer, RESOLVE, &Frame::default(), options()).await.unwrap_err();
     assert!(error.message().contains("has been revoked"), "{error:?}");
     let closed = async {
         while server.call(&other, RESOLVE).await.is_ok() {
