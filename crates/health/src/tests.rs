@@ -484,3 +484,17 @@ fn upgrade_is_reported_until_it_is_finalized() {
     assert!(obstacles(&fixture).is_empty());
     assert!(fixture.assessed().problems.iter().all(|problem| problem.reason != "upgrade_not_finalized"));
 }
+
+#[test]
+fn finalization_that_has_begun_waits_only_for_stores_and_voters() {
+    let supporting = |supported_max| Some(FeatureVersions { supported_min: 1, supported_max, required: 2 });
+    let mut fixture = Fixture::seen_from("nyc");
+    fixture.map.features = FeatureState { active: FeatureVersion(1), required: FeatureVersion(2) };
+    fixture.edit("", |status| status.feature_versions = supporting(2));
+    fixture.edit("nyc", |status| status.feature_versions = supporting(3));
+    fixture.down("mci-push-2");
+    fixture.down("sea-message-store-1");
+    let upgrade = fixture.assessed().upgrade.unwrap();
+    assert_eq!(upgrade.target, 2);
+    assert_eq!(upgrade.obstacles, ["sea-message-store-1 does not respond"]);
+}

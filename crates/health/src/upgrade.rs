@@ -1,6 +1,6 @@
 //! Whether an upgrade can be finalized.
 
-use trunkline_types::{FeatureState, FeatureVersion};
+use trunkline_types::{FeatureState, FeatureVersion, Role};
 use trunkline_wire::internal::{GetStatusResponse, NodeStatus, UpgradeStatus};
 
 use crate::summary::{is_running, reports};
@@ -12,14 +12,25 @@ pub(crate) fn supported_version(status: &GetStatusResponse) -> FeatureVersion {
 
 pub(crate) fn status(nodes: &[NodeStatus], FeatureState { active, required }: FeatureState) -> UpgradeStatus {
     let running = reports(nodes).filter(|(node, _)| is_running(node));
-    let target = running.map(|(_, status)| supported_version(status)).fold(required, FeatureVersion::max);
-    let obstacles = if target > active { upgrade_obstacles(nodes, target) } else { Vec::new() };
+    let newest = running.map(|(_, status)| supported_version(status)).fold(required, FeatureVersion::max);
+    // A finalization that has begun ends first, so that it does not wait for all nodes to run an even newer release.
+    let target = if required > active { required } else { newest };
+    let obstacles = if target > active { upgrade_obstacles(nodes, required, target) } else { Vec::new() };
     UpgradeStatus { active: active.0, required: required.0, target: target.0, obstacles }
 }
 
-/// Describes each of `nodes` that prevents finalizing the feature version `target`.
-pub fn upgrade_obstacles(nodes: &[NodeStatus], target: FeatureVersion) -> Vec<String> {
+/// Describes each of `nodes` that prevents finalizing the feature version `target`, in a cluster that requires the
+/// version `required`.
+pub fn upgrade_obstacles(
+    nodes: &[NodeStatus],
+    required: FeatureVersion,
+    target: FeatureVersion,
+) -> Vec<String> {
     let obstacle = |(node, status): (&NodeStatus, &GetStatusResponse)| {
+        // An old push, pop or probe node already exits then. If it is restarted in a loop, it is never forgotten.
+        if required >= target && !status.role.parse().is_ok_and(Role::is_stateful) {
+            return None;
+        }
         if !is_running(node) {
             return Some(format!("{} does not respond", node.name));
         }

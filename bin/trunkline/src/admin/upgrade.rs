@@ -30,7 +30,8 @@ pub(super) async fn finalize(
     let map = state.map.borrow().clone();
     if target > map.features.active {
         let (nodes, _) = query_nodes(state, &map, |_| true, deadline).await;
-        if let Some(obstacle) = trunkline_health::upgrade_obstacles(&nodes, target).first() {
+        let obstacles = trunkline_health::upgrade_obstacles(&nodes, map.features.required, target);
+        if let Some(obstacle) = obstacles.first() {
             return Err(rejected(format!(
                 "feature version {target} is not finalized: {obstacle}; `trunkline upgrade status` lists all obstacles"
             )));

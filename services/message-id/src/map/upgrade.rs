@@ -148,6 +148,21 @@ mod tests {
         }
     }
 
+    #[test]
+    fn finalization_resumes_after_a_dead_store_is_replaced() {
+        let features = FeatureState { active: OLD, required: NEW };
+        let map = ClusterMap { features, ..MapBuilder::three_datacenters().build() };
+        let dead = map.nodes_of(Role::MessageStore).next().unwrap();
+        let resume = |map: &ClusterMap| {
+            let alive = map.members().filter(|node| node.id != dead.id);
+            let identities: BTreeMap<_, _> = alive.map(|node| (node.id, identity(NEW, NEW))).collect();
+            next_map(map, NEW, &identities).ok().map(|next| next.features)
+        };
+        assert_eq!(resume(&map), None);
+        let replaced = map.replace(dead.id, Node { id: NodeId(5), ..dead.clone() }).unwrap().unwrap();
+        assert_eq!(resume(&replaced), Some(FeatureState::finalized(NEW)));
+    }
+
     #[tokio::test]
     async fn voter_stops_at_a_committed_map_that_requires_a_newer_binary() {
         let mut map = MapBuilder::three_datacenters().build();
