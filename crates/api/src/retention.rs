@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use trunkline_types::limits::{
-    PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT, TOMBSTONE_RETENTION_DEFAULT,
+    COMPACTION_LAG_DEFAULT, PAYLOAD_BYTES_MAX, PAYLOAD_INLINE_BYTES_MAX, RETENTION_AGE_DEFAULT,
+    TOMBSTONE_RETENTION_DEFAULT,
 };
 
 use crate::convert::duration::to_std;
@@ -56,5 +57,12 @@ impl TopicOptions {
     pub fn tombstone_age(&self) -> Option<Duration> {
         let age = self.tombstone_retention.and_then(to_std).unwrap_or(TOMBSTONE_RETENTION_DEFAULT);
         (!self.partitions_added).then_some(age)
+    }
+
+    /// Returns the maximum compaction lag, which may be the default. That is relative to the minimum lag, because a topic is
+    /// compacted about once per difference between the two.
+    pub fn lag_max(&self) -> Duration {
+        let lag_min = self.compaction_lag_min.and_then(to_std).unwrap_or_default();
+        self.compaction_lag_max.and_then(to_std).unwrap_or(lag_min.saturating_add(COMPACTION_LAG_DEFAULT))
     }
 }

@@ -361,6 +361,9 @@ pub const RELEASE_BYTES_PER_SECOND_MAX: u64 = 32 << 20;
 pub const RETENTION_AGE_DEFAULT: Duration = Duration::from_secs(100 * 24 * 3_600);
 /// The default of the minimum time for which a compacted topic keeps a tombstone.
 pub const TOMBSTONE_RETENTION_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
+/// The time by which a topic's maximum compaction lag exceeds its minimum one, unless it is set. It bounds how long replaced
+/// values stay on disk, at the cost of about one compaction in this time.
+pub const COMPACTION_LAG_DEFAULT: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The uncompressed size at which a batch of a compacted log ends. Getting one key reads one such batch.
 pub const COMPACTED_BATCH_BYTES: usize = 64 << 10;
 /// The most IDs from the first to the last message of such a batch. Kafka's offset deltas have 31 bits.

@@ -203,7 +203,7 @@ pub(crate) fn retention(options: &v1::TopicOptions) -> Retention {
                 .and_then(|age| u64::try_from(age.as_millis()).ok())
                 .unwrap_or(u64::MAX),
             lag_min_ms: ms(&options.compaction_lag_min).unwrap_or(0),
-            lag_max_ms: ms(&options.compaction_lag_max).unwrap_or(u64::MAX),
+            lag_max_ms: u64::try_from(options.lag_max().as_millis()).unwrap_or(u64::MAX),
         }),
     }
 }
@@ -301,5 +301,19 @@ mod tests {
         };
         let id = log_id(log()).unwrap();
         assert_eq!(store_progress(lacking).unwrap().incomplete.into_iter().collect::<Vec<_>>(), [id]);
+    }
+
+    #[test]
+    fn maximum_compaction_lag_defaults_to_a_week_above_the_minimum() {
+        let days = |days: i64| prost_types::Duration { seconds: days * 86_400, nanos: 0 };
+        for (min, max, expected_days) in [(None, None, 7), (Some(30), None, 37), (Some(1), Some(2), 2)] {
+            let options = v1::TopicOptions {
+                cleanup_policy: v1::CleanupPolicy::Compact.into(),
+                compaction_lag_min: min.map(days),
+                compaction_lag_max: max.map(days),
+                ..v1::TopicOptions::default()
+            };
+            assert_eq!(retention(&options).compaction.unwrap().lag_max_ms, expected_days * 86_400_000);
+        }
     }
 }

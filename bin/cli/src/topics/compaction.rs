@@ -32,7 +32,8 @@ pub(super) struct CompactionArgs {
     /// Do not compact messages below this age
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     compaction_lag_min: Option<prost_types::Duration>,
-    /// Compact when a message of this age replaces another, however little that frees. 0 means no limit
+    /// Compact when a message of this age replaces another, however little that frees. 0 selects the default, which is
+    /// 7 days more than the minimum lag
     #[arg(long, value_name = "TIME", value_parser = api_duration)]
     compaction_lag_max: Option<prost_types::Duration>,
 }
@@ -65,29 +66,28 @@ pub(super) struct Compaction {
     /// `None` if compaction never removes tombstones.
     tombstone_retention_seconds: Option<u64>,
     compaction_lag_min_seconds: Option<u64>,
-    compaction_lag_max_seconds: Option<u64>,
+    compaction_lag_max_seconds: u64,
 }
 
 impl Compaction {
     /// Returns `None` if the topic is not compacted.
     pub(super) fn of(options: &TopicOptions) -> Option<Self> {
-        let seconds = |time: Option<prost_types::Duration>| time.and_then(to_std).map(|time| time.as_secs());
         let expires = options.cleanup_policy() == CleanupPolicy::CompactAndDelete;
         options.is_compacted().then(|| Self {
             cleanup_policy: if expires { "compact,delete" } else { "compact" },
             tombstone_retention_seconds: options.tombstone_age().map(|age| age.as_secs()),
-            compaction_lag_min_seconds: seconds(options.compaction_lag_min),
-            compaction_lag_max_seconds: seconds(options.compaction_lag_max),
+            compaction_lag_min_seconds: options.compaction_lag_min.and_then(to_std).map(|lag| lag.as_secs()),
+            compaction_lag_max_seconds: options.lag_max().as_secs(),
         })
     }
 
-    /// Returns the name and the text of each option that is set.
+    /// Returns the name and the text of each option that applies.
     pub(super) fn rows(self) -> Vec<(&'static str, String)> {
         let tombstones = self.tombstone_retention_seconds.map_or_else(|| "unlimited".to_owned(), output::age);
         let mut rows =
             vec![("cleanup policy", self.cleanup_policy.to_owned()), ("tombstone retention", tombstones)];
         rows.extend(self.compaction_lag_min_seconds.map(|lag| ("minimum compaction lag", output::age(lag))));
-        rows.extend(self.compaction_lag_max_seconds.map(|lag| ("maximum compaction lag", output::age(lag))));
+        rows.push(("maximum compaction lag", output::age(self.compaction_lag_max_seconds)));
         rows
     }
 }

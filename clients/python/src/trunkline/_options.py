@@ -32,7 +32,8 @@ class TopicOptions(TypedDict, total=False):
     tombstone_retention: The time for which a compacted topic keeps a tombstone. Defaults to 1 day.
         It has no effect once partitions have been added, because compaction then keeps tombstones.
     compaction_lag_min: Messages below this age are not compacted. Defaults to 0.
-    compaction_lag_max: A compaction starts when a message of this age replaces another. Defaults to no limit.
+    compaction_lag_max: A compaction starts when a message of this age replaces another.
+        Defaults to 7 days more than the minimum lag.
     """
 
     partitions: int | None

@@ -199,6 +199,7 @@ fn with_defaults(mut options: TopicOptions) -> TopicOptions {
     options.partitions = options.partition_count().get();
     if options.is_compacted() {
         options.tombstone_retention = options.tombstone_age().and_then(|age| age.try_into().ok());
+        options.compaction_lag_max = options.lag_max().try_into().ok();
     }
     options.message_bytes_max = options.payload_bytes_max();
     options

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use trunkline_api::convert::duration::to_std;
 use trunkline_placement::replicas;
 use trunkline_rpc::process::next_multiple;
 use trunkline_types::compaction::Compaction;
@@ -118,7 +117,7 @@ impl<'a> Compactor<'a> {
         if is_oversized {
             self.trigger = Trigger::default();
         }
-        let lag_max = view.options.compaction_lag_max.and_then(to_std).unwrap_or(Duration::MAX);
+        let lag_max = view.options.lag_max();
         let tombstone_age = view.options.tombstone_age().unwrap_or(Duration::MAX);
         let interval = lag_max.min(tombstone_age).min(PLAN_INTERVAL_MAX);
         self.trigger.on_view(revision, interval);
@@ -150,7 +149,7 @@ impl<'a> Compactor<'a> {
         let (started, snapshot) = (Instant::now(), index.snapshot());
         let compacted_below = view.compaction.map_or(MessageId(0), |compaction| compaction.below);
         let mut estimate =
-            partition.context.budget.run(Estimate::scan(&snapshot, plan, compacted_below)).await?;
+            partition.context.budget.run(Estimate::scan(&snapshot, plan, compacted_below, lag_max)).await?;
         drop((turn, snapshot, index));
         estimate.add_expired(unused);
         // Unused copies count as overdue once all messages that the previous compaction covers are.

@@ -1,6 +1,7 @@
 //! Applies the rules of [`CompactionPlan`] to the entries of a key index.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use roaring::RoaringTreemap;
 use tokio::task::yield_now;
@@ -70,16 +71,18 @@ pub(super) struct Estimate {
     pub(super) removable_bytes: u64,
     /// Whether the topic's options require a compaction, however little it removes.
     pub(super) is_required: bool,
-    /// Whether a message that is kept has a TTL.
+    /// Whether a key's newest message has a TTL, so that a later scan can have another result.
     pub(super) has_ttls: bool,
 }
 
 impl Estimate {
     /// Scans an index that has reached `plan.below`. `compacted_below` is the bound of the previous compaction, or 0.
+    /// `lag_max` is the topic's maximum compaction lag.
     pub(super) async fn scan(
         snapshot: &Snapshot,
         plan: CompactionPlan,
         compacted_below: MessageId,
+        lag_max: Duration,
     ) -> Result<Self, StorageError> {
         let (mut merge, mut rules) = (snapshot.entries().await, Rules { plan, previous: None });
         let mut estimate = Self::default();
@@ -94,8 +97,14 @@ impl Estimate {
                 let is_required = match verdict {
                     Verdict::Beyond | Verdict::Expired => continue,
                     Verdict::Replaced(newer) => newer.0 < plan.overdue_below,
-                    // TTLs end all the time, so they alone do not justify a copy.
-                    Verdict::Deleted => is_overdue || entry.deletes() == Deletes::Always,
+                    Verdict::Deleted => match entry.deletes() {
+                        // TTLs end all the time. Counting the lag from the end allows only one copy per lag.
+                        Deletes::AtMs(end_ms) => {
+                            estimate.has_ttls = true;
+                            Duration::from_millis(plan.commit_time_ms - end_ms) >= lag_max
+                        }
+                        Deletes::Always | Deletes::Never => true,
+                    },
                     // A tombstone's retention starts with the first compaction that covers it.
                     Verdict::Retained if entry.id() >= compacted_below => is_overdue,
                     Verdict::Retained | Verdict::Kept => {

@@ -123,11 +123,23 @@ async fn little_garbage_is_due_only_if_the_options_require_it() {
         [(51, 0, false), (52, 0, true), (0, 52, false), (0, 53, true)]
     {
         let plan = CompactionPlan { overdue_below, ..plan(54, tombstones_below) };
-        let estimate = Estimate::scan(&snapshot, plan, MessageId(0)).await.unwrap();
+        let estimate = Estimate::scan(&snapshot, plan, MessageId(0), Duration::MAX).await.unwrap();
         assert_eq!((estimate.removable_bytes, estimate.is_due(true)), (200, is_due), "{plan:?}");
     }
     let tenth = Estimate { removable_bytes: 100, kept_bytes: 900, ..Estimate::default() };
     assert!(tenth.is_due(true) && !tenth.is_due(false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ttl_requires_a_compaction_one_maximum_lag_after_its_end() {
+    let (_, _, index) = new_index();
+    add(&index, &[(*b"aa", AtMs(1_000)), (*b"bb", Never)]);
+    let (snapshot, plan) = (index.snapshot(), CompactionPlan { overdue_below: 3, ..plan(3, 3) });
+    for (lag_ms, is_required) in [(4_001, false), (4_000, true)] {
+        let lag_max = Duration::from_millis(lag_ms);
+        let estimate = Estimate::scan(&snapshot, plan, MessageId(3), lag_max).await.unwrap();
+        assert_eq!((estimate.is_required, estimate.has_ttls), (is_required, true), "{lag_ms}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -166,7 +178,7 @@ async fn missing_block_fails_scans_and_searches() {
         batch.delete(keys::KEY_BLOCKS, blocks[missing].0.clone());
         storage.write(batch).await.unwrap();
 
-        assert!(Estimate::scan(&index.snapshot(), plan(701, 0), MessageId(0)).await.is_err());
+        assert!(Estimate::scan(&index.snapshot(), plan(701, 0), MessageId(0), Duration::MAX).await.is_err());
         assert!(index.is_corrupt());
         for (key, _) in messages.iter().step_by(10) {
             assert!(!index.find(key).await.is_ok_and(|(id, _)| id.is_none()), "{missing}");
