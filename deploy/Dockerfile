@@ -48,6 +48,7 @@ LABEL org.opencontainers.image.title="Trunkline" \
     org.opencontainers.image.revision="${COMMIT}"
 
 FROM runtime AS copied
+COPY LICENSE THIRD-PARTY-LICENSES /usr/local/share/doc/trunkline/
 COPY trunkline /usr/local/bin/trunkline
 
 FROM rust:1.95-slim-bookworm AS compiled
@@ -55,6 +56,8 @@ WORKDIR /source
 COPY . .
 ARG COMMIT=unknown
 RUN deploy/setup && TRUNKLINE_COMMIT="${COMMIT}" deploy/build dist
+RUN deploy/setup python3 && python3 deploy/contents.py licenses >THIRD-PARTY-LICENSES
 
 FROM runtime
+COPY --from=compiled /source/LICENSE /source/THIRD-PARTY-LICENSES /usr/local/share/doc/trunkline/
 COPY --from=compiled /source/target/dist/trunkline /usr/local/bin/trunkline

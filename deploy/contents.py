@@ -1,4 +1,4 @@
-"""Describes the third-party contents of a release, for deploy/dist.
+"""Describes the third-party contents of a release, for deploy/dist and deploy/image.
 
     contents.py licenses                 prints the license texts of all code in the binary
     contents.py sboms VERSION FILE...    writes a CycloneDX document FILE.cdx.json for each file
@@ -16,7 +16,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from collections import defaultdict
 from pathlib import Path
 from urllib.parse import quote
@@ -87,6 +86,8 @@ def added_components(file, version):
     if file.startswith("trunkline-edge-image-"):
         return []
     # The Python package contains no third-party code. pip chooses the versions of its requirements.
+    import tomllib  # Only here, because `make image` also works with Python 3.10.
+
     requirements = tomllib.loads((ROOT / "clients/python/pyproject.toml").read_text())["project"]["dependencies"]
     names = {re.match(r"[\w-]+", requirement)[0]: requirement for requirement in requirements}
     return [{"type": "library", "name": name, "purl": f"pkg:pypi/{name}", "description": text} for name, text in names.items()]
