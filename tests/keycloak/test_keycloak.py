@@ -142,10 +142,15 @@ def test_console_session_outlasts_its_tokens_and_ends_at_sign_out(cluster, topic
     assert browser.evaluate("document.cookie") == ""
     wait_until(lambda: cluster.has_audit_record("console sign-in", "corp:alice"))
 
-    first = session(browser)
-    wait_until(lambda: time.time() > jwt.decode(first["access"], options={"verify_signature": False})["exp"])
+    def claims():
+        return jwt.decode(session(browser)["access"], options={"verify_signature": False})
+
+    first = claims()
+    wait_until(lambda: time.time() > first["exp"])
     cluster.client(topic=topic).push(b"after the first token")
     browser.wait_for("after the first token")
+    # The cluster limits the session by these claims.
+    assert (claims()["azp"], claims()["auth_time"]) == ("trunkline-console", first["auth_time"])
 
     # A live page could renew the session during the sign-out.
     browser.open(f"https://{cluster.console}/push", "Every subscription")

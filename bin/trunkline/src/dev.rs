@@ -271,7 +271,7 @@ impl Cluster {
             audit: certs.is_some().then(AuditLog::default),
             data_access: DataAccessLog::new(false),
             audit_interval: trunkline_telemetry::Options::default().audit_interval,
-            security: certs.as_ref().map(DevCerts::load).transpose()?.map(Arc::new),
+            security: certs.as_ref().map(|certs| certs.load(&layout)).transpose()?.map(Arc::new),
             // Containers of Docker Desktop reach the loopback interface by this name.
             hosts: Arc::from(["host.docker.internal".to_owned()]),
         };
@@ -340,13 +340,7 @@ async fn open_admin(
         nodes: layout.plans().iter().filter(|plan| !plan.role.is_stateful()).map(NodeInfo::from).collect(),
         healthy: embedded.readiness(),
         controls: Some(Arc::new(EmbeddedControls(embedded.clone()))),
-        console: trunkline_console::Options {
-            enabled: layout.has_console,
-            endpoints: layout.endpoints(),
-            ca: env.options.probe.ca.clone(),
-            sso_client_id: layout.console_client_id.clone(),
-            ..trunkline_console::Options::default()
-        },
+        console: trunkline_console::Options { ca: env.options.probe.ca.clone(), ..layout.console() },
     };
     AdminListener::open(spec, env).await
 }

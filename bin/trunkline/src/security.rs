@@ -124,7 +124,7 @@ pub(crate) struct ProcessSecurity {
     /// The certificates, each with the roles that use it. Only `trunkline dev` has several.
     certificates: Vec<(Vec<Role>, NodeTls)>,
     tokens: TokenVerifier,
-    issuers: Vec<IssuerOptions>,
+    sso_issuer: Option<IssuerOptions>,
     mode: TlsMode,
     anonymous_metrics: bool,
     trusts_forwarded_for: bool,
@@ -137,6 +137,7 @@ impl ProcessSecurity {
         certificates: Vec<(Vec<Role>, NodeTls)>,
         mode: TlsMode,
         auth: &trunkline_auth::Options,
+        console: &trunkline_console::Options,
         cluster: &str,
         key_cache: Option<&Path>,
     ) -> Result<Self, StartupError> {
@@ -145,10 +146,14 @@ impl ProcessSecurity {
         if let Some((_, tls)) = certificates.first() {
             tokens.set_certificate(tls);
         }
+        let sso_issuer = sso_issuer(console, &auth.issuers)?.cloned();
+        if let (Some(issuer), Some(client_id)) = (&sso_issuer, &console.sso_client_id) {
+            tokens.limit_sessions(issuer, client_id, console.session_lifetime);
+        }
         Ok(Self {
             certificates,
             tokens,
-            issuers: auth.issuers.clone(),
+            sso_issuer,
             mode,
             anonymous_metrics: auth.anonymous_metrics,
             trusts_forwarded_for: auth.trust_forwarded_for,
@@ -186,9 +191,9 @@ impl ProcessSecurity {
         self.tokens.superusers()
     }
 
-    /// Returns the setting `auth.issuers`.
-    pub(crate) fn issuers(&self) -> &[IssuerOptions] {
-        &self.issuers
+    /// Returns the issuer at which the console's users sign in, if single sign-on is on.
+    pub(crate) fn sso_issuer(&self) -> Option<&IssuerOptions> {
+        self.sso_issuer.as_ref()
     }
 
     /// Returns whether this process connects to other nodes with TLS.

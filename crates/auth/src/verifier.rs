@@ -30,6 +30,8 @@ pub const TOKEN_BYTES_MAX: usize = 8 * 1024;
 const CACHED_TOKENS_MAX: NonZeroUsize = NonZeroUsize::new(4096).expect("not zero");
 /// How far an issuer's clock may be ahead. Expiry has no leeway, because streams must end when their token expires.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
+/// The claims that name the client to which a token was issued: that of RFC 9068, of OpenID Connect, and of Okta.
+const CLIENT_CLAIMS: [&str; 3] = ["client_id", "azp", "cid"];
 
 type Claims = Map<String, Value>;
 
@@ -38,7 +40,7 @@ type Claims = Map<String, Value>;
 pub struct VerifiedToken {
     /// The client that the token names.
     pub principal: Arc<Principal>,
-    /// The time of the `exp` claim.
+    /// The time of the `exp` claim, or the [end of the token's session](TokenVerifier::limit_sessions) if that is earlier.
     pub expires_at: SystemTime,
     /// The credential whose revocation ends this one: the token itself, or the key file or token from which it is derived.
     /// The verifier does not check revocations.
@@ -82,8 +84,17 @@ struct Shared {
     issuers: Vec<Issuer>,
     /// See [`TokenVerifier::set_certificate`].
     certificate: OnceLock<NodeTls>,
+    /// See [`TokenVerifier::limit_sessions`].
+    session_limit: OnceLock<SessionLimit>,
     /// Valid tokens, so that a client's later calls cost a lookup instead of a signature verification.
     cache: Mutex<LruCache<Box<str>, VerifiedToken>>,
+}
+
+/// The lifetime of the sessions of one client of an identity provider.
+struct SessionLimit {
+    issuer: String,
+    client_id: String,
+    lifetime: Duration,
 }
 
 struct Issuer {
@@ -132,13 +143,21 @@ impl TokenVerifier {
             });
         }
         let (superusers, cache) = (options.superusers.clone(), Mutex::new(LruCache::new(CACHED_TOKENS_MAX)));
-        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, certificate: OnceLock::new(), cache })))
+        let (certificate, session_limit) = (OnceLock::new(), OnceLock::new());
+        Ok(Self(Arc::new(Shared { own_issuer, superusers, issuers, certificate, session_limit, cache })))
     }
 
     /// Sets the server's certificate. A client with a key file may then use one of its hosts in the audience of a token.
     /// Only the first call has an effect.
     pub fn set_certificate(&self, tls: &NodeTls) {
         self.0.certificate.get_or_init(|| tls.clone());
+    }
+
+    /// Makes the tokens that `issuer` gives to its client `client_id` expire at most `lifetime` after their `auth_time`.
+    /// A renewal keeps that claim, so a stolen refresh token cannot extend a session. Call it once, before any verification.
+    pub fn limit_sessions(&self, issuer: &IssuerOptions, client_id: &str, lifetime: Duration) {
+        let (issuer, client_id) = (issuer.issuer.clone(), client_id.to_owned());
+        self.0.session_limit.get_or_init(|| SessionLimit { issuer, client_id, lifetime });
     }
 
     /// Returns the names of the principals that need no grants.
@@ -233,6 +252,11 @@ impl TokenVerifier {
     ) -> Result<VerifiedToken, TokenError> {
         let audience = audience.unwrap_or(&issuer.options.audience);
         let expiry = check_audience(claims, audience).and_then(|()| check_times(claims));
+        let expiry = expiry.and_then(|expires_at| match self.session_end(issuer, claims) {
+            Some(end) if end <= clock::now() => Err(TokenError::Expired(end)),
+            Some(end) => Ok(expires_at.min(end)),
+            None => Ok(expires_at),
+        });
         let key = match issuer.signing_key(token, header) {
             // A new key would not help a token whose claims are invalid.
             Err(_) if expiry.is_ok() => issuer.new_signing_key(token, header)?,
@@ -240,6 +264,14 @@ impl TokenVerifier {
         };
         let (expires_at, issued) = (expiry?, issued_token(token, claims)?);
         Ok(VerifiedToken { principal: self.principal_of(&issuer.options, claims)?, expires_at, issued, key })
+    }
+
+    /// Returns the end of the session to which a token belongs, if [`Self::limit_sessions`] applies to it.
+    fn session_end(&self, issuer: &Issuer, claims: &Claims) -> Option<SystemTime> {
+        let limit = self.0.session_limit.get().filter(|limit| limit.issuer == issuer.options.issuer)?;
+        let client_id = CLIENT_CLAIMS.iter().find_map(|name| claims.get(*name)?.as_str())?;
+        let signed_in_at = time_of(claims.get("auth_time")?).ok()?;
+        (client_id == limit.client_id).then(|| signed_in_at + limit.lifetime)
     }
 
     /// Verifies a token that a client has signed with a [key file](key_file). Only `inner` determines the principal.

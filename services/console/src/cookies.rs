@@ -34,7 +34,8 @@ pub(crate) struct Tokens {
 /// The session of a user who has signed in.
 pub(crate) struct SessionCookie {
     pub(crate) tokens: Tokens,
-    /// In milliseconds since the Unix epoch. A renewal of the tokens does not change it.
+    /// In milliseconds since the Unix epoch. A renewal of the tokens does not change it. The browser could, so the
+    /// verifier of tokens also enforces the lifetime of a single sign-on.
     pub(crate) ends_at_ms: u64,
 }
 

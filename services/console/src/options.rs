@@ -28,7 +28,8 @@ pub struct Options {
     #[serde(with = "humantime_serde")]
     pub session_lifetime: Duration,
     /// Turns single sign-on on. It is the ID of a public client at the identity provider, whose redirect URI is
-    /// `/session/callback` at the console's address.
+    /// `/session/callback` at the console's address. Set it in every process, so that all of them reject that client's
+    /// tokens after `session-lifetime`.
     pub sso_client_id: Option<String>,
     /// The `name` of the entry of `auth.issuers` at which users sign in. Defaults to the first entry.
     pub sso_issuer: Option<String>,

@@ -81,7 +81,7 @@ impl Browser {
         else {
             return self.backend.authenticate(&session.tokens.access);
         };
-        // A token that is rejected before it expires has been revoked, and must not be replaced.
+        // A token that is rejected before it expires has been revoked, or its session has ended. It must not be replaced.
         let principal = if time_left.as_secs() > 0 {
             Some(self.backend.authenticate(&session.tokens.access)?)
         } else {
@@ -220,7 +220,8 @@ async fn leave_for_provider(
         redirect_uri: format!("{origin}{CALLBACK_PATH}"),
         next: local_page(&form.next).to_owned(),
     };
-    let url = sso.authorization_url(&pending).await;
+    let url =
+        sso.authorization_url(&pending, Duration::from_millis(browser.shared.session_lifetime_ms)).await;
     Ok(match url {
         // The content security policy forbids a form's redirect to another site.
         Ok(url) => (pending.write(), Page::forward(&url)).into_response(),

@@ -42,8 +42,13 @@ struct ErrorResponse {
 }
 
 impl SingleSignOn {
-    /// Returns the address of the provider's sign-in page.
-    pub(crate) async fn authorization_url(&self, pending: &PendingSignIn) -> Result<String, Status> {
+    /// Returns the address of the provider's sign-in page. A user who has authenticated there more than `max_age` ago
+    /// must do so again, because the cluster would reject the tokens.
+    pub(crate) async fn authorization_url(
+        &self,
+        pending: &PendingSignIn,
+        max_age: Duration,
+    ) -> Result<String, Status> {
         let endpoint = self.endpoint("authorization_endpoint").await?;
         let challenge = URL_SAFE_NO_PAD.encode(Sha256::digest(pending.verifier.as_bytes()));
         let query = encode_form(&[
@@ -51,6 +56,7 @@ impl SingleSignOn {
             ("client_id", &self.client_id),
             ("redirect_uri", &pending.redirect_uri),
             ("scope", &self.scope),
+            ("max_age", &max_age.as_secs().to_string()),
             ("state", &pending.state),
             ("code_challenge", &challenge),
             ("code_challenge_method", "S256"),

@@ -2,6 +2,7 @@
 
 import html
 import re
+import time
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -159,6 +160,17 @@ def test_token_is_renewed_until_the_provider_ends_the_session(cluster, provider,
     expire_token()
     provider.refresh_tokens.clear()
     assert "invalid_grant" in browser.get("/topics").text and not browser.cookies
+
+
+def test_copied_cookie_does_not_outlast_the_session(cluster, provider, browser):
+    # The cookie's own deadline is far away, as it is in a forged one.
+    recent, old = ({"azp": CLIENT_ID, "auth_time": int(time.time() - hours * HOUR)} for hours in (7, 8))
+    browser.sign_in(ttl=EXPIRING, renewed=old, **recent)
+    assert browser.cookies
+    assert "expired" in browser.get("/topics").text and not browser.cookies
+    # The thief could also take the refresh token to the provider, and the new access token to another API.
+    for claims, expected in (recent, "OK"), (old, "UNAUTHENTICATED"), (old | {"azp": "shop"}, "OK"):
+        assert outcome(cluster.client(topic="tickets", credential=Credential(cluster.ca, provider.token(**claims))).GetTopic) == expected
 
 
 def test_rejected_token_is_not_replaced(provider, browser):

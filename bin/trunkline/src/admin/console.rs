@@ -12,7 +12,6 @@ use trunkline_transport::{Credentials, GrpcTransport, Pages, Visitor};
 use trunkline_types::DatacenterName;
 
 use crate::environment::Environment;
-use crate::security::sso_issuer;
 use crate::startup_error::StartupError;
 
 /// Adds the console to `pages`, unless it is turned off. `options.ca` must be set if the process has a certificate.
@@ -26,8 +25,7 @@ pub(super) fn mount(
     if !options.enabled {
         return Ok(pages);
     }
-    let issuers = env.security.as_ref().map(|security| security.issuers()).unwrap_or_default();
-    let provider = sso_issuer(options, issuers)?.map(|issuer| {
+    let provider = env.security.as_ref().and_then(|security| security.sso_issuer()).map(|issuer| {
         Arc::new(Provider { name: issuer.name.clone(), client: ProviderClient::new(issuer) })
             as Arc<dyn IdentityProvider>
     });

@@ -103,6 +103,16 @@ pub(super) struct Layout {
 }
 
 impl Layout {
+    /// Returns the settings of the console, without its CA.
+    pub(super) fn console(&self) -> trunkline_console::Options {
+        trunkline_console::Options {
+            enabled: self.has_console,
+            endpoints: self.endpoints(),
+            sso_client_id: self.console_client_id.clone(),
+            ..trunkline_console::Options::default()
+        }
+    }
+
     pub(super) fn datacenters(&self) -> impl Iterator<Item = DatacenterName> + use<> {
         DATACENTERS.into_iter().map(DatacenterName::from)
     }

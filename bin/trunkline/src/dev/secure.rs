@@ -38,7 +38,7 @@ impl DevCerts {
     }
 
     /// Loads a separate certificate for each role.
-    pub(super) fn load(&self) -> Result<ProcessSecurity, StartupError> {
+    pub(super) fn load(&self, layout: &Layout) -> Result<ProcessSecurity, StartupError> {
         let mut certificates = Vec::new();
         for role in Role::ALL {
             let tls = Tls::in_directory(&self.path.join(role.as_str())).load(CLUSTER, &[role.into()])?;
@@ -46,7 +46,7 @@ impl DevCerts {
         }
         let (jwks_file, issuers) = (Some(self.path.join("jwks.json")), self.issuers.clone());
         let auth = trunkline_auth::Options { jwks_file, issuers, ..Default::default() };
-        ProcessSecurity::new(certificates, TlsMode::Require, &auth, CLUSTER, None)
+        ProcessSecurity::new(certificates, TlsMode::Require, &auth, &layout.console(), CLUSTER, None)
     }
 
     pub(super) fn operator(&self) -> Tls {

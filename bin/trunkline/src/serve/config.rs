@@ -267,9 +267,9 @@ impl Config {
         let (cluster, mode) = (&self.cluster.name, self.tls.mode());
         let required: Vec<NodeRole> = roles.iter().copied().map(NodeRole::from).collect();
         let tls = self.tls.load(cluster, &required).map_err(|error| error.with_prefix("tls"))?;
-        let security =
-            |tls| ProcessSecurity::new(vec![(roles.to_vec(), tls)], mode, &self.auth, cluster, key_cache);
-        tls.map(security).transpose()
+        let Some(tls) = tls else { return Ok(None) };
+        let certificates = vec![(roles.to_vec(), tls)];
+        ProcessSecurity::new(certificates, mode, &self.auth, &self.console, cluster, key_cache).map(Some)
     }
 
     /// Loads the files of webhooks. Returns `None` if a process with `roles` sends none.

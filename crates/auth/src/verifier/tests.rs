@@ -99,6 +99,30 @@ fn external_subjects_have_their_own_namespace() {
 }
 
 #[test]
+fn token_of_the_limited_client_expires_with_its_session() {
+    let (fixture, now) = (Fixture::new(), now());
+    let corp = IssuerOptions::new("corp", CORP, "pubsub");
+    fixture.verifier.limit_sessions(&corp, "console", Duration::from_hours(1));
+    let expiry = |mut changes: Value| {
+        changes["exp"] = json!(now + 600);
+        fixture.verify_corp(changes).map(|token| clock::unix_seconds(token.expires_at))
+    };
+    assert_eq!(expiry(json!({"azp": "console", "auth_time": now})), Ok(now + 600));
+    assert_eq!(expiry(json!({"azp": "console", "auth_time": now - 3_300})), Ok(now + 300));
+    for claim in CLIENT_CLAIMS {
+        let mut changes = json!({"auth_time": now - 3_600});
+        changes[claim] = json!("console");
+        assert_eq!(expiry(changes), Err(TokenError::Expired(UNIX_EPOCH + Duration::from_secs(now))));
+    }
+    assert_eq!(expiry(json!({"azp": "shop", "auth_time": 1})), Ok(now + 600));
+    assert_eq!(expiry(json!({"azp": "console"})), Ok(now + 600));
+
+    let own = own_issuer("test");
+    let of_other_issuer = claims(json!({"iss": own, "aud": own, "azp": "console", "auth_time": 1}));
+    fixture.verifier.verify(&fixture.own.sign(&of_other_issuer).unwrap()).unwrap();
+}
+
+#[test]
 fn identity_groups_come_from_the_configured_claims() {
     let paths = ["groups", "realm_access.roles", "https://example.com/team", "resource_access.a.b.roles"];
     let fixture = Fixture::with(Vec::new(), |options| {
