@@ -456,7 +456,9 @@ impl Coordinator {
         let log = store.open_log(name, predecessor);
         self.current[index] = Some(log);
         store.emit(Effect::OriginLogOpened { log, replaced: current });
-        if current.is_some() {
+        // The first push may come long after the outage, when the backlog has its IDs.
+        if current.map(|old| store.catalog.log(old)).is_some_and(|old| old.ordered_end() < old.accepted_end())
+        {
             tracing::info!(log = %name, "an outage has ended: fresh messages overtake the backlog");
         }
         log
