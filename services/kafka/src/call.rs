@@ -41,6 +41,13 @@ pub(crate) struct ClusterView {
     pub(crate) fallback_id: Option<i32>,
 }
 
+impl ClusterView {
+    /// Returns whether this broker stores any write of these clients.
+    pub(crate) fn accepts_writes(&self) -> bool {
+        self.is_leader || self.fallback_id.is_some()
+    }
+}
+
 /// One admitted request.
 #[derive(Debug)]
 pub(crate) struct Call {

@@ -8,7 +8,7 @@ use trunkline_kafka_wire::{AnyRequest as Q, AnyResponse as A};
 use crate::call::Call;
 use crate::connection::Handlers;
 use crate::groups::{self, CommitQueue};
-use crate::locator::Fallback;
+use crate::locator::{Fallback, StrayRequests};
 use crate::produce::{self, Producer, SlowProducers};
 use crate::topics::Topics;
 use crate::{admin, configs, fetch, metadata, offsets};
@@ -19,6 +19,7 @@ pub(crate) struct ConnectionHandlers {
     producer: Producer,
     commits: CommitQueue,
     fallback: Fallback,
+    stray: StrayRequests,
 }
 
 impl ConnectionHandlers {
@@ -28,6 +29,7 @@ impl ConnectionHandlers {
             producer: Producer::new(slow_producers),
             commits: CommitQueue::default(),
             fallback: Fallback::default(),
+            stray: StrayRequests::default(),
         }
     }
 
@@ -36,13 +38,16 @@ impl ConnectionHandlers {
         if follows_commits(&request) {
             self.commits.wait_for_earlier().await;
         }
+        if matches!(request, Q::Produce(_) | Q::Fetch(_) | Q::ListOffsets(_)) {
+            self.stray.record(&call.view);
+        }
         match request {
             Q::Produce(request) => A::Produce(self.producer.produce(call, topics, request).await),
             Q::InitProducerId(request) => A::InitProducerId(produce::init_producer_id(call, request).await),
             Q::Fetch(request) => A::Fetch(fetch::fetch(call, request).await),
             Q::ListOffsets(request) => A::ListOffsets(offsets::list_offsets(call, request).await),
             Q::Metadata(request) => {
-                let response = metadata::metadata(call, topics, request).await;
+                let response = self.stray.apply(&call.view, metadata::metadata(call, topics, request).await);
                 A::Metadata(self.fallback.apply(call.view.fallback_id, response))
             }
             Q::CreateTopics(request) => A::CreateTopics(admin::create_topics(call, topics, request).await),

@@ -5,6 +5,7 @@
 
 mod fallback;
 mod leader;
+mod stray;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -27,6 +28,7 @@ use trunkline_wire::internal::{ExchangeGatewaysRequest, GatewayState};
 
 pub(crate) use self::fallback::Fallback;
 use self::leader::{BrokerState, choose, unavailable};
+pub(crate) use self::stray::StrayRequests;
 use crate::call::ClusterView;
 use crate::options::Brokers;
 use crate::produce::SlowProducers;

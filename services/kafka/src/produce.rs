@@ -245,7 +245,7 @@ fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
         Some(Failure::no_transactions())
     } else if !(-1..=1).contains(&request.acks) {
         Some(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all"))
-    } else if call.view.is_leader || call.view.fallback_id.is_some() {
+    } else if call.view.accepts_writes() {
         None
     } else {
         Some(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, "another datacenter serves this client"))

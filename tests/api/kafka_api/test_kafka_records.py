@@ -9,7 +9,7 @@ from client import TIMEOUT, payloads, tokens, wait_until
 from cluster import DATACENTERS
 
 from kafka_api.libraries import Consumer, Producer
-from kafka_api.wire import CODECS, Connection, Record, connect, port_for, values
+from kafka_api.wire import CODECS, Connection, Record, batch, connect, port_for, values
 
 
 @pytest.mark.parametrize(
@@ -54,6 +54,19 @@ def test_native_messages_are_records(broker, sea, topic):
     assert abs(record.timestamp / 1000 - time.time()) < 2 * TIMEOUT
     assert broker.write(topic, b"kafka") == 1
     assert payloads(sea.read(2)) == values(broker.read(topic, 2)) == [b"native", b"kafka"]
+
+
+def test_client_that_stays_at_the_wrong_broker_once_gets_no_leader(shared, broker, topic):
+    assert broker.create(topic) == "NONE"
+    with Connection(port_for(shared, "mci", "nyc")) as mci:
+        wait_until(lambda: mci.leader() == "nyc" and mci.describe(topic).partitions)
+
+        def leader_after_a_write():
+            assert mci.produce(topic, batch([b"x"])).error_code == "NOT_LEADER_OR_FOLLOWER"
+            return mci.describe(topic).partitions[0].leader_id
+
+        wait_until(lambda: leader_after_a_write() == -1)
+        assert leader_after_a_write() == DATACENTERS.index("nyc")
 
 
 def test_every_broker_sends_a_client_to_its_home(shared, broker, topic):

@@ -87,7 +87,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let read = self.read_request(in_flight.call(), api, head, size).await;
         let (decoded, memory) =
             read.inspect_err(|error| drop(in_flight.call().finish::<()>(Err(error.clone()))))?;
-        if api == ApiKey::Produce && self.session.service.handlers.must_close() {
+        let service = &self.session.service;
+        if api == ApiKey::Produce && service.handlers.must_close() && service.view.borrow().accepts_writes() {
             return Err(write_failed());
         }
         let request = AdmittedRequest { api, head, decoded, in_flight, memory, permit };

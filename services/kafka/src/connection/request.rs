@@ -79,8 +79,8 @@ impl AdmittedRequest {
             Ok(chunks)
         });
         let chunks = chunks.inspect_err(|reason| session.stop(reason)).ok();
-        // KafkaJS asks for the leader only on this connection, so a broker that is not the leader waits for the next
-        // `Produce` before it closes.
+        // KafkaJS asks for the leader only on this connection, so a broker that is not the leader keeps it open until
+        // it could store a `Produce`.
         if service.handlers.must_close() && service.view.borrow().is_leader {
             session.stop(&write_failed());
         }

@@ -248,15 +248,17 @@ async fn handler_closes_the_connection_after_the_pending_responses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn broker_that_is_not_the_leader_answers_other_requests_after_a_failed_write() {
+async fn failed_write_closes_the_connection_only_when_the_broker_could_store_the_next() {
     let server = Server::open();
     server.view.send_modify(|view| Arc::make_mut(view).is_leader = false);
     let mut client = server.client();
     client.call(&produce("close", 0, 0)).await.unwrap();
+    client.call(&produce("failed", 0, 0)).await.unwrap();
+    server.view.send_modify(|view| Arc::make_mut(view).fallback_id = Some(0));
     client.call(&FetchRequest::default()).await.unwrap();
     client.send(&produce("a", 0, 0)).await.unwrap();
     assert_eq!(seconds_until_closed(&mut client).await, 0);
-    assert_eq!(server.finished.load(Ordering::Relaxed), 1);
+    assert_eq!(server.finished.load(Ordering::Relaxed), 2);
 }
 
 #[tokio::test(start_paused = true)]
