@@ -11,7 +11,7 @@ use crate::failure::Failure;
 
 /// The flags that select the topics of a grant or a quota.
 #[derive(Clone, Debug, clap::Args)]
-pub struct TopicsArgs {
+pub(crate) struct TopicsArgs {
     /// The topics whose names start with this text. End it with a separator: `orders` also matches `orders2`
     // The type rejects an empty prefix, so that an unset shell variable cannot select all topics.
     #[arg(long, value_parser = |text: &str| TopicName::new(text))]

@@ -279,11 +279,10 @@ async fn launch(
         let stage = start.run(&stage_tx).await.map_or_else(StartupStage::Failed, |()| StartupStage::Started);
         stage_tx.send_replace(stage);
     });
-    let kill_on_drop = process.kill_on_drop();
     Ok(Node {
         ctx,
+        _kill_on_drop: process.kill_on_drop(),
         process,
-        _kill_on_drop: kill_on_drop,
         shutdown,
         listener,
         joined,

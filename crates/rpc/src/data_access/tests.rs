@@ -49,7 +49,7 @@ fn principal(name: &str) -> Caller {
 }
 
 fn topic(name: &str) -> TopicName {
-    name.parse().unwrap()
+    TopicName::new(name).unwrap()
 }
 
 #[tokio::test(start_paused = true)]
