@@ -237,11 +237,21 @@ FEATURES = {
 }
 
 
+def read_all(client, partition):
+    """Reads every page. A page ends where the compacted messages end."""
+    response = client.Read(partition=partition)
+    messages = list(response.messages)
+    while response.messages and response.next <= response.watermark:
+        response = client.Read(partition=partition, from_=response.next)
+        messages += response.messages
+    return messages
+
+
 def describe_topic(client):
     """The options, messages and subscriptions of a topic, without the fields that a restore may change."""
     options = client.GetTopic().topic.options
-    pages = [client.Read(partition=partition).messages for partition in range(options.partitions or 1)]
-    for message in (message for page in pages for message in page if message.HasField("provenance")):
+    partitions = [read_all(client, partition) for partition in range(options.partitions or 1)]
+    for message in (message for messages in partitions for message in messages if message.HasField("provenance")):
         for field in ("origin", "topic_id", "subscription_instance"):
             message.provenance.ClearField(field)
     subscriptions = client.ListSubscriptions(consumer="").subscriptions
@@ -250,7 +260,7 @@ def describe_topic(client):
         subscription.options.ClearField("start")
     return {
         "options": MessageToDict(options),
-        "partitions": [list(map(MessageToDict, page)) for page in pages],
+        "partitions": [list(map(MessageToDict, messages)) for messages in partitions],
         "subscriptions": list(map(MessageToDict, subscriptions)),
     }
 
