@@ -714,12 +714,12 @@ impl Catalog {
         let mut at = from;
         for (nth, (seq, run)) in orders.iter().enumerate().filter(|(_, (seq, run))| *seq + run.count > from) {
             let mut trimmed_end = *seq + self.trimmed_count(run, markers.get(seq));
-            // Discarded records are deleted early if the later messages of their batch expire first.
+            // Discarded records are deleted early if the later messages of their batch expire first. The row of those
+            // messages names no topic once it is merged, so any topic counts.
             if run.is_discarded() && trimmed_end == *seq {
-                let later = orders[nth..].iter().map(|(_, later)| later).find(|later| !later.is_discarded());
-                if later.is_some_and(|later| {
-                    later.topic == run.topic && self.is_expired(run.topic, later.first_id)
-                }) {
+                let mut later = orders[nth..].iter().map(|(_, later)| later);
+                let later = later.find(|later| later.topic == TRIMMED_TOPIC || !later.is_discarded());
+                if later.is_some_and(|later| self.is_expired(later.topic, later.first_id)) {
                     trimmed_end += run.count;
                 }
             }

@@ -193,19 +193,23 @@ fn only_committed_events_remove_records() {
         "a missing run does not count as trimmed"
     );
     // Discarded records may be deleted once their event is durable in every datacenter.
-    let orders = [(Sequence(1), run(9, 0, 3)), (Sequence(4), run(1, 1, 1))];
+    let orders = [(Sequence(1), run(9, 0, 3)), (Sequence(4), run(1, 4, 1))];
     let markers = BTreeMap::from([(Sequence(1), Discarded { count: 3, group: GROUP, index: 2 })]);
     assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders, &markers), Sequence(1));
-    for (next_id, expected) in [(3, 5), (4, 1)] {
-        let batch = [(Sequence(1), run(1, 0, 3)), (Sequence(4), run(1, next_id, 1))];
+    for (next, expected) in [(run(1, 3, 1), 5), (run(1, 4, 1), 1), (merged[0].1, 8)] {
+        let batch = [(Sequence(1), run(1, 0, 3)), (Sequence(4), next)];
         let first = store.catalog.first_to_keep(Sequence(1), &batch, &markers);
-        assert_eq!(first, Sequence(expected), "they also expire with the next message of their topic");
+        assert_eq!(
+            first,
+            Sequence(expected),
+            "they also expire with the next message, before and after its merge"
+        );
     }
     apply_events(&mut store, vec![OrderEvent::DurableEverywhere { index: 2 }]);
-    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders, &markers), Sequence(5));
+    assert_eq!(store.catalog.first_to_keep(Sequence(1), &orders, &markers), Sequence(4));
     assert_eq!(
         store.catalog.first_to_keep(Sequence(1), &orders, &none),
-        Sequence(5),
+        Sequence(4),
         "records without a marker are already purged"
     );
 }
