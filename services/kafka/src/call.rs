@@ -35,13 +35,15 @@ pub(crate) struct ClusterView {
     /// Whether that is this gateway's datacenter. If not, requests for a leader or a coordinator must fail, so that the
     /// client moves.
     pub(crate) is_leader: bool,
+    /// Whether this gateway's datacenter serves, even if another one is the leader for these clients.
+    pub(crate) is_serving: bool,
     /// The ID of this broker, if it is not the leader and has been cut off for a while. It then accepts writes at LOCAL from
     /// the clients that reach no other broker.
     pub(crate) fallback_id: Option<i32>,
 }
 
 impl ClusterView {
-    /// Returns whether this broker stores any write of these clients.
+    /// Returns whether these clients should write to this broker.
     pub(crate) fn accepts_writes(&self) -> bool {
         self.is_leader || self.fallback_id.is_some()
     }
@@ -176,6 +178,7 @@ impl Call {
             brokers: vec![leader.clone()],
             leader,
             is_leader: true,
+            is_serving: true,
             fallback_id: None,
         };
         let context = CallContext {

@@ -200,6 +200,8 @@ impl Exchange {
             let mut next = view(&map, &self.brokers, home, leader, self.own);
             let omitted: Vec<i32> = unavailable(&states, self.own).into_iter().map(i32::from).collect();
             next.brokers.retain(|broker| *broker == next.leader || !omitted.contains(&broker.node_id));
+            let own = states[usize::from(self.own)];
+            next.is_serving = own.is_member && !own.serving.is_zero();
             next.fallback_id = (is_isolated && !next.is_leader).then_some(i32::from(self.own));
             if next.leader != current.leader {
                 tracing::debug!(home = %home_name, leader, "the leader for Kafka's clients has changed");
@@ -224,6 +226,7 @@ fn view(map: &ClusterMap, brokers: &Brokers, home: u16, leader: u16, own: u16) -
         brokers: listed.map(|(broker, _)| broker).collect(),
         leader: leading,
         is_leader: leader == own,
+        is_serving: false,
         fallback_id: None,
     }
 }

@@ -245,7 +245,8 @@ fn refusal(call: &Call, request: &ProduceRequest) -> Option<Failure> {
         Some(Failure::no_transactions())
     } else if !(-1..=1).contains(&request.acks) {
         Some(Failure::new(ErrorCode::INVALID_REQUIRED_ACKS, "acks must be 0, 1 or all"))
-    } else if call.view.accepts_writes() {
+    } else if call.view.accepts_writes() || (request.acks == 0 && call.view.is_serving) {
+        // With acks=0, a producer does not repeat a rejected write, and may not move (confluentinc/librdkafka#4976).
         None
     } else {
         Some(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, "another datacenter serves this client"))

@@ -90,7 +90,7 @@ impl Destination {
             AckLevel::Ordered
         };
         if level != AckLevel::Local && !call.view.is_leader {
-            let message = "this datacenter is cut off, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
+            let message = "this broker is not the leader, and accepts only writes with local acks, or with acks=0 to a topic that is not compacted";
             return Err(Failure::new(ErrorCode::NOT_LEADER_OR_FOLLOWER, message));
         }
         if self.fenced && may_be_outdated(call, acks) {

@@ -134,6 +134,23 @@ async fn broker_that_is_cut_off_stores_only_local_writes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn broker_that_is_not_the_leader_stores_acks_0_while_it_serves() {
+    for (is_serving, topic, acks, is_sent) in [
+        (true, "t", 0, true),
+        (true, "compacted", 0, false),
+        (true, "local", 1, false),
+        (false, "t", 0, false),
+    ] {
+        let fixture = Fixture::new();
+        let mut call = fixture.call(8);
+        let view = Arc::make_mut(&mut call.view);
+        (view.is_leader, view.is_serving) = (false, is_serving);
+        fixture.respond(&call, ProduceRequest { acks, ..request(topic) }, Duration::ZERO).await;
+        assert_eq!(fixture.received().len(), usize::from(is_sent), "{topic} with acks={acks}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn batches_keep_their_order_and_each_epoch_is_a_producer() {
     let fixture = Fixture::new();
     let (call, batch) = (fixture.call(8), records(1, 1));
