@@ -5,7 +5,7 @@
 //! code is in the shipped binary.
 //!
 //! - `tamper`: intercepts and modifies a node's requests and responses.
-//! - `lying_disk`, `full_disk`, `short_scrub`, `kept_chunks`: storage bugs.
+//! - `storage_bug`, `lying_disk`, `full_disk`: storage bugs.
 //! - `sessions`, `destroyed_disks`: bugs in handling the stores' reports.
 //! - `entries`, `duplicates`: bugs in proposing and applying Raft entries.
 //! - `streams`: bugs in appending, replicating and forwarding.
@@ -34,15 +34,14 @@ mod early_commit;
 mod entries;
 mod full_disk;
 mod kafka;
-mod kept_chunks;
 mod leases;
 mod lying_disk;
 mod partitions;
 mod resize;
 mod restore;
 mod sessions;
-mod short_scrub;
 mod skips;
+mod storage_bug;
 mod streams;
 mod tamper;
 mod time;
@@ -67,6 +66,7 @@ use destroyed_disks::BelievesDestroyedDisks;
 use duplicates::Dedupe;
 use entries::{BrokenConsensus, OrderingBug};
 use lying_disk::LyingDisk;
+use storage_bug::{DropsCursor, KeepsChunks, with_bug};
 use tamper::{Tamper, edits_appended, lock};
 
 /// How long a [`LyingDisk`] delays its writes.
@@ -447,16 +447,16 @@ impl PortHooks for MutantHooks {
     fn storage(&self, identity: &Identity, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         match self.mutant {
             Mutant::AckBeforeFsync | Mutant::ReportBeforeFsync if identity.role == Role::MessageStore => {
-                Arc::new(LyingDisk::new(storage, WRITE_DELAY))
+                with_bug(storage, LyingDisk::new(WRITE_DELAY))
             }
             Mutant::DiskFullReportedAsNotStored if identity.role == Role::MessageStore => {
                 self.full.storage(identity.node, storage)
             }
-            Mutant::ScrubEndsEarly => Arc::new(short_scrub::DropsCursor(storage)),
-            Mutant::ChunksKept => Arc::new(kept_chunks::KeepsChunks(storage)),
+            Mutant::ScrubEndsEarly => with_bug(storage, DropsCursor),
+            Mutant::ChunksKept => with_bug(storage, KeepsChunks),
             Mutant::DroppedIndexKept | Mutant::SpaceNotReclaimed if identity.role == Role::MessageStore => {
                 let ctx = lock(&self.contexts)[&identity.node].clone();
-                Arc::new(resize::KeepsDroppedBuckets { inner: storage, ctx, mutant: self.mutant })
+                with_bug(storage, resize::KeepsDroppedBuckets { ctx, mutant: self.mutant })
             }
             _ => storage,
         }

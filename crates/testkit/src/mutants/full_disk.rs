@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use trunkline_api::status;
-use trunkline_ports::storage::{Row, Verified};
-use trunkline_ports::{Batch, ColumnFamily, ScanLimit, Storage, StorageError};
+use trunkline_ports::Storage;
 use trunkline_types::NodeId;
 use trunkline_wire::internal::{AppendResponse, append_result, store_service};
 
+use super::storage_bug::{StorageBug, with_bug};
 use super::tamper::{Tamper, TamperStream, edit, lock};
 
 /// The disks of all stores.
@@ -21,7 +20,7 @@ pub(super) struct FullDisks(Arc<Mutex<BTreeMap<NodeId, Arc<dyn Storage>>>>);
 impl FullDisks {
     pub(super) fn storage(&self, node: NodeId, storage: Arc<dyn Storage>) -> Arc<dyn Storage> {
         lock(&self.0).insert(node, storage.clone());
-        Arc::new(NeverFull(storage))
+        with_bug(storage, NeverFull)
     }
 
     pub(super) fn tamper_for(&self, node: NodeId) -> RejectsAfterWrite {
@@ -30,47 +29,11 @@ impl FullDisks {
     }
 }
 
-/// A storage wrapper that always reports free space.
-struct NeverFull(Arc<dyn Storage>);
+/// Always reports free space.
+struct NeverFull;
 
-impl Storage for NeverFull {
-    fn write(&self, batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
-        self.0.write(batch)
-    }
-
-    fn get(
-        &self,
-        space: ColumnFamily,
-        key: Bytes,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        self.0.get(space, key)
-    }
-
-    fn scan(
-        &self,
-        space: ColumnFamily,
-        from: Bytes,
-        to: Bytes,
-        limit: ScanLimit,
-    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.0.scan(space, from, to, limit)
-    }
-
-    fn scan_reverse(
-        &self,
-        space: ColumnFamily,
-        from: Bytes,
-        to: Bytes,
-        limit: ScanLimit,
-    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.0.scan_reverse(space, from, to, limit)
-    }
-
-    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
-        self.0.verify(cursor)
-    }
-
-    fn has_free_space(&self) -> bool {
+impl StorageBug for NeverFull {
+    fn has_free_space(&self, _inner: &dyn Storage) -> bool {
         true
     }
 }

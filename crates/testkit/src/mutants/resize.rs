@@ -3,15 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join};
+use futures::future::join;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::mpsc;
 use trunkline_api::Message as _;
 use trunkline_api::v1::{PushStreamRequest, PushStreamResponse, push_service};
 use trunkline_placement::{BucketRole, role};
-use trunkline_ports::storage::{Change as RowChange, Row, Verified};
-use trunkline_ports::{Batch, ColumnFamily, DiskFill, NodeContext, ScanLimit, Storage, StorageError};
+use trunkline_ports::storage::Change as RowChange;
+use trunkline_ports::{Batch, NodeContext, Storage};
 use trunkline_rpc::{CallContext, Handler, Router};
 use trunkline_types::limits::CHANGE_RATE_LIMIT_DEFAULT;
 use trunkline_types::{Bucket, Change, ClusterMap, Node, NodeId, Phase, Placement, Role, TopicId};
@@ -21,6 +21,7 @@ use trunkline_wire::internal::{
     store_change_service,
 };
 
+use super::storage_bug::{StorageBug, StorageFuture};
 use super::tamper::{Tamper, TamperStream, edit, edits_responses, received};
 use super::{Mutant, with_edited_map, with_stores_moved};
 
@@ -269,15 +270,14 @@ pub(super) fn continuing_push_streams(ctx: &NodeContext, router: Router) -> Rout
     })
 }
 
-/// A storage wrapper that keeps the index rows or the space of dropped buckets, depending on `mutant`.
+/// Keeps the index rows or the space of dropped buckets, depending on `mutant`.
 pub(super) struct KeepsDroppedBuckets {
-    pub(super) inner: Arc<dyn Storage>,
     pub(super) ctx: NodeContext,
     pub(super) mutant: Mutant,
 }
 
-impl Storage for KeepsDroppedBuckets {
-    fn write(&self, mut batch: Batch) -> BoxFuture<'static, Result<(), StorageError>> {
+impl StorageBug for KeepsDroppedBuckets {
+    fn write(&self, inner: &dyn Storage, mut batch: Batch) -> StorageFuture<()> {
         let (map, me) = (self.ctx.map(), self.ctx.identity.node);
         let is_dropped =
             |topic: &[u8; 8]| role(&map, me, TopicId(u64::from_be_bytes(*topic)).bucket()).is_none();
@@ -289,52 +289,12 @@ impl Storage for KeepsDroppedBuckets {
             }
             _ => true,
         });
-        self.inner.write(batch)
+        inner.write(batch)
     }
 
-    fn get(
-        &self,
-        family: ColumnFamily,
-        key: Bytes,
-    ) -> BoxFuture<'static, Result<Option<Bytes>, StorageError>> {
-        self.inner.get(family, key)
-    }
-
-    fn scan(
-        &self,
-        family: ColumnFamily,
-        from: Bytes,
-        to: Bytes,
-        limit: ScanLimit,
-    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.inner.scan(family, from, to, limit)
-    }
-
-    fn scan_reverse(
-        &self,
-        family: ColumnFamily,
-        from: Bytes,
-        to: Bytes,
-        limit: ScanLimit,
-    ) -> BoxFuture<'static, Result<Vec<Row>, StorageError>> {
-        self.inner.scan_reverse(family, from, to, limit)
-    }
-
-    fn verify(&self, cursor: Option<Bytes>) -> BoxFuture<'static, Result<Verified, StorageError>> {
-        self.inner.verify(cursor)
-    }
-
-    fn has_free_space(&self) -> bool {
-        self.inner.has_free_space()
-    }
-
-    fn disk_fill(&self) -> Option<DiskFill> {
-        self.inner.disk_fill()
-    }
-
-    fn reclaim_space(&self) {
+    fn reclaim_space(&self, inner: &dyn Storage) {
         if self.mutant != Mutant::SpaceNotReclaimed {
-            self.inner.reclaim_space();
+            inner.reclaim_space();
         }
     }
 }
