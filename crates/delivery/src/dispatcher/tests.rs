@@ -354,6 +354,21 @@ impl Harness {
         self.pops
     }
 
+    fn nack(&mut self, tokens: &[(DeliveryToken, Option<u64>)]) -> Result<(), AckRejection> {
+        self.pops += 1;
+        let tokens = tokens.iter().map(|&(token, delay_ms)| Nack::new(token, delay_ms)).collect();
+        self.step(Event::Nack { ack: self.pops, tokens, commit_by_ms: None });
+        self.acked(self.pops).expect("answered at once")
+    }
+
+    fn extend(&mut self, tokens: &[DeliveryToken], by_ms: u64) -> Result<(), AckRejection> {
+        self.pops += 1;
+        let until = self.now_ms + by_ms;
+        let tokens = tokens.iter().map(|&token| (token.into(), until)).collect();
+        self.step(Event::Extend { ack: self.pops, tokens });
+        self.acked(self.pops).expect("answered at once")
+    }
+
     fn acked(&mut self, number: u64) -> Option<Result<(), AckRejection>> {
         let at = self.effects.iter().position(|effect| match effect {
             Effect::Acked { ack } | Effect::AckRejected { ack, .. } => *ack == number,

@@ -11,23 +11,6 @@ fn stream(name: &str) -> Client {
     Client::Stream(name.into())
 }
 
-impl Harness {
-    pub(super) fn nack(&mut self, tokens: &[(DeliveryToken, Option<u64>)]) -> Result<(), AckRejection> {
-        self.pops += 1;
-        let tokens = tokens.iter().map(|&(token, delay_ms)| Nack::new(token, delay_ms)).collect();
-        self.step(Event::Nack { ack: self.pops, tokens, commit_by_ms: None });
-        self.acked(self.pops).expect("answered at once")
-    }
-
-    pub(super) fn extend(&mut self, tokens: &[DeliveryToken], by_ms: u64) -> Result<(), AckRejection> {
-        self.pops += 1;
-        let until = self.now_ms + by_ms;
-        let tokens = tokens.iter().map(|&token| (token.into(), until)).collect();
-        self.step(Event::Extend { ack: self.pops, tokens });
-        self.acked(self.pops).expect("answered at once")
-    }
-}
-
 fn expired(indexes: &[usize], id: u64) -> Result<(), AckRejection> {
     Err(AckRejection::Expired(ExpiredTokens { indexes: indexes.to_vec(), id: MessageId(id) }))
 }
