@@ -59,7 +59,7 @@ pub(crate) struct Environment {
     /// The newest map that other nodes of this process have, used as the starting map.
     pub(crate) newest_map: Option<Arc<ClusterMap>>,
     pub(crate) audit: Option<AuditLog>,
-    /// Its owner must flush it after the nodes have stopped.
+    /// The audit log of pushes and reads. It must be flushed after the nodes have stopped.
     pub(crate) data_access: DataAccessLog,
     /// The setting `telemetry.audit-interval`.
     pub(crate) audit_interval: Duration,

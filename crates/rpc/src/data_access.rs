@@ -24,7 +24,7 @@ const SUMMARIES_MAX: usize = 32_768;
 /// A number of messages, and their size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Amount {
-    /// It is 0 for a chunk of a large payload.
+    /// The number of messages. A chunk of a large payload counts as 0.
     pub messages: u64,
     /// The size in bytes.
     pub bytes: u64,
@@ -55,7 +55,7 @@ struct AdministratorRead {
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Otherwise only the reads of administrators are recorded.
+    /// Whether all pushes and reads are recorded, and not only the reads of administrators.
     records_all: bool,
     /// The reads that have a record in this interval.
     administrator_reads: SeenSet<AdministratorRead>,
@@ -174,7 +174,7 @@ struct Summary {
     principal: String,
     operation: Operation,
     topic: TopicName,
-    /// The time of the first one.
+    /// The time of the first push or read.
     since: Instant,
     amount: Amount,
 }

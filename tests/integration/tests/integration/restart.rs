@@ -97,7 +97,7 @@ async fn rejected_start_names_its_cause_in_one_line() {
     write_document(&store.join("identity.json"), r#"{"format": 999}"#);
     assert_rejected(&dev, dev.ports(), "999");
 
-    // Of several errors, `dev` prints that of the first node.
+    // If several nodes fail, `dev` prints the error of the first one.
     let store = dev.node_data("mci-store-1");
     let map = r#"{"cluster": "0000000000000001", "version": 9, "features": {"active": 1, "required": 77}, "new": 1}"#;
     write_document(&store.join("documents/cluster-map"), map);
