@@ -8,9 +8,14 @@ use trunkline_types::limits;
 const MEASURED: &str = include_str!("../measured.toml");
 
 pub(crate) fn plan(changes: &[String]) -> Plan {
+    plan_with_years(changes, 1)
+}
+
+/// Simulates the failures of `years` years. With 0, it computes only the sizes and prices.
+fn plan_with_years(changes: &[String], years: u32) -> Plan {
     let inputs = Inputs::read(DEFAULT_INPUTS.0, DEFAULT_INPUTS.1, changes).expect("inputs");
     let measured = Measured::read("measured.toml", MEASURED).expect("constants");
-    Plan::new(&inputs, &measured, 1, 1)
+    Plan::new(&inputs, &measured, years, 1)
 }
 
 fn shown<'a>(sheet: &'a Worksheet, name: &str) -> &'a str {
@@ -279,7 +284,7 @@ proptest! {
     ) {
         let unit = match key { "retention" => " days", "size" => " kB", _ => "" };
         let price = |value: u32| {
-            let plan = plan(&[format!("{key}={value}{unit}")]);
+            let plan = plan_with_years(&[format!("{key}={value}{unit}")], 0);
             [&plan.reference, &plan.trunkline].map(|sheet| sheet.get("price").expect("a line").value)
         };
         let (before, after) = (price(less), price(less + more));
