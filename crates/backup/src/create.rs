@@ -86,7 +86,8 @@ impl Default for CreateOptions {
 /// call fails or is dropped, the earlier backups stay valid, and the next call reuses the partitions that it finished.
 ///
 /// # Errors
-/// - [`Error::OtherCluster`], [`Error::OtherRecipients`] and [`Error::NoCreateOnly`] if the location is not suitable.
+/// - [`Error::OtherCluster`], [`Error::OtherRecipients`], [`Error::RecipientsLost`] and [`Error::NoCreateOnly`] if the
+///   location is not suitable.
 /// - [`Error::Conflict`] if another backup or a prune committed first.
 /// - [`Error::Damaged`] if the latest manifest or an index of the previous backup is damaged.
 /// - [`Error::Cluster`], [`Error::Stalled`] and [`Error::Store`].
@@ -102,7 +103,11 @@ pub async fn create(
         Some(latest) if latest.cluster_id != cluster_id => {
             return Err(Error::OtherCluster { saved: latest.cluster_id, current: cluster_id });
         }
-        Some(latest) => (latest.number + 1, latest.retained),
+        Some(latest) => {
+            // `prepare` would replace a lost list, although other recipients cannot read the earlier objects.
+            location.existing_recipients().await?;
+            (latest.number + 1, latest.retained)
+        }
         None => (1, Vec::new()),
     };
     location.prepare().await?;

@@ -44,6 +44,11 @@ pub enum Error {
         "the location has other recipients; give the --key-file and each --recipient of its first backup, or use a new location"
     )]
     OtherRecipients,
+    /// An encrypted location has backups, but no intact list of their recipients.
+    #[error(
+        "recipients.json is missing from the location or corrupt; its backups can be restored, but use a new location for further ones"
+    )]
+    RecipientsLost,
     /// A call to the cluster failed.
     #[error("{}", .0.message())]
     Cluster(Status),

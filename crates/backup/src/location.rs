@@ -82,8 +82,21 @@ impl Location {
     /// Never write data through the result: anyone who knows a public key can forge the list of recipients.
     pub(crate) async fn with_stored_recipients(&self) -> Result<Self, Error> {
         let Some(keys) = &self.keys else { return Ok(self.clone()) };
-        let keys = keys.with_recipients(&self.stored_recipients().await?)?;
+        let keys = keys.with_recipients(&self.existing_recipients().await?)?;
         Ok(self.clone().with_keys(Some(keys)))
+    }
+
+    /// Returns the recipients of a location from which a manifest has been read, so that the keys are known to be right.
+    ///
+    /// Fails with [`Error::RecipientsLost`] if an encrypted location has lost their list.
+    pub(crate) async fn existing_recipients(&self) -> Result<Vec<String>, Error> {
+        if self.keys.is_none() {
+            return Ok(Vec::new());
+        }
+        self.stored_recipients().await.map_err(|error| match error {
+            Error::Damaged(_) | Error::WrongKey | Error::NotEncrypted => Error::RecipientsLost,
+            other => other,
+        })
     }
 
     /// Returns the form in which `content` is stored.

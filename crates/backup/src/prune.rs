@@ -44,6 +44,7 @@ pub struct PruneReport {
 /// # Errors
 /// - [`Error::NoBackup`] if the location is empty.
 /// - [`Error::Damaged`] if a manifest or an index of a remaining backup is damaged. Nothing has been deleted.
+/// - [`Error::RecipientsLost`]. Nothing has been deleted.
 /// - [`Error::Conflict`] if a backup or another prune committed first. Nothing has been deleted.
 /// - [`Error::Store`]. The next call deletes the remaining objects.
 pub async fn prune(location: &Location, options: &PruneOptions) -> Result<PruneReport, Error> {

@@ -98,6 +98,23 @@ async fn forgotten_recipient_is_rejected() {
 }
 
 #[tokio::test]
+async fn lost_list_of_recipients_is_not_replaced() {
+    let (cluster, store, job, recovery) = (source(), Store::default(), KeyPair::new(), KeyPair::new());
+    back_up(&cluster, &job.open(&store, &[&recovery])).await.unwrap();
+    let name = Path::from("recipients.json");
+    let truncated = stored(&store, &name).await.slice(..100);
+    for content in [None, Some(truncated)] {
+        match content {
+            Some(content) => drop(store.objects.put(&name, content.into()).await.unwrap()),
+            None => store.objects.delete(&name).await.unwrap(),
+        }
+        let result = back_up(&cluster, &job.open(&store, &[])).await;
+        assert!(matches!(result, Err(Error::RecipientsLost)), "{result:?}");
+        assert_eq!(restored(&recovery.open(&store, &[]), None).await, cluster.contents());
+    }
+}
+
+#[tokio::test]
 async fn truncated_swapped_and_decrypted_objects_are_damage() {
     let (cluster, original, job) = (source(), Store::default(), KeyPair::new());
     let keys = Keys::parse(job.secret.as_bytes(), &[]).unwrap();
