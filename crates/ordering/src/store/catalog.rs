@@ -650,11 +650,11 @@ impl Catalog {
         plan.stored_records(runs, |snapshot, log| self.logs.deletable_end(snapshot, log))
     }
 
-    /// Returns the number of the topic's messages that may be deleted from disk, and have not been deleted yet.
+    /// Returns the number of the topic's messages that are trimmed or deleted, and have not been purged yet. A deleted
+    /// topic also counts while its purge waits for another datacenter.
     pub fn unpurged_messages(&self, id: TopicId) -> u64 {
         let Some(topic) = self.topics.get(id) else { return 0 };
-        let is_whole = topic.may_purge_whole(self.groups.durable_everywhere_of(id));
-        let until = if is_whole { topic.staged_next } else { topic.earliest() };
+        let until = if topic.deleted { topic.staged_next } else { topic.earliest() };
         until.saturating_since(topic.purged_below)
     }
 

@@ -100,11 +100,13 @@ impl Purger {
         self.discarded = true;
     }
 
-    /// Returns the number of messages that may be deleted from disk and have not been deleted yet.
+    /// Returns the number of messages that are trimmed or deleted, and have not been purged yet.
     pub(crate) fn pending_messages(&self, store: &StoreState) -> u64 {
         // The topic that is being read is in neither set.
         let mut topics: BTreeSet<TopicId> = self.topics.union(&self.deferred_topics).copied().collect();
         topics.insert(self.last_topic);
+        // A deleted topic is scheduled only when every datacenter knows of its deletion.
+        topics.extend(store.catalog.topics().iter().filter(|(_, topic)| topic.deleted).map(|(id, _)| id));
         topics.into_iter().map(|topic| store.catalog.unpurged_messages(topic)).sum()
     }
 

@@ -195,7 +195,10 @@ async fn deleted_topic_is_purged_everywhere() {
     assert_ne!(first, second);
     fill(&cluster, second, "c", 0..5, 5).await;
     assert_eq!(rows(&cluster, NYC, "records"), 60, "not every datacenter knows");
+    let pending = async |count: f64| (cluster.stat(NYC, "purge_pending_messages") == count).then_some(());
+    eventually(LONG, "the gauge counts the deleted topic", async || pending(50.0).await).await;
     cluster.orderer.everywhere(first, deleted);
+    eventually(LONG, "no pending messages", async || pending(0.0).await).await;
     for store in cluster.stores() {
         wait_for_records(&cluster, &store, 10).await;
         let read = cluster.read(&store, first, 1, Duration::ZERO).await;
