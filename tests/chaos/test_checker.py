@@ -195,7 +195,7 @@ EXAMPLES = [
         history(exit(-6, "No space left on device", disk_full=True)),
     ),
     (checker.processes_exit_only_as_documented, history(exit(-11, "No space left on device", disk_full=True)), history()),
-    (checker.no_node_panics_or_diverges, history(log("group 0 has diverged")), history(log("the node cannot continue with its data; exiting"))),
+    (checker.no_node_panics_or_diverges, history(log("group 0 has diverged")), history(log("the node cannot continue; exiting"))),
     (checker.no_node_panics_or_diverges, history(log("a thread panicked")), history()),
     (
         checker.memory_is_bounded,

@@ -230,7 +230,7 @@ fn describe_init(path: &Path, cluster: &str) -> String {
          admin.token  for the first administrator (--token)\n  \
          ROLE/        for the processes of one role; all/ is for a process with every role\n  \
          push-pop/    for a process with these two roles, which Kafka's clients need\n  \
-         operator/    for `trunkline cluster init` and `trunkline cluster add`\n  \
+         operator/    for `trunkline cluster init`\n  \
          edge/        for the edge proxy\n  \
          private/     signs certificates and tokens; back it up, and do not copy it to any node\n\
          Next: Copy each subdirectory to its processes, and set tls.ca, tls.cert, tls.key and auth.jwks-file."

@@ -69,11 +69,11 @@ fn abort_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     }
 }
 
-/// Returns the handler for unusable state, such as a rolled-back data directory. It exits instead of
-/// aborting, because a core dump would not help.
+/// Returns the handler for unusable state, such as a rolled-back data directory or a binary that is too old.
+/// It exits instead of aborting, because a core dump would not help.
 fn exit_handler(name: String) -> impl Fn(&str) + Send + Sync + 'static {
     move |why| {
-        tracing::error!(node = name, why, "the node cannot continue with its data; exiting");
+        tracing::error!(node = name, why, "the node cannot continue; exiting");
         // Skip the exit handlers: `std::process::exit` would destroy state that RocksDB's threads still use,
         // and they would abort.
         signal_hook::low_level::exit(STARTUP_ERROR_EXIT_CODE.into());
