@@ -11,6 +11,8 @@ FROM ${BASE} AS edge
 RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends haproxy socat >/dev/null \
     && apt-get clean && rm -rf /var/lib/apt/lists/*
 COPY deploy/edge /usr/local/bin/edge
+# All third-party code in this image comes from Debian's packages, whose licenses are in /usr/share/doc.
+COPY LICENSE /usr/local/share/doc/trunkline/
 # The same IDs as the nodes, so that one group can read all certificate directories.
 USER 10001:10001
 ENTRYPOINT ["edge"]
