@@ -76,6 +76,14 @@ def test_search_finds_the_guide(tab, words, page):
     expect(tab.locator(f"#mdbook-searchresults a[href*='{page}.html']").first).to_be_visible()
 
 
+def test_arrow_to_the_next_page_does_not_cover_the_text(tab):
+    tab.goto("index.html")
+    for width in range(1000, 1700, 50):
+        tab.set_viewport_size({"width": width, "height": 1000})
+        arrow, text = tab.locator(".nav-chapters.next").bounding_box(), tab.locator("main").bounding_box()
+        assert arrow is None or arrow["x"] >= text["x"] + text["width"], width
+
+
 def test_link_to_a_source_file_shows_it(tab):
     tab.goto("SECURITY.html")
     tab.get_by_role("link", name="role table").first.click()
@@ -87,6 +95,9 @@ def test_python_reference_has_the_methods_of_the_client(tab):
     tab.get_by_role("link", name="The Python package").click()
     for client in ("Client", "AsyncClient"):
         expect(tab.locator(f"[id='{client}.push']")).to_contain_text("ack_level")
+    expect(tab.locator("[id='Client.push'] .def")).to_have_text("def")
+    expect(tab.locator("[id='AsyncClient.push'] .def")).to_have_text("async def")
+    expect(tab.locator("main")).not_to_contain_text("trunkline._")
     tab.locator("[id='AsyncClient.push']").scroll_into_view_if_needed()
 
 
