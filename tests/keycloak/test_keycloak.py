@@ -208,9 +208,11 @@ def test_groups_and_roles_hold_grants_in_kafka(cluster, topic):
 def test_revoked_token_is_rejected_in_every_api(cluster, topic):
     stolen, other = cluster.service_account(), cluster.service_account()
     client, web = cluster.client(topic=topic, credential=stolen), Web(cluster.endpoints["nyc"], topic, stolen)
+    # With automatic commits, closing the thief's consumer would wait for a commit that cannot succeed.
+    settings = {"partitions": [0], "enable_auto_commit": False}
     with contextlib.ExitStack() as stack:
         thief, owner = (
-            stack.enter_context(Consumer("librdkafka", cluster.kafka(), topic, partitions=[0], **kafka_access(cluster, credential)))
+            stack.enter_context(Consumer("librdkafka", cluster.kafka(), topic, **settings, **kafka_access(cluster, credential)))
             for credential in (stolen, other)
         )
         assert values(thief.read(1)) == values(owner.read(1)) == [b"first"]
@@ -229,3 +231,4 @@ def test_revoked_token_is_rejected_in_every_api(cluster, topic):
         cluster.client(topic=topic, credential=other).push(b"second")
         assert values(owner.read(2)) == [b"first", b"second"]
         stays(lambda: len(thief.records) == 1, 2)
+    assert not thief.thread.is_alive()
