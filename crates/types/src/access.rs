@@ -510,15 +510,17 @@ impl AccessPolicy {
             .flat_map(|(grantee, grants)| grants.iter().map(move |grant| (grantee, grant)))
     }
 
-    /// Returns `principal` as a ticket for `topic` names it. It keeps one identity group that may consume the topic, if it
-    /// has any, because a ticket must fit into a URL.
+    /// Returns `principal` as a ticket for `topic` names it. A ticket must fit into a URL, so it keeps at most two
+    /// identity groups: one that may consume the topic, and one for which the audit log records the reads as an administrator's.
     pub fn ticket_principal(&self, principal: &Principal, topic: &str) -> Principal {
-        let found = self.grants_of(principal).find(|(grantee, grant)| {
-            grantee.as_str() != principal.name.as_str()
-                && grant.permission.includes(Permission::Consume)
-                && grant.matches(topic)
+        let kept = [Permission::Consume, Permission::Backup].into_iter().filter_map(|permission| {
+            self.grants_of(principal).find(|(grantee, grant)| {
+                grantee.as_str() != principal.name.as_str()
+                    && grant.permission.includes(permission)
+                    && grant.matches(topic)
+            })
         });
-        principal.with_identity_groups(found.into_iter().map(|(grantee, _)| grantee.clone()).collect())
+        principal.with_identity_groups(kept.map(|(grantee, _)| grantee.clone()).collect())
     }
 
     /// Returns the quota of `principal`. The default quota does not apply to superusers and probes.
@@ -731,6 +733,19 @@ mod tests {
             (groups[3], Consume, ""),
         ]);
         assert_eq!(policy.ticket_principal(&member("corp:a", &groups), "t"), member("corp:a", &groups[2..3]));
+    }
+
+    #[test]
+    fn ticket_of_an_administrator_keeps_that_identity_group() {
+        let groups = ["group:corp:1", "group:corp:2", "group:corp:3"];
+        for permission in [Admin, Backup] {
+            let policy =
+                policy(&[(groups[0], Consume, "t"), (groups[1], permission, ""), (groups[2], Admin, "")]);
+            assert_eq!(
+                policy.ticket_principal(&member("corp:a", &groups), "t"),
+                member("corp:a", &groups[..2])
+            );
+        }
     }
 
     #[test]
