@@ -22,6 +22,8 @@ pub struct Caller {
     pub authentication: Authentication,
     /// The ID of a principal's token or certificate, for the audit log.
     pub credential: Option<CredentialId>,
+    /// The [time of issue](trunkline_types::access::IssuedCredential::issued_at) of that credential, or 0 without one.
+    pub credential_issued_at: u64,
     /// The remote address of the connection. `None` for a call within the process.
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
@@ -80,6 +82,7 @@ impl Caller {
         Self {
             authentication,
             credential: None,
+            credential_issued_at: 0,
             address: None,
             forwarded_for: None,
             is_admitted: false,

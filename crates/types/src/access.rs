@@ -21,7 +21,7 @@ use crate::ids::{ProducerId, ProducerOwner};
 use crate::limits::{NAME_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_DEFAULT};
 use crate::names::{InvalidName, TopicName};
 
-pub use change::{InvalidPolicy, LimitChange, PolicyChange};
+pub use change::{InvalidPolicy, LimitChange, PolicyAuthor, PolicyChange};
 pub use revocation::{
     CredentialId, InvalidCredentialId, IssuedCredential, Revocation, Revocations, UNIX_SECONDS_MAX,
 };

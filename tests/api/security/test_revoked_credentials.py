@@ -6,6 +6,7 @@ import json
 import ssl
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 
 import jwt
 import pytest
@@ -217,10 +218,16 @@ def test_revocation_takes_five_seconds_and_reaches_a_datacenter_that_returns(tmp
         cluster.cli("cut", "sea")
         # This waits for a leader outside of sea.
         wait_until(lambda: cluster.cli("acl", "grant", "marker", "admin", check=False).returncode == 0)
-        assert "not confirmed in sea" in revoke_in_time(stolen, ["nyc", "mci"]).stderr
-        stays(lambda: accepts(stolen, "sea") == {True}, 0.2)
-        cluster.cli("heal", "sea")
-        wait_until(lambda: accepts(stolen, "sea") == {False})
+        done = revoke_in_time(stolen, ["nyc", "mci"])
+        assert "not confirmed in sea" in done.stderr
+        with ThreadPoolExecutor() as pool:
+            # sea admits the thief's call, which then waits for a quorum.
+            delete = "revocations", "delete", "--id", done.stdout.split()[-1], "--admin", cluster.admins["sea"]
+            undo = pool.submit(cluster.cli, *delete, credential=stolen, check=False)
+            stays(lambda: accepts(stolen, "sea") == {True}, 0.5)
+            cluster.cli("heal", "sea")
+            assert undo.result().returncode != 0
+        wait_until(lambda: all(accepts(stolen, datacenter) == {False} for datacenter in cluster.endpoints))
         cluster.assert_no_panic()
 
 

@@ -496,7 +496,11 @@ pub(crate) fn operator_calls(map: &ClusterMap) -> [Call; 17] {
         call(&admin, access_service::LIST_REVOCATIONS, &internal::ListRevocationsRequest {}),
         call(&admin, access_service::DELETE_REVOCATION, &internal::DeleteRevocationRequest { revocation }),
         call(&admin, node_service::AWAIT_POLICY, &internal::AwaitPolicyRequest { version: 0 }),
-        call(voter, map_service::CHANGE_POLICY, &internal::ChangePolicyRequest { cluster, change }),
+        call(
+            voter,
+            map_service::CHANGE_POLICY,
+            &internal::ChangePolicyRequest { cluster, change, ..Default::default() },
+        ),
         call(voter, map_service::GET_POLICY, &internal::GetPolicyRequest { cluster }),
         call(&new, node_service::BOOTSTRAP, &internal::BootstrapRequest { map: json(&founded) }),
         call(&admin, admin_service::SCRUB, &internal::ScrubRequest::default()),

@@ -102,7 +102,7 @@ async fn subscribe(administrator: &Client, owner: &Client) {
 /// Commits a change of the access policy.
 pub(crate) async fn commit(network: &Network, map: &ClusterMap, change: &PolicyChange) {
     let json = serde_json::to_vec(change).expect("a change always serializes");
-    let request = ChangePolicyRequest { cluster: map.cluster.0, change: json.into() };
+    let request = ChangePolicyRequest { cluster: map.cluster.0, change: json.into(), ..Default::default() };
     let voter = map.members_of(Role::MessageId).next().expect("a cluster has voters");
     let voter = Peer::new(voter.address.as_str(), TrafficClass::Calls);
     let call = async || {

@@ -19,7 +19,8 @@ use trunkline_rpc::{
 };
 use trunkline_runtime::respond_by;
 use trunkline_types::access::{
-    self, AccessPolicy, Grant, Grantee, LimitChange, Permission, PolicyChange, PrincipalName, TopicPrefix,
+    self, AccessPolicy, Grant, Grantee, IssuedCredential, LimitChange, Permission, PolicyAuthor,
+    PolicyChange, PrincipalName, TopicPrefix,
 };
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::convert::permission;
@@ -247,7 +248,13 @@ async fn submit(
     let deadline = respond_by(context.deadline);
     let map = state.map.borrow().clone();
     let change = serde_json::to_vec(&change).expect("a change always serializes").into();
-    let request = ChangePolicyRequest { cluster: map.cluster.0, change };
+    let caller = &context.caller;
+    let author = caller.principal().zip(caller.credential).map(|(principal, id)| {
+        let credential = IssuedCredential { id, issued_at: caller.credential_issued_at };
+        serde_json::to_vec(&PolicyAuthor::new(principal, credential)).expect("an author always serializes")
+    });
+    let request =
+        ChangePolicyRequest { cluster: map.cluster.0, change, author: author.unwrap_or_default().into() };
     // Each voter gets half of the remaining time, so that one without a quorum leaves time for the others.
     let options = || CallOptions::until(deadline - deadline.saturating_duration_since(Instant::now()) / 2);
     let is_final = |error: &Status| !is_retryable_elsewhere(error);

@@ -11,7 +11,7 @@ use trunkline_rpc::process::align_timer;
 use trunkline_rpc::{Authentication, Process};
 use trunkline_tls::rustls::pki_types::CertificateDer;
 use trunkline_tls::{Identity, NodeRole, NodeTls, PeerCertificate};
-use trunkline_types::access::{CredentialId, IssuedCredential, Principal, TicketScope};
+use trunkline_types::access::{IssuedCredential, Principal, TicketScope};
 
 use super::protection::Security;
 
@@ -95,13 +95,8 @@ impl Credential {
         }
     }
 
-    /// Returns the ID by which the credential is revoked, if it is a principal's.
-    pub(super) fn id(&self) -> Option<CredentialId> {
-        self.issued().map(|(_, issued)| issued.id)
-    }
-
     /// Returns `None` for a node, whose revocation ends its whole connection in [`Certificate::monitor`].
-    fn issued(&self) -> Option<(&Principal, &IssuedCredential)> {
+    pub(super) fn issued(&self) -> Option<(&Principal, &IssuedCredential)> {
         let (principal, issued) = match &self.0 {
             Proof::NotRequired | Proof::Anonymous => return None,
             Proof::Token(token) => (&token.principal, &token.issued),

@@ -217,8 +217,14 @@ impl Peer {
             security.trusts_forwarded_for && matches!(security.audience, Audience::Principals(_))
         });
         let forwarded_for = forwarded_for.filter(|_| is_behind_proxy);
-        let credential = credential.and_then(Credential::id);
-        Caller { credential, address: self.address, forwarded_for, ..Caller::new(authentication) }
+        let issued = credential.and_then(Credential::issued).map(|(_, issued)| *issued);
+        Caller {
+            credential: issued.map(|issued| issued.id),
+            credential_issued_at: issued.map_or(0, |issued| issued.issued_at),
+            address: self.address,
+            forwarded_for,
+            ..Caller::new(authentication)
+        }
     }
 
     /// Returns the credential of a health check, which needs no token or certificate.

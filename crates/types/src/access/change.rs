@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{
-    AccessPolicy, Grant, Grantee, PrefixQuota, PrincipalName, PrincipalQuota, Revocation, TopicPrefix,
-    UNIX_SECONDS_MAX,
+    AccessPolicy, Grant, Grantee, IssuedCredential, PrefixQuota, Principal, PrincipalName, PrincipalQuota,
+    Revocation, TopicPrefix, UNIX_SECONDS_MAX,
 };
 use crate::limits::{
     GRANTS_MAX, PEER_NUMBER_MAX, POLICY_BYTES_MAX, PRODUCERS_PER_PRINCIPAL_MAX, QUOTAS_MAX,
@@ -85,6 +85,38 @@ pub enum PolicyChange {
     AddRevocation(Revocation),
     /// Deletes a revocation, whatever its time. Its credentials are valid again.
     DeleteRevocation(Revocation),
+}
+
+/// The principal that requests a [`PolicyChange`], and the credential that it has presented.
+///
+/// The listener that admits the request may have an outdated policy. The voter therefore checks the author again, against
+/// the version that it changes. Otherwise a revoked administrator could undo the revocation.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct PolicyAuthor {
+    name: PrincipalName,
+    is_superuser: bool,
+    identity_groups: BTreeSet<Grantee>,
+    credential: IssuedCredential,
+}
+
+impl PolicyAuthor {
+    /// Creates the author of a change that `principal` requests with `credential`.
+    pub fn new(principal: &Principal, credential: IssuedCredential) -> Self {
+        Self {
+            name: principal.name().clone(),
+            is_superuser: principal.is_superuser(),
+            identity_groups: principal.identity_groups().clone(),
+            credential,
+        }
+    }
+
+    /// Returns whether `policy` makes the author an administrator, and does not revoke its credential.
+    pub fn may_change(&self, policy: &AccessPolicy) -> bool {
+        let principal = Principal::new(self.name.clone(), self.is_superuser)
+            .with_identity_groups(self.identity_groups.clone());
+        policy.is_admin(&principal) && !policy.revocations.rejects(&self.name, &self.credential)
+    }
 }
 
 /// The reason why a policy, or a change of it, is invalid.

@@ -18,7 +18,7 @@ use trunkline_ports::{Group, NodeContext, StateMachine};
 use trunkline_rpc::{Backoff, Process};
 use trunkline_runtime::Shutdown;
 use trunkline_types::ClusterMap;
-use trunkline_types::access::{AccessPolicy, PolicyChange};
+use trunkline_types::access::{AccessPolicy, PolicyAuthor, PolicyChange};
 
 use crate::error::MapError;
 
@@ -84,10 +84,12 @@ impl MapGroup {
 
     /// Commits `change`, and retries until `deadline` while changes through other voters are committed first.
     ///
-    /// Returns the resulting policy, and whether this call changed it.
+    /// Returns the resulting policy, and whether this call changed it. Fails if the latest policy does not let `author`
+    /// make changes, unless `change` has no effect: it may be the retry of the change that has revoked its author.
     pub(super) async fn change_policy(
         &self,
         change: &PolicyChange,
+        author: Option<&PolicyAuthor>,
         deadline: Instant,
     ) -> Result<(AccessPolicy, bool), MapError> {
         let _guard = timeout_at(deadline, self.policy_lock.lock()).await.map_err(|_| MapError::Conflict)?;
@@ -97,7 +99,13 @@ impl MapGroup {
         while Instant::now() < deadline {
             let mut policy = map.policy.clone();
             let is_changed = policy.apply(change);
-            let validity = policy.validate();
+            let validity = if is_changed && author.is_some_and(|author| !author.may_change(&map.policy)) {
+                let problem =
+                    "the caller's credential or admin permission has been revoked; use another credential";
+                Err(MapError::NotAllowed(problem.to_owned()))
+            } else {
+                policy.validate().map_err(MapError::from)
+            };
             if is_changed && validity.is_ok() {
                 let entry = PolicyEntry { policy_version: map.policy.version, change: change.clone() };
                 if self.propose(&entry, deadline).await? {

@@ -2,7 +2,7 @@
 
 use tokio::time::Instant;
 use trunkline_types::GroupId;
-use trunkline_types::access::{InvalidPolicy, PolicyChange, Revocation, Revocations};
+use trunkline_types::access::{InvalidPolicy, PolicyAuthor, PolicyChange, Revocation, Revocations};
 use trunkline_types::clock::TimeRange;
 use trunkline_wire::internal::{
     AccessGrant, ChangePolicyRequest, ChangePolicyResponse, GetPolicyRequest, GetPolicyResponse,
@@ -22,14 +22,18 @@ pub(crate) async fn change(
     let mut change: PolicyChange = serde_json::from_slice(&request.change)
         .map_err(|error| InvalidField::new("change", error.to_string()))?;
     change.validate()?;
+    let author = (!request.author.is_empty())
+        .then(|| serde_json::from_slice::<PolicyAuthor>(&request.author))
+        .transpose()
+        .map_err(|error| InvalidField::new("author", error.to_string()))?;
     let map = group.wait_for_map(deadline).await?;
     check_cluster(&map, request.cluster)?;
     if let PolicyChange::AddRevocation(revocation) = &mut change
         && let Some(pruning) = prepare_revocation(revocation, &map.policy.revocations, clocks)?
     {
-        group.change_policy(&PolicyChange::AddRevocation(pruning), deadline).await?;
+        group.change_policy(&PolicyChange::AddRevocation(pruning), author.as_ref(), deadline).await?;
     }
-    let (policy, changed) = group.change_policy(&change, deadline).await?;
+    let (policy, changed) = group.change_policy(&change, author.as_ref(), deadline).await?;
     if changed {
         tracing::info!(version = policy.version, "changed the access policy");
     }

@@ -1,7 +1,10 @@
 use futures::future::join_all;
 use trunkline_api::{Code, Status};
 use trunkline_testkit::fixture;
-use trunkline_types::access::{AccessPolicy, Permission, PolicyChange};
+use trunkline_types::access::{
+    AccessPolicy, CredentialId, IssuedCredential, Permission, PolicyAuthor, PolicyChange, Principal,
+    Revocation,
+};
 use trunkline_wire::internal::map_service::{CHANGE_POLICY, GET_POLICY};
 use trunkline_wire::internal::{ChangePolicyRequest, ChangePolicyResponse, GetPolicyRequest};
 
@@ -17,10 +20,47 @@ async fn change(
     datacenter: &str,
     change: PolicyChange,
 ) -> Result<ChangePolicyResponse, Status> {
+    change_as(cluster, datacenter, None, change).await
+}
+
+async fn change_as(
+    cluster: &Cluster,
+    datacenter: &str,
+    author: Option<&PolicyAuthor>,
+    change: PolicyChange,
+) -> Result<ChangePolicyResponse, Status> {
     let change = serde_json::to_vec(&change).unwrap().into();
-    cluster
-        .call(datacenter, CHANGE_POLICY, ChangePolicyRequest { cluster: cluster.map.cluster.0, change })
-        .await
+    let author = author.map(|author| serde_json::to_vec(author).unwrap()).unwrap_or_default().into();
+    let request = ChangePolicyRequest { cluster: cluster.map.cluster.0, change, author };
+    cluster.call(datacenter, CHANGE_POLICY, request).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_administrator_cannot_undo_the_revocation() {
+    let cluster = Cluster::new().await;
+    let author = |name: &str, is_superuser| {
+        let credential = IssuedCredential { id: CredentialId::new(name.as_bytes(), 1), issued_at: 0 };
+        PolicyAuthor::new(&Principal::new(name.parse().unwrap(), is_superuser), credential)
+    };
+    let (stolen, make_admin) =
+        (Revocation::Credential(CredentialId::new(b"root", 1)), grant("alice", Permission::Admin, ""));
+    change(&cluster, "nyc", make_admin.clone()).await.unwrap();
+    for (author, revoke, undo) in [
+        (
+            author("root", true),
+            PolicyChange::AddRevocation(stolen.clone()),
+            PolicyChange::DeleteRevocation(stolen),
+        ),
+        (author("alice", false), PolicyChange::RevokeAll("alice".parse().unwrap()), make_admin),
+    ] {
+        assert!(change_as(&cluster, "nyc", Some(&author), revoke.clone()).await.unwrap().changed);
+        let error = change_as(&cluster, "sea", Some(&author), undo).await.unwrap_err();
+        assert!(error.message().contains("has been revoked"), "{error}");
+        assert!(
+            !change_as(&cluster, "mci", Some(&author), revoke).await.unwrap().changed,
+            "a retry succeeds"
+        );
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -178,7 +178,8 @@ impl AccessLoad {
     /// Repeats `change` until a voter reports that it is committed.
     async fn commit(&self, change: &PolicyChange) {
         let json = serde_json::to_vec(change).expect("a change always serializes");
-        let request = ChangePolicyRequest { cluster: self.cluster.0, change: json.into() };
+        let request =
+            ChangePolicyRequest { cluster: self.cluster.0, change: json.into(), ..Default::default() };
         let condition = "a change of the policy is committed".to_owned();
         let version = self.retry(condition, || self.call_voter(CHANGE_POLICY, &request)).await.policy_version;
         self.shared.world.log(format_args!("the access policy has version {version}"));
