@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use serde::Serialize;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use trunkline_api::Message;
 use trunkline_api::method::Unary;
 use trunkline_api::retry::{ErrorClass, classify};
@@ -37,6 +39,8 @@ pub(crate) const ADMIN_SETTING: &str = "--admin or TRUNKLINE_ADMIN";
 
 /// Timeout of a call to one admin address, after which the next address is tried.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long [`call_hedged`] waits for a response before it also calls the next address.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The arguments of a command that acts on one datacenter.
 #[derive(Clone, Debug, clap::Args)]
@@ -102,6 +106,33 @@ pub(crate) async fn call<Q: Message, A: Message + Default>(
 ) -> Result<A, Failure> {
     call_first(&context.network_for(&connection.credentials)?, &connection.addresses()?, method, request)
         .await
+}
+
+/// Like [`call`], for an urgent method that is safe to repeat. An address that is cut off or paused delays it by only
+/// [`HEDGE_DELAY`].
+pub(crate) async fn call_hedged<Q: Message, A: Message + Default>(
+    context: &Context,
+    connection: &AdminConnection,
+    method: Unary<Q, A>,
+    request: &Q,
+) -> Result<A, Failure> {
+    let (network, addresses) = (context.network_for(&connection.credentials)?, connection.addresses()?);
+    let (mut attempts, mut delay) = (FuturesUnordered::new(), Duration::ZERO);
+    for first in 0..addresses.len().max(1) {
+        let (network, remaining) = (&network, &addresses[first..]);
+        attempts.push(async move {
+            sleep(delay).await;
+            (first, call_first(network, remaining, method, request).await)
+        });
+        delay += HEDGE_DELAY;
+    }
+    loop {
+        let (first, result) = attempts.next().await.expect("the first attempt ends the loop");
+        // Only the first attempt tries all addresses, so its error is the most relevant.
+        if first == 0 || result.is_ok() {
+            return result;
+        }
+    }
 }
 
 /// Like [`call`], for a method that also responds in a datacenter that is cut off. See [`call_each`] for `is_current`.

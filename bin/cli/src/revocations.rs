@@ -9,7 +9,7 @@ use trunkline_wire::internal::{
     AddRevocationRequest, DeleteRevocationRequest, ListRevocationsRequest, access_service,
 };
 
-use crate::admin::{call, read};
+use crate::admin::{call, call_hedged, read};
 use crate::args::AdminConnection;
 use crate::context::Context;
 use crate::failure::Failure;
@@ -76,7 +76,7 @@ pub async fn revoke(
 ) -> Result<(), Failure> {
     let (what, has_time) = (describe(&revocation), revocation.until().is_some());
     let request = AddRevocationRequest { revocation: Some(revocation.into()) };
-    let response = call(context, connection, access_service::ADD_REVOCATION, &request).await?;
+    let response = call_hedged(context, connection, access_service::ADD_REVOCATION, &request).await?;
     if has_time {
         // Credentials state their time of issue in whole seconds, so a replacement must not be issued in this one.
         sleep(Duration::from_secs(1)).await;

@@ -39,10 +39,10 @@ def create_certificate(cluster, subject, directory):
     return Credential(cluster.ca, certificate=directory)
 
 
-def revoke(cluster, text, directory):
+def revoke(cluster, text, directory, *flags):
     """Revokes a token or a key file."""
     (directory / "stolen").write_text(f"{text}\n")
-    return cluster.cli("token", "revoke", "--token-file", directory / "stolen")
+    return cluster.cli("token", "revoke", "--token-file", directory / "stolen", *flags)
 
 
 def outcomes(cluster, credential):
@@ -208,7 +208,8 @@ def test_revocation_takes_five_seconds_and_reaches_a_datacenter_that_returns(tmp
 
         def revoke_in_time(credential, datacenters):
             started = time.monotonic()
-            done = revoke(cluster, credential.token, tmp_path)
+            # The first address is the one that will be cut off.
+            done = revoke(cluster, credential.token, tmp_path, "--admin", f"{cluster.admins['sea']},{cluster.admins['nyc']}")
             wait_until(lambda: all(accepts(credential, datacenter) == {False} for datacenter in datacenters))
             assert time.monotonic() - started < BOUND
             return done
