@@ -16,3 +16,6 @@ def before_call(context, case, kwargs):
     for name, value in (case.path_parameters or {}).items():
         if name in EXISTING and case.method.upper() != "DELETE" and re.fullmatch(r"[A-Za-z0-9._-]{1,20}", str(value)):
             case.path_parameters[name] = EXISTING[name]
+        elif name == "consumer" and str(value).startswith("%40"):
+            # Schemathesis validates a changed case again, and would compare the encoded name with the pattern.
+            case.path_parameters[name] = "@" + value.removeprefix("%40")

@@ -250,6 +250,7 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
         return client.position() == 1
 
     wait_until(is_dead_lettered)
+    secured.cli("consumer-groups", "reset", consumer, topic, "--offset", "1", "--yes")
     quotas = (f"quota set --principal {consumer} --streams 5", f"quota set --prefix {topic} --stored-bytes 1GiB")
     secured.change_policy(f"acl grant {consumer} push,consume --prefix {topic}", *quotas)
 
@@ -272,6 +273,9 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
         (f"/subscription/delete?{names}", "cannot be undone"),
         (f"/subscription/dead-letters?{names}", "Redrive all"),
         (f"/seek?{names}&to=earliest", "Delivery continues"),
+        (f"/consumer-groups?topic={topic}", consumer),
+        (f"/consumer-group?name={consumer}", topic),
+        (f"/consumer-group/delete?name={consumer}", "cannot be undone"),
         ("/dead-letters", "1 dead letter"),
         ("/access", "Quotas of topic prefixes"),
         ("/slos", "Each probe measures"),
@@ -282,7 +286,7 @@ def test_every_page_fits_with_long_names(secured, browser, topic):
         browser.open(console + path, text)
         browser.check_layout("long" + path.split("?")[0].replace("/", "-"))
     routes = re.findall(r'\.route\(\s*"([^"]+)",\s*get\(', (ROOT / "services/console/src/pages.rs").read_text())
-    assert browser.checked == {*routes} - {"/message/payload"}
+    assert browser.checked == {*routes} - {"/message/payload", "/topic/key"}, "only a download and a redirect have no layout"
 
     browser.evaluate("navigator.clipboard.writeText = async text => { window.copied = text }")
     browser.click("Copy", "Copied")
