@@ -108,7 +108,13 @@ impl SimulatedNetwork {
 
     /// Serves `router` at `address` until `process` stops.
     pub fn listen(&self, process: &SimulatedProcess, address: &str, router: Router) {
-        self.fabric.listen(process, address, router);
+        self.fabric.listen(process, address, router, false);
+    }
+
+    /// Like [`Self::listen`], for a node whose service has not started. As in production, calls to other methods fail
+    /// with `UNAVAILABLE` instead of `UNIMPLEMENTED`.
+    pub fn listen_while_starting(&self, process: &SimulatedProcess, address: &str, router: Router) {
+        self.fabric.listen(process, address, router, true);
     }
 
     /// Blocks traffic from `from` to `to`. Messages in flight wait, and their calls and streams are reset if

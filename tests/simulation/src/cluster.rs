@@ -303,7 +303,11 @@ impl Cluster {
         started.ctx.process.spawn("follow map", learner.clone().poll(ctx.clone(), address, seeds));
         let identify = maps::identify(&ctx, storage.clone());
         if !ctx.map().should_run(ctx.identity.node, ctx.identity.role) {
-            node.listen(identify.clone());
+            self.world.network.listen_while_starting(
+                &started.process,
+                &ctx.identity.address,
+                identify.clone(),
+            );
         }
         let register = self.gateways.registration(&ctx, &started.process);
         started.ctx.process.spawn("start", async move {

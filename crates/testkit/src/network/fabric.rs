@@ -40,7 +40,8 @@ pub(super) struct State {
     process_endpoints: BTreeMap<u64, Arc<Endpoint>>,
     addresses: BTreeMap<String, Arc<Endpoint>>,
     pub(super) processes: BTreeMap<u64, SimulatedProcess>,
-    pub(super) listeners: BTreeMap<String, (u64, Router)>,
+    /// By address: the number of the process, its router, and whether its service is still starting.
+    pub(super) listeners: BTreeMap<String, (u64, Router, bool)>,
     /// One-way latency by (source, destination) datacenter number.
     latency: FxHashMap<(u32, u32), Duration>,
     pub(super) jitter: Duration,
@@ -138,12 +139,18 @@ impl Fabric {
         (number, random)
     }
 
-    pub(super) fn listen(&self, process: &SimulatedProcess, address: &str, router: Router) {
+    pub(super) fn listen(
+        &self,
+        process: &SimulatedProcess,
+        address: &str,
+        router: Router,
+        is_starting: bool,
+    ) {
         let mut state = self.lock();
         if let Some(number) = state.number_of(process) {
             let endpoint = state.process_endpoints.get(&number).cloned();
             state.addresses.extend(endpoint.map(|endpoint| (address.to_owned(), endpoint)));
-            state.listeners.insert(address.to_owned(), (number, router));
+            state.listeners.insert(address.to_owned(), (number, router, is_starting));
         }
     }
 
@@ -152,7 +159,7 @@ impl Fabric {
         let mut state = self.lock();
         state.processes.remove(&number);
         state.process_endpoints.remove(&number);
-        state.listeners.retain(|_, (owner, _)| *owner != number);
+        state.listeners.retain(|_, (owner, ..)| *owner != number);
         for id in state.matching_exchanges(|exchange| exchange.involves(number)) {
             let Some(exchange) = state.exchanges.get_mut(&id) else { continue };
             if exchange.caller == number {
@@ -335,11 +342,12 @@ impl State {
     }
 
     /// Returns the number, handler and process of an exchange's callee. The handler is `None` if the callee
-    /// does not serve `path`.
+    /// does not serve `path`. A callee that is still starting counts as unreachable for such a path.
     pub(super) fn callee_of(&self, id: u64, path: &str) -> Option<(u64, Option<Handler>, SimulatedProcess)> {
         let exchange = self.exchanges.get(&id)?;
-        let (number, router) = self.listeners.get(&*exchange.address)?;
-        Some((*number, router.handler(path).cloned(), self.processes.get(number)?.clone()))
+        let (number, router, is_starting) = self.listeners.get(&*exchange.address)?;
+        let (handler, process) = (router.handler(path).cloned(), self.processes.get(number)?.clone());
+        (handler.is_some() || !is_starting).then_some((*number, handler, process))
     }
 
     /// Returns the IDs of the exchanges that match `predicate`, oldest first.
