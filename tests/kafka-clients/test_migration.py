@@ -24,6 +24,8 @@ def test_mirror_maker_moves_a_topic_and_its_group(dev, tmp_path, syncs_settings)
         config += "offset-syncs.topic.replication.factor = 1\n"
         if syncs_settings:
             config += "sync.topic.configs.enabled = true\nsync.topic.configs.interval.seconds = 1\n"
+            # Only listed topics are synchronized, and the listing right after the creation may lack the topic.
+            config += "refresh.topics.interval.seconds = 1\n"
         (tmp_path / "mirror.properties").write_text(config)
         mirror = Program(dev, "mirror", [APACHE_KAFKA, "mirror", tmp_path / "mirror.properties"])
         # The first start installs the jars.
