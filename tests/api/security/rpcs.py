@@ -16,7 +16,7 @@ import grpc
 import record_batch
 import trunkline.internal.v1
 import trunkline.v1
-from client import MIB, TIMEOUT, ApiError, messages, seconds, tokens
+from client import MIB, TIMEOUT, ApiError, messages, seconds, tokens, wait_until
 from cluster import ORDERING_GROUP, ROOT
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from google.protobuf.descriptor_pool import DescriptorPool
@@ -130,7 +130,8 @@ def log_requests(topic):
 def commit_offset(client, name, topic):
     """Creates a consumer group with the offset 1."""
     request = {"consumer_group": name, "offsets": [{"topic": topic, "offset": 1}]}
-    assert BY_NAME["ConsumerGroupService/CommitOffsets"].call(client.channel, request).errors == [0]
+    response = wait_until(lambda: BY_NAME["ConsumerGroupService/CommitOffsets"].call(client.channel, request))
+    assert response.errors == [0]
 
 
 # test_matrix.py has the further calls that monitor, backup and operate allow.
