@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use trunkline_api::Status;
 use trunkline_types::Role;
-use trunkline_types::access::{CredentialId, Principal};
+use trunkline_types::access::{IssuedCredential, Principal};
 
 use crate::spans::CallTrace;
 
@@ -20,10 +20,8 @@ pub const AUDIT_TARGET: &str = "audit";
 pub struct Caller {
     /// The result of authenticating the caller.
     pub authentication: Authentication,
-    /// The ID of a principal's token or certificate, for the audit log.
-    pub credential: Option<CredentialId>,
-    /// The [time of issue](trunkline_types::access::IssuedCredential::issued_at) of that credential, or 0 without one.
-    pub credential_issued_at: u64,
+    /// The token or certificate of a principal.
+    pub credential: Option<IssuedCredential>,
     /// The remote address of the connection. `None` for a call within the process.
     pub address: Option<SocketAddr>,
     /// The last address in the `x-forwarded-for` header, if the listener is configured to trust it.
@@ -82,7 +80,6 @@ impl Caller {
         Self {
             authentication,
             credential: None,
-            credential_issued_at: 0,
             address: None,
             forwarded_for: None,
             is_admitted: false,
@@ -130,7 +127,7 @@ impl Caller {
         tracing::info!(
             target: AUDIT_TARGET,
             principal = self.authentication.to_string(),
-            credential = self.credential.map(tracing::field::display),
+            credential = self.credential.map(|credential| tracing::field::display(credential.id)),
             action,
             resource,
             address = self.address.map(tracing::field::display),

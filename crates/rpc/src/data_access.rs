@@ -94,7 +94,7 @@ impl DataAccessLog {
             && let Some(principal) = administrator
             && shared.administrator_reads.insert(AdministratorRead {
                 principal,
-                credential: caller.credential,
+                credential: caller.credential.map(|credential| credential.id),
                 topic: topic.clone(),
                 address: caller.client_ip(),
             })

@@ -19,8 +19,8 @@ use trunkline_rpc::{
 };
 use trunkline_runtime::respond_by;
 use trunkline_types::access::{
-    self, AccessPolicy, Grant, Grantee, IssuedCredential, LimitChange, Permission, PolicyAuthor,
-    PolicyChange, PrincipalName, TopicPrefix,
+    self, AccessPolicy, Grant, Grantee, LimitChange, Permission, PolicyAuthor, PolicyChange, PrincipalName,
+    TopicPrefix,
 };
 use trunkline_types::{ClusterMap, Role};
 use trunkline_wire::convert::permission;
@@ -249,8 +249,7 @@ async fn submit(
     let map = state.map.borrow().clone();
     let change = serde_json::to_vec(&change).expect("a change always serializes").into();
     let caller = &context.caller;
-    let author = caller.principal().zip(caller.credential).map(|(principal, id)| {
-        let credential = IssuedCredential { id, issued_at: caller.credential_issued_at };
+    let author = caller.principal().zip(caller.credential).map(|(principal, credential)| {
         serde_json::to_vec(&PolicyAuthor::new(principal, credential)).expect("an author always serializes")
     });
     let request =

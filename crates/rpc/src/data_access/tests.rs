@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use tracing::field::Field;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
-use trunkline_types::access::Principal;
+use trunkline_types::access::{IssuedCredential, Principal};
 
 use super::*;
 use crate::caller::Authentication;
@@ -91,7 +91,8 @@ fn other_work_is_not_even_measured_by_default() {
 fn first_read_of_an_administrator_is_written_at_once() {
     let ((records, _guard), log) = (Records::install(), DataAccessLog::new(false));
     let elsewhere = Caller { forwarded_for: Some(Ipv4Addr::LOCALHOST.into()), ..principal("root") };
-    let other_token = Caller { credential: Some(CredentialId::new(b"other", 1)), ..principal("root") };
+    let credential = Some(IssuedCredential { id: CredentialId::new(b"other", 1), issued_at: 0 });
+    let other_token = Caller { credential, ..principal("root") };
     for _ in 0..2 {
         for (caller, name) in [
             (principal("root"), "a"),

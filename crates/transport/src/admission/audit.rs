@@ -16,7 +16,7 @@ use trunkline_api::status::reason;
 use trunkline_api::{Code, Status, status};
 use trunkline_rpc::caller::AUDIT_TARGET;
 use trunkline_rpc::{AuditRecord, Authentication, Caller, SeenSet};
-use trunkline_types::access::{CredentialId, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
+use trunkline_types::access::{CredentialId, IssuedCredential, PROBE_PRINCIPAL, PROBE_TOPIC_PREFIX};
 
 use super::credential::REVOKED_CREDENTIAL;
 
@@ -166,7 +166,7 @@ impl AuditLog {
     /// No rate limit applies, because a principal could use it to hide a sign-in.
     pub(super) fn signed_in(&self, caller: &Caller, action: &'static str, kind: &'static str) {
         if let Some(sign_ins) = &self.0.sign_ins
-            && let Some(credential) = caller.credential
+            && let Some(IssuedCredential { id: credential, .. }) = caller.credential
             && sign_ins.insert(SignIn { credential, kind, address: caller.client_ip(), action })
         {
             write(caller, action, &format!("kind={kind}"), Ok(()));
@@ -423,7 +423,10 @@ mod tests {
     fn sign_in_is_recorded_once_per_credential_address_and_action() {
         let log = AuditLog::new(true);
         let alice = |address: u32, number: u32| Caller {
-            credential: Some(CredentialId::new(&number.to_be_bytes(), 1)),
+            credential: Some(IssuedCredential {
+                id: CredentialId::new(&number.to_be_bytes(), 1),
+                issued_at: 0,
+            }),
             ..from_address(address, principal("alice"))
         };
         let is_recorded = |log: &AuditLog, caller: &Caller, action: &'static str, kind: &'static str| {

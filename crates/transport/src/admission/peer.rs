@@ -217,10 +217,8 @@ impl Peer {
             security.trusts_forwarded_for && matches!(security.audience, Audience::Principals(_))
         });
         let forwarded_for = forwarded_for.filter(|_| is_behind_proxy);
-        let issued = credential.and_then(Credential::issued).map(|(_, issued)| *issued);
         Caller {
-            credential: issued.map(|issued| issued.id),
-            credential_issued_at: issued.map_or(0, |issued| issued.issued_at),
+            credential: credential.and_then(Credential::issued).map(|(_, issued)| *issued),
             address: self.address,
             forwarded_for,
             ..Caller::new(authentication)
