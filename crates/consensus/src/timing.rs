@@ -1,7 +1,8 @@
 //! Derives Raft's timeouts from the longest round trip in the cluster map.
 //!
-//! openraft uses the heartbeat interval as the deadline of a heartbeat, and ignores a later response. A group whose
+//! openraft uses its heartbeat interval as the deadline of a heartbeat, and ignores a later response. A group whose
 //! responses are all that late keeps no leader, so the interval must exceed the round trip by enough for a busy machine.
+//! A longer election timeout extends the deadline too, although the node sends heartbeats as often as before.
 //!
 //! The leader lease equals the maximum election timeout. It must exceed two intervals: one until the next heartbeat is
 //! sent, and one for its response. openraft 0.10.0-alpha.37 skips a heartbeat that is due while the lease has lapsed.
@@ -16,11 +17,9 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(200);
 /// Delay of a heartbeat's response, beyond the round trip, that a group tolerates. Batching never delays a heartbeat or
 /// its response, so the batch interval does not matter here.
 const RESPONSE_DELAY: Duration = Duration::from_millis(125);
-/// The time by which the lease exceeds two heartbeat intervals.
+/// The time by which the lease exceeds two heartbeat timeouts. It also keeps the minimum election timeout, which is half
+/// of the lease, above the heartbeat timeout, as openraft requires.
 const LEASE_MARGIN: Duration = Duration::from_millis(30);
-/// openraft requires the minimum election timeout to exceed the heartbeat interval. A small margin is enough,
-/// because the timeout starts only after the lease.
-const ELECTION_MARGIN: Duration = Duration::from_millis(5);
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -28,6 +27,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timing {
     pub(crate) heartbeat: Duration,
+    /// Time after which the response to a heartbeat is ignored. At least `heartbeat`.
+    heartbeat_timeout: Duration,
     pub(crate) election_min: Duration,
     /// The maximum election timeout, which is also the leader lease: a leader that no quorum has acknowledged
     /// for this long stops acting as leader.
@@ -43,7 +44,8 @@ impl Timing {
         let election_max = options.election_timeout.max(2 * heartbeat + LEASE_MARGIN);
         Self {
             heartbeat,
-            election_min: (heartbeat + ELECTION_MARGIN).max(election_max / 2),
+            heartbeat_timeout: election_max.saturating_sub(LEASE_MARGIN) / 2,
+            election_min: election_max / 2,
             election_max,
             append_timeout: APPEND_TIMEOUT_MIN.max(4 * election_max),
         }
@@ -66,7 +68,7 @@ impl Timing {
     pub(crate) fn config(&self, options: &Options) -> Config {
         Config {
             cluster_name: "trunkline".to_owned(),
-            heartbeat_interval: millis(self.heartbeat),
+            heartbeat_interval: millis(self.heartbeat_timeout),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: millis(self.election_max),
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
@@ -105,8 +107,10 @@ mod tests {
     #[test]
     fn election_timeout_is_configurable() {
         let options = Options { election_timeout: Duration::from_secs(3), ..Options::default() };
-        let config = Timing::new(Duration::from_millis(72), &options).config(&options).validate().unwrap();
+        let timing = Timing::new(Duration::from_millis(72), &options);
+        let config = timing.config(&options).validate().unwrap();
         assert_eq!((config.election_timeout_min, config.election_timeout_max), (1_500, 3_000));
+        assert_eq!((millis(timing.heartbeat), config.heartbeat_interval), (200, 1_485));
     }
 
     #[test]
@@ -134,7 +138,8 @@ mod tests {
             let timing = Timing::new(Duration::from_millis(round_trip), &Options::default());
             let times = [timing.heartbeat, timing.election_min, timing.election_max].map(millis);
             assert_eq!(times, [heartbeat, min, max], "at {round_trip} ms");
-            assert!(timing.config(&Options::default()).validate().is_ok(), "at {round_trip} ms");
+            let config = timing.config(&Options::default()).validate().unwrap();
+            assert_eq!(config.heartbeat_interval, heartbeat, "at {round_trip} ms");
         }
     }
 }
