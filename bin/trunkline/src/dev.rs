@@ -83,6 +83,10 @@ pub struct Dev {
     /// or one duration for all pairs, such as 150ms.
     #[arg(long, default_value = "real")]
     wan: WanLatency,
+    /// Sets `consensus.election-timeout`. On a machine that is short of CPU or has a busy disk, a value such as 2s
+    /// prevents needless elections. In return, failover takes longer.
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    election_timeout: Option<Duration>,
     /// Also run a probe in each datacenter. The probes measure the SLOs, which `trunkline slo` and the
     /// console show. Without this flag, `trunkline start nyc-probe` starts one later.
     #[arg(long)]
@@ -164,6 +168,9 @@ impl Dev {
         let mut options = options(self.small_caches, self.record_cache_bytes);
         options.http.cors_origins = self.cors_origin;
         options.http.validate().map_err(StartupError::new)?;
+        options.consensus.election_timeout =
+            self.election_timeout.unwrap_or(options.consensus.election_timeout);
+        options.consensus.validate().map_err(StartupError::new)?;
         options.storage.flush_rate_limit = self.flush_rate_limit;
         options.storage.validate().map_err(StartupError::new)?;
         let databases = layout.plans().iter().filter(|plan| plan.role.is_stateful()).count();
