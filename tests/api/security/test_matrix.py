@@ -131,7 +131,7 @@ class Matrix:
 @pytest.fixture(scope="module")
 def dev_matrix(tmp_path_factory):
     with Dev(tmp_path_factory.mktemp("dev")) as cluster:
-        cluster.launch("none", "--secure", "--probe")
+        cluster.launch("none", "--secure").cli("start", "nyc-probe")
         offsets = {1: "clients", 2: PUSH, 3: POP, 4: ID, 5: POSITION, 6: STORE, 8: PROBE, 20: "admin"}
         yield Matrix(cluster, [(kind, f"127.0.0.1:{cluster.base_port + offset}") for offset, kind in offsets.items()])
         cluster.assert_no_panic()
