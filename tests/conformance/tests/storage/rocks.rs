@@ -226,6 +226,9 @@ async fn failed_write_is_fatal() {
         assert_eq!(recorder.failures.lock().unwrap().len(), 1);
         assert!(matches!(store.write(put(INDEX, "b", "")).await, Err(StorageError::Failed(_))));
         assert!(matches!(store.get(INDEX, "a".into()).await, Err(StorageError::Failed(_))));
+        // The thread that failed may still be closing the database, and RocksDB aborts if the process exits meanwhile.
+        drop(store);
+        wait_until("the database is released", async || Arc::strong_count(&recorder.failures) == 1).await;
     }
 }
 
