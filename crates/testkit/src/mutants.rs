@@ -397,6 +397,7 @@ impl MutantHooks {
             Mutant::SeekStartsEarly => Some(Arc::new(time::SearchesEarly)),
             Mutant::SeekTrustsLaggingStore => Some(time::hides_index_end()),
             Mutant::LeaverDrainedAtOnce => Some(resize::reports_drained()),
+            Mutant::LeaverAcceptsPushes => Some(Arc::new(resize::HidesReportedSwitch)),
             Mutant::TakenNameAccepted => Some(Arc::new(leases::AcceptsTakenNames)),
             Mutant::KeyDeliveryIgnored => Some(edits_acquired(|stored| {
                 tamper::edit_options(stored, |options| options.key_delivery = 0);

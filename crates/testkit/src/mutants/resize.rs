@@ -17,8 +17,8 @@ use trunkline_types::limits::CHANGE_RATE_LIMIT_DEFAULT;
 use trunkline_types::{Bucket, Change, ClusterMap, Node, NodeId, Phase, Placement, Role, TopicId};
 use trunkline_wire::alias::AliasDecoder;
 use trunkline_wire::internal::{
-    CopyIndexRequest, CopyIndexResponse, LogId, PollStoreResponse, ReplicateResponse, replication_service,
-    store_change_service,
+    CopyIndexRequest, CopyIndexResponse, LogId, PollStoreResponse, ReplicateRequest, ReplicateResponse,
+    replication_service, store_change_service,
 };
 
 use super::storage_bug::{StorageBug, StorageFuture};
@@ -105,6 +105,22 @@ fn without_switch(map: &ClusterMap, me: NodeId) -> ClusterMap {
         edited.change = Some(Change { phase: Phase::Vote, other, switched_in: None, ..change.clone() });
     }
     edited
+}
+
+/// Hides the switch that followers report, from which a leaver would learn it without the map.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HidesReportedSwitch;
+
+impl Tamper for HidesReportedSwitch {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == replication_service::REPLICATE.path()).then(|| Box::new(Self) as Box<dyn TamperStream>)
+    }
+}
+
+impl TamperStream for HidesReportedSwitch {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit(frame, |request: &mut ReplicateRequest| request.switched_in = 0)
+    }
 }
 
 /// Makes a store of the first map take the last added datacenter for one that is still joining.
