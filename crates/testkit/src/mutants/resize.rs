@@ -107,7 +107,7 @@ fn without_switch(map: &ClusterMap, me: NodeId) -> ClusterMap {
     edited
 }
 
-/// Hides the switch that followers report, from which a leaver would learn it without the map.
+/// Removes the switch from the requests of followers. Otherwise they would tell a leaver what its edited map hides.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HidesReportedSwitch;
 

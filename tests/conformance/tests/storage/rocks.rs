@@ -227,6 +227,7 @@ async fn failed_write_is_fatal() {
         assert!(matches!(store.write(put(INDEX, "b", "")).await, Err(StorageError::Failed(_))));
         assert!(matches!(store.get(INDEX, "a".into()).await, Err(StorageError::Failed(_))));
         // The thread that failed may still be closing the database, and RocksDB aborts if the process exits meanwhile.
+        // The database holds a clone of the recorder until that thread has finished.
         drop(store);
         wait_until("the database is released", async || Arc::strong_count(&recorder.failures) == 1).await;
     }
