@@ -109,3 +109,28 @@ tests:
             exp_annotations:
               summary: nyc-store-1 is late in erasing deleted data
               runbook: docs/operations/alerts.md#trunklineerasurelate
+
+  - name: a purge that waits is reported, and a long one is not
+    interval: 1m
+    input_series:
+      - series: trunkline_message_store_purge_pending_messages{node="nyc-store-1"}
+        values: 500x90
+      - series: trunkline_message_store_records_purged_total{node="nyc-store-1"}
+        values: 70x90
+      - series: trunkline_message_store_purge_pending_messages{node="nyc-store-2"}
+        values: 9000-60x90
+      - series: trunkline_message_store_records_purged_total{node="nyc-store-2"}
+        values: 0+60x90
+      - series: trunkline_message_store_purge_pending_messages{node="nyc-store-3"}
+        values: 0x90
+      - series: trunkline_message_store_records_purged_total{node="nyc-store-3"}
+        values: 70x90
+    alert_rule_test:
+      - { eval_time: 50m, alertname: TrunklinePurgeStalled }
+      - eval_time: 80m
+        alertname: TrunklinePurgeStalled
+        exp_alerts:
+          - exp_labels: { severity: ticket, node: nyc-store-1 }
+            exp_annotations:
+              summary: nyc-store-1 keeps deleted messages
+              runbook: docs/operations/alerts.md#trunklinepurgestalled

@@ -393,6 +393,15 @@ groups:
         annotations:
           summary: "{{ $labels.node }} is late in erasing deleted data"
           runbook: docs/operations/alerts.md#trunklineerasurelate
+      - alert: TrunklinePurgeStalled
+        expr: >-
+          trunkline_message_store_purge_pending_messages > 0
+          and rate(trunkline_message_store_records_purged_total[10m]) == 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.node }} keeps deleted messages"
+          runbook: docs/operations/alerts.md#trunklinepurgestalled
       # A store rejects new generated producer IDs from half of its limit.
       - alert: TrunklineProducersFull
         expr: >-
