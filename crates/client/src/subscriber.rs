@@ -100,7 +100,13 @@ impl Subscriber {
         };
         let deadline = self.client.deadline(wait);
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
-        let response = self.client.call(pop_service::POP, &request, params).await?;
+        let response = loop {
+            match self.client.call(pop_service::POP, &request, params).await {
+                // Nobody else has this client ID, so an abandoned attempt has arrived after its retry.
+                Err(error) if reason_of(&error).as_deref() == Some(reason::REPLACED) => {}
+                result => break result?,
+            }
+        };
         // Copy the tokens, because a slice would keep the whole response buffer alive.
         let copy = |token: &Bytes| Bytes::copy_from_slice(token);
         self.previous = response.deliveries.iter().map(|delivery| copy(&delivery.token)).collect();

@@ -3,12 +3,13 @@
 import os
 import signal
 import time
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
 import trunkline
-from client import MIB, TIMEOUT, payloads, wait_until
+from client import MIB, TIMEOUT, fails, payloads, seconds, wait_until
 from credentials import replace_file
 
 
@@ -85,6 +86,20 @@ def test_running_job_is_not_repeated_on_a_new_stream(proxy, nyc, topic):
             assert message.payload == b"next"
         running.ack()
         wait_until(lambda: nyc.position() == 2)
+
+
+def test_pop_outlasts_a_late_attempt(nyc, topic, monkeypatch):
+    nyc.subscribe()
+    client_id = uuid.uuid4()
+    monkeypatch.setattr(uuid, "uuid4", lambda: client_id)
+    with trunkline.connect(nyc.address) as client, ThreadPoolExecutor() as pool:
+        popping = pool.submit(client.pop, topic, "c", wait=TIMEOUT)
+        # The first attempt ends when the client's Pop arrives. The second replaces that Pop, and ends with its retry.
+        for _ in range(2):
+            with fails("FAILED_PRECONDITION", "REPLACED"):
+                nyc.Pop(client_id=client_id.hex, wait=seconds(TIMEOUT / 2))
+        nyc.push(b"x")
+        assert popping.result().payload == b"x"
 
 
 def test_closed_port_fails_quickly_and_stores_nothing():

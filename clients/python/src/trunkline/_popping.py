@@ -125,7 +125,7 @@ class Popper:
             while True:
                 client, mode = await self._reserve_id(subscriber, reservation)
                 request.client_id = client.name
-                response = await subscriber.connection.poll("Pop", request, deadline)
+                response = await _poll(subscriber, request, deadline)
                 for expired in response.expired:
                     report_expired(topic, expired.partition, ids_of(expired), on_expired)
                     await subscriber.call("Ack", expired.token)
@@ -174,6 +174,16 @@ class Popper:
                 if error.code != grpc.StatusCode.NOT_FOUND:
                     raise
         return self._ack_modes.get(names, ("on-next-pop", False))
+
+
+async def _poll(subscriber: Subscriber, request: Any, deadline: float) -> Any:
+    while True:
+        try:
+            return await subscriber.connection.poll("Pop", request, deadline)
+        except TrunklineError as error:
+            # No other call has this client ID, so an abandoned attempt has arrived after its retry.
+            if error.reason != "REPLACED":
+                raise
 
 
 async def _valid_payload(subscriber: Subscriber, response: Any, settler: Delivery) -> bytes | None:

@@ -264,6 +264,18 @@ async fn subscriber_resends_unconfirmed_tokens() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn subscriber_repeats_a_replaced_pop() {
+    let fixture = Fixture::new();
+    let mut subscriber = fixture.client.subscriber("t", "c");
+    sleep_ms(100).await;
+    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    fixture.server("nyc").fail_calls([failed_precondition(reason::REPLACED, "by a late attempt")]);
+    subscriber.pop(1, Duration::ZERO).await.expect("popped");
+    let token_counts: Vec<usize> = fixture.server("nyc").pop_tokens().iter().map(Vec::len).collect();
+    assert_eq!(token_counts, [0, 1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn subscriber_drops_tokens_of_deleted_topic() {
     let fixture = Fixture::new();
     let mut subscriber = fixture.client.subscriber("t", "c");
