@@ -102,7 +102,8 @@ impl Subscriber {
         let params = CallParams { class: TrafficClass::Records, kind: IDEMPOTENT, deadline, wait };
         let response = loop {
             match self.client.call(pop_service::POP, &request, params).await {
-                // Nobody else has this client ID, so an abandoned attempt has arrived after its retry.
+                // An earlier attempt of this subscriber reached the server late, and replaced the current one.
+                // No other client can cause this error, because the client ID is random.
                 Err(error) if reason_of(&error).as_deref() == Some(reason::REPLACED) => {}
                 result => break result?,
             }

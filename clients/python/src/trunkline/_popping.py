@@ -181,7 +181,7 @@ async def _poll(subscriber: Subscriber, request: Any, deadline: float) -> Any:
         try:
             return await subscriber.connection.poll("Pop", request, deadline)
         except TrunklineError as error:
-            # No other call has this client ID, so an abandoned attempt has arrived after its retry.
+            # "REPLACED" means that an earlier attempt reached the server late, because calls never share a client ID.
             if error.reason != "REPLACED":
                 raise
 
