@@ -42,8 +42,8 @@ pub mod reason {
     /// `FAILED_PRECONDITION`: The request names a partition that does not exist, or names none although it must. The entry
     /// `partitions` in `ErrorInfo.metadata` is the number of the topic's partitions.
     pub const WRONG_PARTITION: &str = "WRONG_PARTITION";
-    /// `FAILED_PRECONDITION`: A newer `Pop` with the same client ID replaced this one. A client can have only
-    /// one `Pop` in flight.
+    /// `FAILED_PRECONDITION`: A `Pop` with the same client ID arrived later, and replaced this one. A client can have
+    /// only one `Pop` in flight. If you send one at a time, the other was an earlier attempt that was delayed, so retry.
     pub const REPLACED: &str = "REPLACED";
     /// `FAILED_PRECONDITION`, `ALREADY_EXISTS`: The subscription or topic already exists, and an option that
     /// the request states has another value.
