@@ -185,6 +185,8 @@ crate::named_enum! {
         ScrubEndsEarly = "end a scrubbing pass after its first page",
         /// A store deletes the record of a large message, but not its chunks.
         ChunksKept = "keep the chunks of a deleted large payload",
+        /// Stores report only logs with durable records, so a log whose first payload is lost is never closed.
+        EmptyLogsUnreported = "report only logs that have durable records",
         /// A restored message gets the topic's next ID, even if that is not its original ID.
         RestoreIgnoresOriginalIds = "restore a message under any ID",
         /// A restored message has the commit time of the restore.
@@ -343,6 +345,7 @@ impl MutantHooks {
             Mutant::IgnoreEarlierIncarnations => {
                 Some(Arc::new(sessions::IgnoresEarlierIncarnations::default()))
             }
+            Mutant::EmptyLogsUnreported => Some(Arc::new(sessions::IgnoresEmptyLogs)),
             Mutant::ClosedLogOrderedAgain => Some(Arc::new(sessions::OrdersClosedLogsAgain::default())),
             Mutant::UnreachableStoreCountsAsDurable => Some(Arc::new(silence.clone())),
             Mutant::DestroyedDiskBelieved => Some(Arc::new(destroyed.clone())),

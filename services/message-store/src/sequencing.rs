@@ -392,6 +392,7 @@ impl Sequencer {
         let due = |(group, state): (&u16, &mut GroupReports)| state.backoff.take_due(now).then_some(*group);
         let due: Vec<u16> = self.groups.iter_mut().filter_map(due).collect();
         due.into_iter().for_each(|group| self.end(group));
+        self.groups.values_mut().for_each(|state| state.reports.touch_ended(&store.catalog));
         // A diverged group sends no progress report, because its index counts entries of another history.
         let groups = self.groups.iter().filter(|(group, _)| !self.diverged.contains(**group));
         let groups: Vec<(u16, usize)> = groups.map(|(&group, state)| (group, state.plan)).collect();

@@ -144,8 +144,8 @@ pub(crate) const UPGRADES_ARE_SAFE: Invariant = Invariant {
     name: "upgrades are safe",
     description: "A node can be rolled back until finalizing begins. Once a feature version is active, no store or voter starts without it, and no pop server without it receives messages.",
 };
-/// Checked by [`crate::run`] when it inspects the final disks. The simulated disk has no files, so the conformance tests
-/// check that the storage erases the deleted rows in time.
+/// Checked on the final disks of [`crate::run`] and [`crate::lost_payload`]. The simulated disk has no files, so the
+/// conformance tests check that the storage erases the deleted rows in time.
 pub(crate) const DELETIONS_REACH_THE_STORAGE: Invariant = Invariant {
     id: "G24",
     name: "deletions reach the storage",

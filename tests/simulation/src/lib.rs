@@ -28,7 +28,8 @@
 //! [`revoked_owner`] and [`webhooks`] must know when a revoke has reached every server, the messages of [`bit_rot`] must not
 //! be read, [`wrong_clocks`] checks times to the millisecond, [`cut_off`] needs idle readers, [`buffering_clients`]
 //! needs a dispatcher that stays, [`stranded_writes`] needs keys that are not written again, and [`early_commits`] needs
-//! exact timing between Raft nodes. [`upgrade`] needs nodes with different binaries.
+//! exact timing between Raft nodes. [`upgrade`] needs nodes with different binaries, and [`lost_payload`] a fault
+//! in the middle of a transfer.
 //!
 //! A failure prints the command that replays it. A seed reproduces a run only with the same binary.
 
@@ -48,6 +49,7 @@ pub mod features;
 pub mod history;
 pub mod load;
 pub mod log_capture;
+pub mod lost_payload;
 pub mod oracle;
 pub mod pipes;
 pub mod plan;

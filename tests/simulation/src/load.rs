@@ -6,7 +6,7 @@ mod batches;
 mod consumer;
 mod dead_letters;
 mod ephemeral;
-mod large;
+pub(crate) mod large;
 mod producer;
 mod publisher;
 mod reader;

@@ -43,7 +43,7 @@ use super::replicas::Replicas;
 use super::report::{Report, ReportSource, StoreProgress};
 use super::state::GroupState;
 
-/// Maximum number of logs that one entry closes.
+/// Maximum number of ended logs that one entry opens or closes.
 const LOGS_CLOSED_MAX: usize = 1_024;
 
 /// What the leader did with a report from a store, and whether the store must send its state again.
@@ -278,6 +278,7 @@ impl Leader {
         self.history_trim.update(state, &self.replicas, &self.sessions);
         let mut proposals = Vec::new();
         self.propose_ended_incarnations(state, &mut proposals);
+        proposals.extend(self.propose_open_ended_logs(state, map_version, time));
         proposals.extend(self.propose_close_logs(state, map_version));
         proposals.extend(self.propose_forget_producers(state, map_version));
         if let Some(drop_events_through) = self.history_trim.take_due(state) {
@@ -335,6 +336,24 @@ impl Leader {
                 proposals.push(self.in_flight.start(Entry::EndIncarnations { node, counter }, kind));
             }
         }
+    }
+
+    /// Proposes to open the ended logs that no assignment has opened, so that they can be closed. Until then, stores keep
+    /// a record that waits for a lost payload, and its chunks.
+    fn propose_open_ended_logs(
+        &mut self,
+        state: &GroupState,
+        map_version: u64,
+        time: Option<EntryTime>,
+    ) -> Option<Proposal> {
+        if self.in_flight.contains(&ProposalKind::OpenEndedLogs) {
+            return None;
+        }
+        let logs: Vec<_> = self.assigner.parts_opening_ended(state).take(LOGS_CLOSED_MAX).collect();
+        (!logs.is_empty()).then(|| {
+            let assignment = Assignment { map_version, time, drop_events_through: 0, logs };
+            self.in_flight.start(Entry::Assign(assignment), ProposalKind::OpenEndedLogs)
+        })
     }
 
     /// Proposes to close the ended logs for which every replica has seen the end and has exactly the ordered

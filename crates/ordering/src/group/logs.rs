@@ -127,6 +127,11 @@ impl LogTable {
         self.ended.get(&node).copied()
     }
 
+    /// Returns the Raft index at which the incarnation that wrote `log` was found to have ended, or `None` if it has not.
+    pub(super) fn incarnation_ended_at(&self, log: &LogId) -> Option<u64> {
+        self.ended(log.node).filter(|&(counter, _)| log.incarnation.counter < counter).map(|(_, at)| at)
+    }
+
     /// Returns the Raft index at which an open log was found to have ended, or `None` if it has not. A log
     /// has ended if its incarnation has, or if it is ordered up to the end that its successor declared.
     ///
@@ -134,9 +139,8 @@ impl LogTable {
     /// index.
     pub(super) fn closable_from(&self, log: &LogId) -> Option<u64> {
         let open = self.find(log)?;
-        let by_incarnation = self.ended(log.node).filter(|&(counter, _)| log.incarnation.counter < counter);
         let by_successor = open.declared_end.filter(|&(end, _)| open.first_unordered == end);
-        by_incarnation.into_iter().map(|(_, at)| at).chain(by_successor.map(|(_, at)| at)).min()
+        self.incarnation_ended_at(log).into_iter().chain(by_successor.map(|(_, at)| at)).min()
     }
 
     /// Returns `true` if the log's dependency is satisfied, so that its records may get IDs.

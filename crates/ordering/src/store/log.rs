@@ -108,7 +108,8 @@ impl LogState {
     }
 
     /// Returns `true` if this store has received an event about this log from the Raft group that assigns its message
-    /// IDs. That first happens when the log has reached two datacenters, or when a later log waits for it.
+    /// IDs. That first happens when the log has reached two datacenters, a later log waits for it, or its writer's
+    /// incarnation has ended.
     pub fn is_known_to_group(&self) -> bool {
         self.number.is_some() || self.closed.is_some()
     }

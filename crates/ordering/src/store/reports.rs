@@ -7,7 +7,7 @@ use trunkline_types::limits::REPORT_RUNS_PER_LOG_MAX;
 use trunkline_types::{LogId, Sequence};
 
 use super::catalog::Catalog;
-use super::log::LogNo;
+use super::log::{LogNo, LogState};
 use crate::group::{self, LogReport, Report};
 
 /// Maximum number of logs in one report.
@@ -62,6 +62,13 @@ impl Reporter {
         if self.session > 0 {
             self.touched.insert(log);
         }
+    }
+
+    /// Includes the ended logs that the group does not know in the next report, even if they have no durable record.
+    /// The group can close only a log that it knows. Call it once per second.
+    pub fn touch_ended(&mut self, catalog: &Catalog) {
+        let logs = catalog.logs().unfinished_in(self.group);
+        logs.filter(|&log| is_ended_and_unknown(catalog.log(log))).for_each(|log| self.touch(log));
     }
 
     /// Returns whether `log` has durable records that have neither an ID nor been reported.
@@ -121,7 +128,7 @@ impl Reporter {
         }
         let (durable_end, ordered) = (log.durable_end(), log.ordered_end());
         let before = self.reported.get(&log.log_id).copied();
-        if before.is_none() && durable_end <= ordered {
+        if before.is_none() && durable_end <= ordered && !is_ended_and_unknown(log) {
             return None;
         }
         let from = before.map_or(ordered, |ends| ends.runs_end.max(ordered));
@@ -149,4 +156,8 @@ impl Reporter {
     pub fn is_up_to_date(&self) -> bool {
         self.touched.is_empty() && self.closed.is_empty() && !self.first_due
     }
+}
+
+fn is_ended_and_unknown(log: &LogState) -> bool {
+    log.ended && !log.is_known_to_group()
 }

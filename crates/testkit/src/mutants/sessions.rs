@@ -129,6 +129,25 @@ impl TamperStream for IgnoresEarlierIncarnations {
     }
 }
 
+/// Drops reports about logs without a durable record.
+#[derive(Debug)]
+pub(super) struct IgnoresEmptyLogs;
+
+impl Tamper for IgnoresEmptyLogs {
+    fn stream(&self, path: &'static str) -> Option<Box<dyn TamperStream>> {
+        (path == order_service::SESSION.path()).then(|| ResolveAliases::boxed(Self))
+    }
+}
+
+impl TamperStream for IgnoresEmptyLogs {
+    fn request(&mut self, frame: Bytes) -> Bytes {
+        edit_requests(frame, |request| match &mut request.kind {
+            Some(session_request::Kind::Report(report)) => report.logs.retain(|log| log.durable_end != 1),
+            kind => no_digest(kind),
+        })
+    }
+}
+
 /// Maps (group, store) to the topics whose creation the store has received.
 type KnownTopics = BTreeMap<(u32, u64), BTreeSet<TopicId>>;
 

@@ -17,8 +17,8 @@ use trunkline_simulation::plan::{LastingFailure, Plan, Profile};
 use trunkline_simulation::services::{NoHooks, PortHooks};
 use trunkline_simulation::stranded_writes::{self, Stranded};
 use trunkline_simulation::{
-    Simulation, World, bit_rot, buffering_clients, check, cut_off, replaced_dispatcher, revoked_credentials,
-    revoked_owner, run, slow_clients, upgrade, webhooks, wrong_clocks,
+    Simulation, World, bit_rot, buffering_clients, check, cut_off, lost_payload, replaced_dispatcher,
+    revoked_credentials, revoked_owner, run, slow_clients, upgrade, webhooks, wrong_clocks,
 };
 use trunkline_testkit::{Mutant, MutantHooks};
 
@@ -59,6 +59,7 @@ enum Scenario {
     BufferingClients,
     CutOff,
     EarlyCommits(Script),
+    LostPayload,
     RevokedCredentials,
     RevokedOwner,
     StrandedWrites(Stranded),
@@ -121,6 +122,7 @@ impl Scenario {
             | Mutant::SeekTrustsLaggingStore => Self::WrongClocks,
             Mutant::StrandedWriteOrdered => Self::StrandedWrites(Stranded::InStore),
             Mutant::WriteInTransitAccepted => Self::StrandedWrites(Stranded::InTransit),
+            Mutant::EmptyLogsUnreported => Self::LostPayload,
             Mutant::ScrubEndsEarly => Self::BitRot,
             Mutant::VersionActiveBeforeSaved | Mutant::OldPopServerServed => Self::Upgrade,
             Mutant::KeyBatchesOverlap | Mutant::AckOrderIgnored | Mutant::ReceiptsIgnored => {
@@ -174,6 +176,7 @@ impl Scenario {
             Self::BufferingClients => Box::pin(buffering_clients::explore_with(world, hooks)).await,
             Self::StrandedWrites(place) => Box::pin(stranded_writes::explore_with(world, place, hooks)).await,
             Self::Upgrade => Box::pin(upgrade::explore_with(world, hooks)).await,
+            Self::LostPayload => Box::pin(lost_payload::explore_with(world, hooks)).await,
             Self::BitRot => Box::pin(bit_rot::explore_with(world, hooks)).await,
         }
     }

@@ -1,6 +1,7 @@
 //! Large messages, whose payload is sent in chunks. Their key holds the message number, and a fetch verifies
 //! the payload.
 
+use bytes::Bytes;
 use trunkline_api::Status;
 use trunkline_api::v1::{self, LargeMessage, PayloadChunk, PushStreamRequest, ReceivedMessage};
 use trunkline_rpc::Sender;
@@ -10,7 +11,7 @@ use trunkline_types::ProducerSeq;
 use super::LoadContext;
 use super::producer::with_producer_seq;
 use crate::oracle::{MessageNumber, PUBLISHER_ABORTED, payload};
-use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX};
+use crate::plan::{CHUNK_BYTES, INLINE_BYTES_MAX, index};
 
 /// Limit on the random part of a payload's size. Most payloads have only a few chunks.
 const BYTES_MAX: u64 = 20 * CHUNK_BYTES;
@@ -26,27 +27,35 @@ pub(super) async fn send(
 ) -> Result<(), Status> {
     let drawn = random.below(BYTES_MAX);
     let bytes = INLINE_BYTES_MAX + 1 + drawn * drawn / BYTES_MAX;
-    let payload = bytes::Bytes::from(payload(message, usize::try_from(bytes).unwrap_or(0)));
+    let payload = Bytes::from(payload(message, usize::try_from(bytes).unwrap_or(0)));
     let stream_closed = |_| Status::unknown("the stream has ended");
     let header = with_producer_seq(v1::Message { key: message.key(), ..v1::Message::default() }, produced);
-    let large = LargeMessage { message: Some(header), payload_bytes: payload.len() as u64 };
-    let (ack_level, large) = (level.into(), Some(large));
-    sender
-        .send(&PushStreamRequest { topic, ack_level, large, ..PushStreamRequest::default() })
-        .await
-        .map_err(stream_closed)?;
-    let chunk_bytes = usize::try_from(CHUNK_BYTES).unwrap_or(1);
-    let chunks = payload.len().div_ceil(chunk_bytes);
-    let abort_at = random.one_in(20).then(|| usize::try_from(random.below(chunks as u64)).unwrap_or(0));
-    for (number, chunk) in payload.chunks(chunk_bytes).enumerate() {
+    let (first, chunks) = requests(topic, level, header, &payload);
+    sender.send(&first).await.map_err(stream_closed)?;
+    let abort_at = random.one_in(20).then(|| index(random, chunks.len()));
+    for (number, chunk) in chunks.iter().enumerate() {
         if abort_at == Some(number) {
             return Err(Status::unknown(PUBLISHER_ABORTED));
         }
-        let chunk = PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() };
-        let request = PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() };
-        sender.send(&request).await.map_err(stream_closed)?;
+        sender.send(chunk).await.map_err(stream_closed)?;
     }
     Ok(())
+}
+
+/// Returns the request that announces a large message, and the requests with the chunks of its `payload`.
+pub(crate) fn requests(
+    topic: String,
+    level: v1::AckLevel,
+    header: v1::Message,
+    payload: &Bytes,
+) -> (PushStreamRequest, Vec<PushStreamRequest>) {
+    let large = Some(LargeMessage { message: Some(header), payload_bytes: payload.len() as u64 });
+    let first = PushStreamRequest { topic, ack_level: level.into(), large, ..PushStreamRequest::default() };
+    let request = |chunk| {
+        let chunk = PayloadChunk { data: payload.slice_ref(chunk), ..PayloadChunk::default() };
+        PushStreamRequest { chunk: Some(chunk), ..PushStreamRequest::default() }
+    };
+    (first, payload.chunks(usize::try_from(CHUNK_BYTES).unwrap_or(1)).map(request).collect())
 }
 
 /// Fetches and verifies the payload if `received` is a large message. Returns `false` if the fetch failed.

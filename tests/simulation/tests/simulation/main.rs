@@ -13,6 +13,7 @@ mod frames;
 mod growth;
 mod job_queue;
 mod latency;
+mod lost_payload;
 mod metadata;
 mod over_http2;
 mod recovery;

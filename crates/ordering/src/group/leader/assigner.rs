@@ -147,6 +147,18 @@ impl Assigner {
         (parts, ends)
     }
 
+    /// Returns empty parts that open the reported logs of ended incarnations, unless the group knows them.
+    pub(super) fn parts_opening_ended(&self, state: &GroupState) -> impl Iterator<Item = LogPart> {
+        let logs = state.logs();
+        let is_unknown = |log_id| logs.number(log_id).is_none() && !logs.is_closed(log_id);
+        let ended = self.logs.iter().filter(|(log_id, _)| logs.incarnation_ended_at(log_id).is_some());
+        ended.filter(move |(log_id, _)| is_unknown(log_id)).map(|(&log_id, log)| LogPart {
+            log: LogReference::Id { log_id, predecessor: log.predecessor },
+            from: Sequence::FIRST,
+            runs: Vec::new(),
+        })
+    }
+
     /// See [`Leader::take_parts_by_writer`](super::Leader::take_parts_by_writer).
     pub(super) fn take_parts_by_writer(&mut self) -> BTreeMap<NodeId, u64> {
         std::mem::take(&mut self.parts_by_writer)

@@ -26,6 +26,7 @@ pub(super) enum ProposalKind {
     /// An assignment that orders each of these logs up to the given exclusive end.
     Assignment(Vec<(LogId, Sequence)>),
     EndIncarnations(NodeId),
+    OpenEndedLogs,
     CloseLogs,
     Trim,
     ForgetProducers,

@@ -26,6 +26,21 @@ fn unknown_topic_is_reported_once() {
 }
 
 #[test]
+fn log_without_durable_records_is_reported_once_it_has_ended() {
+    let mut store = Store::new();
+    store.accept(log_id(1, 1), &[topic(1)]);
+    let mut reports = Reporter::new(GROUP);
+    reports.restart(&store.catalog);
+    assert_eq!(reports.next(&store.catalog).unwrap().logs, []);
+    store.stage_events(vec![OrderEvent::IncarnationsEnded { node: NodeId(1), counter: 2 }]).unwrap();
+    reports.touch_ended(&store.catalog);
+    let [report] = &reports.next(&store.catalog).unwrap().logs[..] else { panic!("expected one log") };
+    assert_eq!((report.log, report.durable_end, report.runs.len()), (log_id(1, 1), Sequence(1), 0));
+    reports.touch_ended(&store.catalog);
+    assert_eq!(reports.next(&store.catalog), None);
+}
+
+#[test]
 fn session_reports_bounded_increments() {
     let mut store = Store::new();
     let many = REPORT_RUNS_PER_LOG_MAX as u64 + 100;

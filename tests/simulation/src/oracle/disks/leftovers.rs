@@ -88,10 +88,8 @@ pub async fn leftovers(
             format!("{name} has {rows} rows of `{family}` for buckets that it does not hold")
         })
         .collect();
-    for (log, (bucket, origin)) in logs.iter().filter_map(|(key, row)| Some((key, unfinished_log(row)?))) {
-        // If a store is lost before it has sent a log's first record, the group never learns of that log.
-        let is_empty = map.member(origin).is_none() && !records.iter().any(|(key, _)| key.starts_with(log));
-        if !is_replica(map, origin, bucket) && !is_empty {
+    for (bucket, origin) in logs.iter().filter_map(|(_, row)| unfinished_log(row)) {
+        if !is_replica(map, origin, bucket) {
             found.push(format!(
                 "{name} has an unfinished log of bucket {} from its former replica {origin}",
                 bucket.0

@@ -116,6 +116,25 @@ fn leader_drops_closed_log_state() {
 }
 
 #[test]
+fn ended_log_without_assignment_is_closed_unless_a_replica_has_records() {
+    for (durable_end, closes) in [(1, true), (2, false)] {
+        let mut group = Group::new();
+        let log_id = log(1, 1, 1);
+        group.first_report(1, 1, vec![log_report(log_id, 1, 2, &[(1, 1)])]);
+        assert_eq!(group.periodic_tasks(), [], "the writer may still append");
+        group.apply(&Entry::EndIncarnations { node: NodeId(1), counter: 2 });
+        let ended = group.index;
+        group.periodic_tasks();
+        assert!(group.state.logs().find(&log_id).is_some());
+        STORES.into_iter().for_each(|store| group.progress(store, ended, &[(log_id, 1)]));
+        group.progress(2, ended, &[(log_id, durable_end)]);
+        group.periodic_tasks();
+        assert_eq!(group.state.logs().is_closed(&log_id), closes);
+        assert_eq!(group.periodic_tasks(), [], "a log is opened only once");
+    }
+}
+
+#[test]
 fn unordered_record_keeps_log_open() {
     let mut group = Group::new();
     let log_id = log(1, 1, 1);
