@@ -77,10 +77,13 @@ def test_messages_arrive_unchanged_and_kafka_reads_their_batch(nyc, sea):
 
 @pytest.mark.parametrize("codec", [NONE, GZIP, LZ4, ZSTD])
 def test_batch_from_kafka_is_stored_as_it_is(nyc, sea, codec):
-    assert expand(push_batch(nyc, KAFKA_RECORDS, codec, ttl=seconds(600))) == [(1, False), (2, False), (3, False)]
+    # Encode only once, because a gzip header has the current time.
+    encoded = encode(KAFKA_RECORDS, codec)
+    results = nyc.Push(batch={"records": encoded, "ttl": seconds(600)}, ack_level=ACK_LEVEL_ORDERED).results
+    assert expand(results) == [(1, False), (2, False), (3, False)]
     received = sea.read(3)
     assert [one.message for one in received] == MESSAGES and all(one.HasField("expire_time") for one in received)
-    assert whole_batch(sea).records == encode(KAFKA_RECORDS, codec)
+    assert whole_batch(sea).records == encoded
     assert ids(sea.Read(from_=2, max_messages=1000, accept_batches=True).messages) == [2, 3], "a part comes as single messages"
 
 
