@@ -1,5 +1,5 @@
 //! Checks G24 with a script: a store loses its disk while the others fetch the first large payload of one of its logs.
-//! Nobody has the whole payload, so its record is durable nowhere. The others must delete the chunks that they have.
+//! The remaining stores have only some of the chunks, so they cannot write the record. They must delete those chunks.
 
 use std::sync::Arc;
 use std::time::Duration;
