@@ -33,6 +33,15 @@ def restore(processes, *names):
         shutil.copytree(processes.directory / "backup" / name, processes.data(name))
 
 
+def wait_until_recorded(processes, voter, peer):
+    """Waits until `peer` has stored the voter's current incarnation, without which it cannot recognize an older copy.
+
+    That takes up to a second after a restart, and the voter may lead and commit entries sooner.
+    """
+    random = json.loads((processes.data(voter) / "incarnation.json").read_text())["random"].to_bytes(8, "little")
+    wait_until(lambda: any(random in log.read_bytes() for log in processes.data(peer).glob("store/*.log")))
+
+
 def test_restored_voter_is_refused(processes):
     nyc, mci, sea = processes.launch().clients()
     data, backup = processes.data("nyc-id"), processes.directory / "backup"
@@ -41,6 +50,7 @@ def test_restored_voter_is_refused(processes):
     shutil.copytree(data, backup)
     processes.restart("nyc-id")
     assert nyc.push(b"second") == [2]
+    wait_until_recorded(processes, "nyc-id", "mci-id")
 
     # Only the voters of nyc and mci know ID 2. The restored voter and sea would be a quorum that does not.
     processes.kill(*processes.nodes_in("mci"), "nyc-id")
@@ -65,6 +75,7 @@ def test_restored_position_voter_is_refused(processes):
     processes.restart("nyc-position")
     client.push(b"x")
     client.subscribe()
+    wait_until_recorded(processes, "nyc-position", "mci-position")
 
     processes.kill("nyc-position")
     restore(processes, "nyc-position")
