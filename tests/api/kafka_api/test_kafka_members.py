@@ -78,9 +78,9 @@ def test_cooperative_member_keeps_partitions_during_a_rebalance(shared, broker, 
         assert [len(one) for one in first.assignments] == [0, 6, 3, 6]
 
 
+# kafka-python 3.0.13 abandons a rebalance for new partitions if `poll` times out during SyncGroup.
+@pytest.mark.parametrize("library", ["librdkafka", "aiokafka"])
 def test_members_get_new_partitions(shared, broker, topic, library):
-    if library == "kafka-python":
-        pytest.skip("3.0.13 abandons a rebalance for new partitions if `poll` times out during SyncGroup")
     assert broker.create(topic, 2) == "NONE"
     refresh = {"topic_metadata_refresh_interval_ms" if library == "librdkafka" else "metadata_max_age_ms": 1000}
     with Consumer(library, shared.kafka("sea"), topic, **refresh) as member:
