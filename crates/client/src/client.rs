@@ -42,6 +42,8 @@ pub struct Client {
     pinned_endpoint: Option<usize>,
     /// Whether calls start at the endpoint that served the last one. See [`Client::sticky`].
     is_sticky: bool,
+    /// See [`Client::without_retry_budget`].
+    has_retry_budget: bool,
     /// Assigns the producer ID and sequence numbers for unary pushes. Shared between clones.
     producer: Arc<Mutex<Producer>>,
     /// The trace context of calls and pushed messages. See [`Client::traced_by`].
@@ -85,6 +87,7 @@ impl Client {
             measured,
             pinned_endpoint: None,
             is_sticky: false,
+            has_retry_budget: true,
             producer: Arc::default(),
             trace: ContextSource::default(),
             assigns_producer_ids: options.producers,
@@ -111,6 +114,15 @@ impl Client {
     #[must_use]
     pub fn sticky(&self) -> Self {
         Self { is_sticky: true, ..self.clone() }
+    }
+
+    /// Returns a client that retries each call until its deadline, however many other calls fail.
+    ///
+    /// Use it for a job with a fixed number of concurrent calls, such as a restore. Its retries add no load, but a short
+    /// outage would use up the budget and end the job.
+    #[must_use]
+    pub fn without_retry_budget(&self) -> Self {
+        Self { has_retry_budget: false, ..self.clone() }
     }
 
     /// Returns a client whose calls and pushed messages belong to the span that `current` returns at that time.
@@ -385,8 +397,9 @@ impl Client {
             matches!(decision, RetryDecision::FailOver { suspect: true } | RetryDecision::CutOff)
                 && rounds == Some(&0)
                 && attempts[endpoint] == 1;
+        let is_free = is_first_failover || !self.has_retry_budget;
         // Do not retry if the server would not have enough time to respond.
-        if now + pause + DEADLINE_MARGIN >= deadline || !(is_first_failover || self.inner.withdraw()) {
+        if now + pause + DEADLINE_MARGIN >= deadline || !(is_free || self.inner.withdraw()) {
             return false;
         }
         if !pause.is_zero() {

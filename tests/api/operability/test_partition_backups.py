@@ -5,9 +5,10 @@ import hashlib
 import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from client import MIB, payloads, seconds, tokens, wait_until
+from client import MIB, payloads, seconds, stays, tokens, wait_until
 from cluster import Processes
 from trunkline.v1.message_pb2 import ACK_LEVEL_ORDERED
 from trunkline.v1.pop_pb2 import ACK_MODE_IMMEDIATE
@@ -83,6 +84,25 @@ def test_partitions_are_restored_and_imported(dev, tmp_path):
     wait_until(lambda: [one.stats.delayed_messages for one in copy.GetTopic().partitions] == [0, 1, 0])
     results = copy.Push(messages=[numbered, numbered | {"partition": 0}], ack_level=ACK_LEVEL_ORDERED).results
     assert [result.duplicate for result in results] == [True, False]
+
+
+def test_restore_outlasts_an_outage_that_fails_many_calls(processes, tmp_path):
+    client, stores = processes.launch(["nyc"]).client(), ("nyc-store1", "nyc-store2")
+    client.CreateTopic(options={"partitions": PARTITIONS})
+    for partition in range(PARTITIONS):
+        client.push(*into(partition, b"x"))
+    processes.cli("backup", "create", "--to", tmp_path / "backups")
+
+    processes.kill(*stores)
+    with ThreadPoolExecutor() as pool:
+        restore = pool.submit(processes.cli, "backup", "restore", "--from", tmp_path / "backups", "--topic", "t", "--as", "copy", "--yes")
+        wait_until(lambda: "topic=copy" in processes.log("nyc-front"))
+        # The concurrent calls would use up a client's retry budget in this time.
+        stays(lambda: not restore.done(), 3)
+        processes.restart(*stores)
+        restore.result()
+    for partition in range(PARTITIONS):
+        assert payloads(read(client.using(topic="copy"), partition, 1)) == [b"x"]
 
 
 @contextlib.contextmanager

@@ -44,7 +44,7 @@ impl RemoteCluster {
     /// Connects for an export or an import, which call no admin listener.
     pub(super) fn new(context: &Context, connection: &Connection) -> Result<Self, Failure> {
         let network = context.network_for(&connection.credentials)?;
-        let client = context.client_over(network.clone(), connection)?.sticky();
+        let client = context.client_over(network.clone(), connection)?.sticky().without_retry_budget();
         Ok(Self {
             backup: client.backup(),
             client,
