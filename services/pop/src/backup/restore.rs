@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::iter::once;
 use std::sync::Arc;
 
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout, timeout_at};
 use trunkline_api::{Message as _, status, v1};
 use trunkline_cluster::append::Upload;
@@ -42,11 +44,16 @@ use crate::positions::{
 use crate::stores::append::Push;
 use crate::stores::sizes::content_bytes;
 
+/// The size of a request's messages from which it waits for its turn to compress them.
+const LARGE_REQUEST_BYTES: u64 = 256 << 10;
+
 /// Handler of the calls that restore a topic.
 pub(super) struct Restorer {
     pub(super) peers: PeerSelector,
     pub(super) topics: Arc<TopicResolver>,
     pub(super) positions: Arc<PositionClient>,
+    /// Held while a large request is compressed.
+    pub(super) compressing: Mutex<()>,
 }
 
 /// The result of appending restored records at one store.
@@ -339,11 +346,12 @@ impl Restorer {
             Err(error) => drop(rejection.get_or_insert(error)),
         };
         let append = async {
-            let Some(place) = to.gap_position else {
-                return push.append_uploaded(store, &ids, BATCH_MESSAGES_MAX, uploaded, on_result).await;
+            let encode = || match to.gap_position {
+                Some(place) => gaps::encode(to.topic, place, records, push.compression, uploaded, deadline),
+                None => push.encode(&ids, BATCH_MESSAGES_MAX, uploaded),
             };
-            let (batches, tags) =
-                gaps::encode(to.topic, place, records, push.compression, uploaded, deadline);
+            let bytes = records.values().map(|stored| content_bytes(&stored.content)).sum();
+            let (batches, tags) = self.compress_in_turn(bytes, encode).await;
             push.append_encoded(store, batches, tags, on_result).await
         };
         let result = timeout_at(deadline, append).await;
@@ -352,6 +360,19 @@ impl Restorer {
             None if is_discarded => Appended::Discarded,
             None => Appended::All,
         }
+    }
+
+    /// Calls `encode`, which compresses `bytes` of messages.
+    ///
+    /// Large requests do that one at a time, and let the runtime poll its sockets in between. A restore sends many at once.
+    /// They would otherwise occupy every thread for seconds, so that clients and peers would consider this server dead.
+    async fn compress_in_turn<T>(&self, bytes: u64, encode: impl FnOnce() -> T) -> T {
+        if bytes < LARGE_REQUEST_BYTES {
+            return encode();
+        }
+        let _turn = self.compressing.lock().await;
+        yield_now().await;
+        encode()
     }
 
     /// Returns the number at which the caller continues after it has sent records to `to`.

@@ -127,7 +127,7 @@ impl Push<'_> {
         &at_producer_limit & &ids
     }
 
-    /// Like [`Self::append_uploaded`], but first copies a large payload to the store.
+    /// Copies a large payload to store `to`, and appends the messages in `ids` there.
     async fn append(
         &self,
         to: &Candidate,
@@ -140,27 +140,15 @@ impl Push<'_> {
             upload = Some(payloads::copy(self.peers, from, to, self.topic, self.principal).await?);
         }
         let uploaded = upload.as_ref().map(|(upload, payload)| (upload.id(), payload.clone()));
-        self.append_uploaded(to, ids, messages_max, uploaded, on_result).await
-    }
-
-    /// Appends the messages in `ids` to store `to`, in batches of up to `messages_max`, and returns when each has a
-    /// result. `uploaded` is the upload ID and the description of a large payload at that store.
-    ///
-    /// Calls `on_result` with the ID of a message's copy, `None` for a duplicate, or the reason that it got no ID. That
-    /// reason is [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
-    pub(crate) async fn append_uploaded(
-        &self,
-        to: &Candidate,
-        ids: &BTreeSet<MessageId>,
-        messages_max: usize,
-        uploaded: Option<(u64, ChunkedPayload)>,
-        on_result: impl FnMut(MessageId, Result<Option<MessageId>, PopError>),
-    ) -> Result<(), PopError> {
         let (batches, tags) = self.encode(ids, messages_max, uploaded);
         self.append_encoded(to, batches, tags, on_result).await
     }
 
-    /// Like [`Self::append_uploaded`], for encoded batches. `tags` has the ID to report for the tag of each record.
+    /// Appends `batches` to store `to`, and returns when each record has a result. `tags` has the ID to report for the tag
+    /// of each record.
+    ///
+    /// Calls `on_result` with the ID of a message's copy, `None` for a duplicate, or the reason that it got no ID. That
+    /// reason is [`PopError::TopicDeleted`] for every record that the ordering group has discarded.
     pub(crate) async fn append_encoded(
         &self,
         to: &Candidate,
@@ -192,7 +180,9 @@ impl Push<'_> {
     }
 
     /// Returns the batches of the copies of `ids`, and the ID for each tag. The tag of a batch is its first ID.
-    fn encode(
+    ///
+    /// A batch has up to `messages_max` messages. `uploaded` is the upload ID and the description of a large payload.
+    pub(crate) fn encode(
         &self,
         ids: &BTreeSet<MessageId>,
         messages_max: usize,
