@@ -13,9 +13,14 @@ app = faust.App(
     broker_credentials=faust.SASLCredentials(username="token", password=os.environ["TRUNKLINE_TOKEN"], ssl_context=context),
     datadir=sys.argv[2],
     topic_partitions=1,
-    web_enabled=False,
 )
 counts = app.Table("counts", default=int)
+
+
+# Without this, Faust 0.15.3 can drop a record that it fetches at the end of a recovery. It resumes the flow itself.
+@app.on_rebalance_complete.connect
+async def stop_fetching(app, **_):
+    app.consumer.stop_flow()
 
 
 @app.agent(app.topic("clicks", key_serializer="raw", value_serializer="raw"))
@@ -28,5 +33,5 @@ async def count(clicks):
 
 
 # This level also turns off the progress indicator.
-sys.argv[1:] = ["worker", "--loglevel", "info"]
+sys.argv[1:] = ["worker", "--without-web", "--loglevel", "info"]
 app.main()
