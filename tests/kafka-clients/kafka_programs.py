@@ -91,17 +91,25 @@ class Program:
     """A process that ends with the cluster at the latest. It gets the administrator's credential as the CLI does."""
 
     def __init__(self, cluster, name, command):
-        self.path = cluster.directory / f"{name}.log"
-        with open(self.path, "w") as log:
-            self.process = subprocess.Popen(command, env=cluster.cli_env(), text=True, stdin=subprocess.PIPE, stdout=log, stderr=log)
+        # In a shared file, a warning from another thread could appear in the middle of a printed record.
+        self.paths = [cluster.directory / f"{name}.out", cluster.directory / f"{name}.log"]
+        with open(self.paths[0], "w") as stdout, open(self.paths[1], "w") as stderr:
+            self.process = subprocess.Popen(command, env=cluster.cli_env(), text=True, stdin=subprocess.PIPE, stdout=stdout, stderr=stderr)
         cluster.processes[name] = self.process
 
+    def streams(self):
+        """The standard output and the standard error so far."""
+        return [path.read_text(errors="replace") for path in self.paths]
+
     def output(self):
-        return self.path.read_text(errors="replace")
+        return "\n".join(self.streams())
+
+    def tail(self):
+        return "\n".join(stream[-5000:] for stream in self.streams())
 
     def find(self, pattern):
         """The groups of each complete line of the output that matches."""
-        return re.findall(rf"^{pattern}\n", self.output(), re.MULTILINE)
+        return [found for stream in self.streams() for found in re.findall(rf"^{pattern}\n", stream, re.MULTILINE)]
 
     def wait_for(self, condition, timeout=PATIENCE):
         """Waits for a condition, during which the process must keep running."""
@@ -109,9 +117,9 @@ class Program:
             wait_until(lambda: self.process.poll() is not None or condition(), timeout)
             assert self.process.poll() is None, "the program has ended"
         except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.output()[-5000:]}") from error
+            raise AssertionError(f"{error}\n{self.tail()}") from error
 
     def finish(self):
         """Ends the input, and waits for a successful exit."""
         self.process.stdin.close()
-        assert self.process.wait(PATIENCE) == 0, self.output()[-5000:]
+        assert self.process.wait(PATIENCE) == 0, self.tail()
