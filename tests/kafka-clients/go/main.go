@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -114,5 +115,8 @@ func runSarama() {
 			time.Sleep(100 * time.Millisecond)
 		}
 	})
-	check(consumer.Close())
+	// sarama does not repeat LeaveGroup if the coordinator has moved since the last heartbeat. It has committed by then.
+	if err := consumer.Close(); !errors.Is(err, sarama.ErrNotCoordinatorForConsumer) {
+		check(err)
+	}
 }
