@@ -11,7 +11,7 @@ from client import TIMEOUT, stays, wait_until
 from cluster import DATACENTERS
 
 from kafka_api.libraries import Consumer, Load, Producer
-from kafka_api.wire import Connection, Record, batch, connect, port_for, values
+from kafka_api.wire import Connection, Record, batch, connect, leaders_for, values
 
 pytestmark = pytest.mark.slow
 
@@ -19,15 +19,10 @@ pytestmark = pytest.mark.slow
 FAILOVER = 15
 
 
-def leaders_for_sea(cluster):
-    with contextlib.ExitStack() as stack:
-        return {stack.enter_context(Connection(port_for(cluster, broker, "sea"))).leader() for broker in DATACENTERS}
-
-
 def check_failover(cluster, library, lose_sea, restore_sea):
     with connect(cluster) as nyc:
         assert nyc.create("t", 3) == "NONE"
-    wait_until(lambda: leaders_for_sea(cluster) == {"sea"})
+    wait_until(lambda: leaders_for(cluster, "sea") == {"sea"})
     with Producer(library, cluster.kafka("sea"), enable_idempotence=True) as producer:
         with Consumer(library, cluster.kafka("sea"), "t", session_timeout_ms=45_000) as consumer:
             with Load(producer, "t", 3) as load:
@@ -36,7 +31,7 @@ def check_failover(cluster, library, lose_sea, restore_sea):
                 load.wait_for_progress(consumer, timeout=FAILOVER)
                 restore_sea()
                 # Only the leader serves writes and reads, so progress now means that the clients are back.
-                wait_until(lambda: leaders_for_sea(cluster) == {"sea"}, 2 * TIMEOUT)
+                wait_until(lambda: leaders_for(cluster, "sea") == {"sea"}, 2 * TIMEOUT)
                 load.wait_for_progress(consumer)
             for datacenter in DATACENTERS:
                 with connect(cluster, datacenter) as connection:

@@ -9,7 +9,7 @@ from cluster import DATACENTERS
 from trunkline.v1 import consumer_group_pb2, consumer_group_pb2_grpc
 
 from kafka_api.libraries import LIBRARIES, Consumer, Load, Producer
-from kafka_api.wire import connect, values
+from kafka_api.wire import connect, leaders_for, values
 
 pytestmark = pytest.mark.slow
 
@@ -91,8 +91,10 @@ def test_members_get_new_partitions(shared, broker, topic, library):
 
 
 def test_loss_of_the_group_coordinator_causes_no_rebalance(processes):
-    with connect(processes.launch(kafka=True)) as nyc, connect(processes, "sea"), contextlib.ExitStack() as stack:
+    with connect(processes.launch(kafka=True)) as nyc, contextlib.ExitStack() as stack:
         assert nyc.create("t", PARTITIONS) == "NONE"
+        # The brokers disagree briefly after their start (findings/aiokafka-offset-reset-stays-at-former-leader.sh).
+        wait_until(lambda: leaders_for(processes, "sea") == {"sea"})
         producer = stack.enter_context(Producer("librdkafka", processes.kafka(), enable_idempotence=True))
         members = [stack.enter_context(Consumer(name, processes.kafka("sea"), "t", **TIMEOUTS)) for name in LIBRARIES]
         wait_for_balance(*members)

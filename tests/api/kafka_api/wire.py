@@ -251,3 +251,9 @@ def port_for(cluster, broker, home):
     """The address at which the datacenter `broker` serves the clients of `home`."""
     host, port = cluster.kafka(broker).split(":")
     return f"{host}:{int(port) + (0 if broker == home else 1 + DATACENTERS.index(home))}"
+
+
+def leaders_for(cluster, home):
+    """The set of datacenters to which the three brokers send the clients of `home`."""
+    with contextlib.ExitStack() as stack:
+        return {stack.enter_context(Connection(port_for(cluster, broker, home))).leader() for broker in DATACENTERS}
